@@ -49,6 +49,7 @@ from services.contracts.addresses import PostalAddress
 from services.contracts.events import ACCOUNT_ERASED, CONTACT_CORRECTED, CONTACT_ERASED, GUEST_ERASED
 from services.shared.auth.tokens import Role
 from services.shared.events.log import EventLog
+from services.shared.language import shop_language
 from services.shared.store.ids import ID_MAX
 from services.shared.store.owners import Service
 from services.shared.store.personal_data import erased_key as erased_key
@@ -90,7 +91,12 @@ class User(Struct, frozen=True, tag_field="v", tag=1):
     is_email_confirmed: bool = False
     second_factor_ms: int = 0  # enrolment time, or 0 if there is no second factor
     is_email_verified: bool = False  # a link sent to `email` has been used
-    language: str = "en"  # for emails
+    chosen_language: str = msgspec.field(default="en", name="language")  # empty if the operator created the account
+
+    @property
+    def language(self) -> str:
+        """The language of the account's emails, which follows the shop's until the user chooses one."""
+        return self.chosen_language or shop_language()
 
     @property
     def has_second_factor(self) -> bool:

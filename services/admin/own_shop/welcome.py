@@ -20,7 +20,6 @@ from services.admin.access_keys import DEFAULT_PROGRAMS, provision_access_keys
 from services.admin.permissions import SHOP_BACKUP
 from services.admin.upgrades import approve_upgrades
 from services.shared.auth.tokens import Role
-from services.shared.language import shop_language
 from services.shared.local_shop import MAIN_STORE, LocalStore
 from services.shared.private_files import ADMIN, create_private_file
 
@@ -44,7 +43,7 @@ async def welcome(endpoints: str, email: str, marker_path: str, pages_url: str, 
             await _wait_for(url, partial(session.head, f"{url}/readyz?exclude=writes"))
     await approve_upgrades(store, store)
     if email:
-        from services.orders.records.settings import StoredOwner, owner_write
+        from services.orders.records.settings import StoredOwner, default_owner_language, owner_write
         from services.shared.events.records import Grant
         from services.shared.store.ids import now_ms
         from services.users.service import create_staff
@@ -54,7 +53,7 @@ async def welcome(endpoints: str, email: str, marker_path: str, pages_url: str, 
             # The account may already exist if an earlier run exited before printing the password.
             admin = await create_staff(client, email, password, "Owner", 0, Role.ADMIN, replace=True)
         async with kvstore.connect(store.url("orders")) as client:
-            owner = StoredOwner(email, shop_language(), grant=Grant(admin.id, now_ms()))
+            owner = StoredOwner(email, await default_owner_language(client), grant=Grant(admin.id, now_ms()))
             await client.txn(success=[await owner_write(client, owner)])
         print(f"\nSign in as {email} with the password {password}")
         print("It will not be shown again. You can change it under Account.", flush=True)

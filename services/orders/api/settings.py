@@ -61,6 +61,7 @@ from services.orders.records.settings import (
     StoredTitle,
     decode_test_email,
     decode_text,
+    default_owner_language,
     owner_write,
     read_owner,
     read_shop,
@@ -83,7 +84,7 @@ from services.shared.problems import Problem, unusable_value
 from services.shared.store.audit_log import AuditLog, Change, diff_fields
 from services.shared.store.ids import now_ms, timestamp
 from services.shared.store.owners import Service
-from services.shared.store.records import body_of, encode, read_ranges, revision_of
+from services.shared.store.records import encode, read_ranges, revision_of
 
 _PNG: Final = "image/png"  # some email clients cannot display WebP
 _TEST_EMAIL_TIMEOUT_S: Final = 10.0  # below the storefront's 15-second timeout
@@ -140,10 +141,13 @@ class TestMailInput(RequestBody, frozen=True):
 
 
 class OwnerMailsInput(RequestBody, frozen=True):
-    """The owner's notification settings. Set `email` to null to disable notifications."""
+    """The owner's notification settings. Set `email` to null to disable notifications.
+
+    Without `language`, emails follow the shop's language, even if it changes later.
+    """
 
     email: Annotated[str, Meta(max_length=254, examples=["owner@example.com"], extra_json_schema=EMAIL_SCHEMA)] | None
-    language: Language = field(default_factory=shop_language)
+    language: Language = field(default_factory=str)
     kinds: Annotated[tuple[OwnerMailKind, ...], Meta(max_length=len(OwnerMailKind))] = tuple(OwnerMailKind)
 
 
@@ -270,7 +274,7 @@ class ShopApi:
     async def read_owner_mails(self, call: Call) -> web.Response:
         """Read the owner's notification settings"""
         await self._audit.record_view(call.staff)
-        return json_response(encode(body_of(OwnerMailsBody, await read_owner(self._store))))
+        return json_response(encode((await read_owner(self._store)).body()))
 
     @put("/v1/shop/owner-mails", {200: OwnerMailsBody}, access=Access.ADMIN, grants_access=True)
     async def put_owner_mails(self, call: Call, body: OwnerMailsInput) -> web.Response:
@@ -279,11 +283,12 @@ class ShopApi:
         The audit log records `kinds`, but not the address. The address is removed if you lose the admin role.
         """
         email = "" if body.email is None else clean_email(body.email)
-        new = StoredOwner(email, body.language, body.kinds, Grant(call.staff.user_id, now_ms()))
+        language = body.language or await default_owner_language(self._store)
+        new = StoredOwner(email, language, body.kinds, Grant(call.staff.user_id, now_ms()))
         change = Change(target="shop/owner-mails", after={"kinds": " ".join(new.kinds if new.email else ())})
         write = await owner_write(self._store, new)
         await self._audit.update(call.staff, OWNER_KEY, lambda _: (change, [write]))
-        return json_response(encode(body_of(OwnerMailsBody, new)))
+        return json_response(encode(new.body()))
 
     @get("/v1/shop/unpaid-budget", {200: Budget}, access=Access.STAFF)
     async def read_budget(self, call: Call) -> web.Response:

@@ -191,7 +191,7 @@ class OrderEmails:
 
     async def _send_summary(self, job: unstable.Job) -> list[kvstore.Operation]:
         """Send a digest, unless the owner's address was removed or nothing is left to report. Raises `NotSent`."""
-        owner = await read_owner(self._store)
+        owner = (await read_owner(self._store)).body()
         if owner.email:
             values = await summary_values(self._store, job, owner.language, self._templates.shop_url)
             if values["alarms"] or values["topics"]:

@@ -27,6 +27,7 @@ from services.contracts.addresses import EU_COUNTRIES
 from services.contracts.shop import Alarm, OwnerMailsBody, PageLink, ShopBody, TextBody
 from services.orders.records.invoices import SETTINGS_KEY, decode_settings
 from services.orders.records.prices import TABLES_KEY, StoredTables, decode_tables
+from services.orders.records.releases import RELEASE_3_2
 from services.shared.events.records import UNKNOWN_GRANT, Grant
 from services.shared.language import shop_language
 from services.shared.store.ids import now_ms, timestamp
@@ -67,9 +68,16 @@ class StoredTestEmail(Struct, frozen=True, tag_field="v", tag=1):
 
 
 class StoredOwner(OwnerMailsBody, frozen=True, tag_field="v", tag=1):
-    """The owner's email settings. `grant` identifies the admin who saved them."""
+    """The owner's email settings. `grant` identifies the admin who saved them.
+
+    An empty `language` follows the shop's, which owners often set only after the first start.
+    """
 
     grant: Grant = UNKNOWN_GRANT
+
+    def body(self) -> OwnerMailsBody:
+        """Return the settings with the language that currently applies."""
+        return OwnerMailsBody(self.email, self.language or shop_language(), self.kinds)
 
 
 class StoredAlert(Struct, frozen=True, tag_field="v", tag=1):
@@ -110,6 +118,11 @@ async def read_text(store: kvstore.Client, name: str, language: str) -> tuple[Te
     record = (exact or default or fallback)[0]
     body = TextBody(record.key.removeprefix(prefix).decode(), *astuple(decode_text(record.value)))
     return body, record.mod_revision if exact else 0
+
+
+async def default_owner_language(store: kvstore.Client) -> str:
+    """Return the `StoredOwner.language` of an owner who has not chosen one."""
+    return "" if await RELEASE_3_2.is_enabled(store) else shop_language()
 
 
 async def read_owner(store: kvstore.Client) -> StoredOwner:

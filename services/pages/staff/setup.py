@@ -120,7 +120,9 @@ async def send_test_email(visit: Visit) -> str:
 
 async def save_owner_emails(visit: Visit) -> None:
     kinds = [kind for kind in OwnerMailKind if kind in visit.form]
-    body = {"email": visit.text("email") or None, "language": visit.reader.language, "kinds": kinds}
+    body = {"email": visit.text("email") or None, "kinds": kinds}
+    if visit.reader.language != visit.reader.default_language:  # otherwise, follow the shop's language if it changes
+        body["language"] = visit.reader.language
     await visit.orders.send("PUT", f"{_SHOP_PATH}/owner-mails", body)
     visit.flash(N_("Your changes have been saved."))
 

@@ -161,15 +161,16 @@ def _shape_of(kind: type[Struct]) -> _Shape:
                 default = msgspec.field(default_factory=field.default_factory)
             others.append((field.name, Any, default))
     config = kind.__struct_config__
+    stored_names = {field.name: field.encode_name for field in msgspec.structs.fields(kind)}
     return _Shape(
-        msgspec.defstruct("Personal", personal, omit_defaults=True),
+        msgspec.defstruct("Personal", personal, omit_defaults=True, rename=stored_names),
         _tuple_getter(list(blanks)),
         msgspec.defstruct(
             "Others", [*others, ("sealed", Any, None)], tag_field=config.tag_field, tag=config.tag,
-            omit_defaults=config.omit_defaults,
+            omit_defaults=config.omit_defaults, rename=stored_names,
         ),
         _tuple_getter([name for name, *_ in others]),
-        _encode(blanks),
+        _encode({stored_names[name]: blank for name, blank in blanks.items()}),
         msgspec.json.Decoder(kind).decode,
     )  # fmt: skip
 

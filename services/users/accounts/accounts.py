@@ -42,6 +42,7 @@ from services.users.authentication.second_factor import SecondFactors, remove_se
 from services.users.authentication.sessions import SessionGrant, Sessions
 from services.users.email_index import email_key, read_email_owner
 from services.users.email_jobs import NOTICE_PASSWORD, queue_email
+from services.users.migrations import RELEASE_3_2
 from services.users.public_events import account_created
 from services.users.records import (
     EVENTS,
@@ -107,6 +108,8 @@ class Accounts:
         # Hash the password even if the email is taken, so that timing does not reveal whether an account exists.
         password_hash = await self._passwords.hash_new(password, email)
         details = {} if role is Role.CUSTOMER else {"role": role.value}
+        if not language and not await RELEASE_3_2.is_enabled(self._store):
+            language = shop_language()
         for _ in range(_ATTEMPTS_MAX):
             now = self._clock_ms()
             user = User(
@@ -119,7 +122,7 @@ class Accounts:
                 now,
                 password_changed_ms=now,
                 is_email_confirmed=role is not Role.CUSTOMER,
-                language=language or shop_language(),
+                chosen_language=language,
             )
             index_key = await email_key(self._store, email)
             result = await self._store.txn(
@@ -240,7 +243,7 @@ class Accounts:
         language: str | None = None,
     ) -> StoredUser:
         """Update the fields that are not None. `check_revision` receives the revision to be replaced, and may raise."""
-        fields = {"name": name, "age": age, "language": language}
+        fields = {"name": name, "age": age, "chosen_language": language}
         changes = {field: value for field, value in fields.items() if value is not None}
 
         async def body(txn: kvstore.Transaction) -> tuple[User, kvstore.Transaction]:

@@ -2,6 +2,7 @@ from __future__ import annotations
 
 import asyncio
 from pathlib import Path
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -11,13 +12,17 @@ from services.orders.emails import follower, owner
 from services.orders.records.alerts import raise_alert
 from services.orders.records.public_events import EVENT_LOG, shop_notice_entries
 from services.orders.records.settings import StoredOwner, alert_key, owner_write
+from services.shared.auth.tokens import Role
+from services.shared.store.migrations import Release
 from services.shared.store.owners import Service
 from services.shared.work import jobs
+from services.users.records import USERS
+from services.users.service import create_staff
 from tests.services.orders.emails.test_order_emails import CARD, QUEUE, place_guest_order
 from tests.services.orders.fulfilment.test_holds import place_paid_order
 from tests.support.shop.job_runs import decode_job
 from tests.support.shop.paid_shop import PaidShop
-from tests.support.shop.shop import Outbox, problem
+from tests.support.shop.shop import PASSWORD, Outbox, problem
 
 
 async def pop_summaries(store: kvstore.Client) -> list[dict[str, object]]:
@@ -106,3 +111,39 @@ async def test_repeated_alert_is_stored_and_emailed_only_once(store: kvstore.Cli
     await raise_alert(store, Alarm.RESTORED)
     assert [summary["alarms"] for summary in await pop_summaries(store)] == [["restored"]]
     assert await pop_summaries(store) == []
+
+
+@pytest.mark.parametrize(
+    ("choice", "is_upgraded", "expected"), [({}, True, "zh"), ({}, False, "en"), ({"language": "en"}, True, "en")]
+)
+async def test_summary_follows_the_shop_language_unless_one_was_chosen(
+    store: kvstore.Client,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    choice: dict[str, str],
+    is_upgraded: bool,
+    expected: str,
+) -> None:
+    monkeypatch.setattr(follower, "POLL_INTERVAL_S", 0.02)
+    outbox = Outbox()
+    async with PaidShop(store, tmp_path, mailer=outbox) as paid_shop:
+        monkeypatch.setattr(Release, "is_enabled", AsyncMock(return_value=is_upgraded))
+        admin = await paid_shop.shop.admin()
+        settings = {"email": "owner@example.com", **choice}
+        await paid_shop.shop.orders.put("/v1/shop/owner-mails", json=settings, headers=admin.headers)
+        monkeypatch.setenv("SHOP_LANGUAGE", "zh")
+        await raise_alert(store, Alarm.UNPAID_ORDERS)
+        assert ("订单" in (await outbox.next("owner-summary")).text) == (expected == "zh")
+        assert (await paid_shop.get("/v1/shop/owner-mails", admin))["language"] == expected
+
+
+@pytest.mark.parametrize(("is_upgraded", "expected"), [(True, "zh"), (False, "en")])
+async def test_owner_account_follows_the_shop_language(
+    store: kvstore.Client, monkeypatch: pytest.MonkeyPatch, is_upgraded: bool, expected: str
+) -> None:
+    monkeypatch.setattr(Release, "is_enabled", AsyncMock(return_value=is_upgraded))
+    admin = await create_staff(store, "owner@example.com", PASSWORD, "Owner", 0, Role.ADMIN, replace=True)
+    monkeypatch.setenv("SHOP_LANGUAGE", "zh")
+    assert admin.language == expected
+    (record,) = (await store.range(prefix=USERS)).records
+    assert (b'"language":""' in record.value) == is_upgraded
