@@ -48,6 +48,8 @@ async def show_order(visit: Visit) -> View:
         if view.action("pay")
         else []
     )
+    # Staff can cancel and readdress a handed-over order here too, so their forms need the same check.
+    version = {"seen": view.strict_version or view.version} if visit.is_staff else {}
     return View(
         "shop/order.html",
         view=view,
@@ -56,6 +58,7 @@ async def show_order(visit: Visit) -> View:
         qr_image=qr_image(view.payment),
         transfer_image_url=visit.site.transfer_image_url,
         is_paid_confirmation=is_confirmation and is_paid and awaits_only_shipment,
+        **version,
     )
 
 

@@ -71,3 +71,12 @@ async def test_forms_use_the_plain_version_until_the_upgrade_is_finished(
     _, staff = await open_paid_order(pages)
     assert staff.fields("cancel")["seen"] == staff.fields("ship")["seen"]
     await staff.submit("cancel")
+
+
+async def test_staff_are_warned_on_the_customers_order_page_too(pages: Pages) -> None:
+    _, staff = await open_paid_order(pages, cups=1)
+    tab = await copy(staff).open(staff.url.path.removeprefix("/staff"))
+    await staff.follow_link("a[href*='/packing/slips']")
+    await tab.submit("cancel", {}, 412)
+    assert "The warehouse may already" in tab.text("details[open] #cancel")
+    await tab.submit("cancel")
