@@ -61,7 +61,7 @@ class OrderView(OrderPageBody, frozen=True, kw_only=True):
 
     @property
     def faulty_units(self) -> Counter[str]:
-        """The units that were replaced and have not come back, by SKU. A return does not restock them by default."""
+        """The units that were replaced and not yet scrapped, by SKU. A return does not restock them by default."""
         arrived: Counter[str] = Counter()
         failed: Counter[str] = Counter()
         for parcel in self.shipments:
@@ -70,7 +70,11 @@ class OrderView(OrderPageBody, frozen=True, kw_only=True):
                 failed |= units  # not summed, because a later parcel usually repeats a failed one
             else:
                 arrived += units
-        return (arrived | failed) - Counter({line.sku: line.returned for line in self.order.lines})
+        scrapped: Counter[str] = Counter()
+        for return_ in self.returns:
+            scrapped.update({item.sku: item.quantity for item in return_.received})
+            scrapped.subtract({item.sku: item.quantity for item in return_.restocked})
+        return (arrived | failed) - scrapped
 
     def name_of(self, sku: str) -> str:
         return self.names.get(sku, sku)

@@ -10,6 +10,7 @@ from tests.services.orders.catalogue.import_export.files import run_import
 from tests.services.orders.emails.test_order_emails import place_guest_order
 from tests.services.orders.fulfilment.test_withdrawals import configure_eu_shop
 from tests.services.pages.conftest import Pages
+from tests.services.pages.staff.test_refunds import open_paid_order
 
 
 async def test_staff_can_record_transfer_count_stock_and_send_replacement(pages: Pages) -> None:
@@ -65,6 +66,19 @@ async def test_staff_see_replacement_when_goods_come_back(pages: Pages) -> None:
     await staff.open(f"/staff/orders/{order['id']}")
     assert "may hold a replacement" in staff.text("#attention-refund_incomplete")
     assert (await audit(pages.store)).violations == []
+
+
+async def test_replaced_unit_is_not_restocked_after_an_unrelated_return(pages: Pages) -> None:
+    _, staff = await open_paid_order(pages, cups=2)
+    await staff.submit("ship")
+    await staff.submit("deliver-1")
+    await staff.submit("return", {"pieces:cup": 1})
+    await staff.submit("approve-1", {"note": "unwanted"})
+    await staff.submit("receive-1")
+    await staff.submit("replace", {"pieces:cup": 1})
+    await staff.submit("return", {"pieces:cup": 1})
+    await staff.submit("approve-2", {"note": "broken"})
+    assert staff.page.select("#return-2 [name='restocked:cup'][value='0']")
 
 
 async def test_untaxed_products_are_listed_by_import_and_setup_page(pages: Pages) -> None:
