@@ -19,16 +19,19 @@ class _Territory(NamedTuple):
     city: str = ""
 
 
-_HONG_KONG: Final = "(中[国國])?香港.*|hongkong.*|xianggang|kowloon|newterritories"
-_MACAO: Final = "(中[国國])?澳[门門].*|maca[ou].*|aomen"
-_TAIWAN: Final = "(中[国國])?[台臺][湾灣].*|taiwan.*"
+# A region only has to start with one of these. A city must match it, because 香港中路 is a street in Qingdao.
+_HONG_KONG: Final = (
+    "(中[国國])?香港(特[别別]行政[区區])?([岛島]|九[龙龍]|新界)?|hongkong(sar|island)?|xianggang|kowloon|newterritories"
+)
+_MACAO: Final = "(中[国國])?澳[门門](特[别別]行政[区區])?|maca[ou](sar)?|aomen"
+_TAIWAN: Final = "(中[国國])?[台臺][湾灣]省?|taiwan"
 _TERRITORIES: Final = {
     "AU": {"CC": _Territory("6799"), "CX": _Territory("6798"), "NF": _Territory("2899")},
     "CH": {"LI": _Territory("948[5-9]|949[0-8]")},
     "CN": {
-        "HK": _Territory("999077", region=f"{_HONG_KONG}|(cn)?hk(sar)?|九[龙龍]|新界", city=_HONG_KONG),
-        "MO": _Territory("999078", region=f"{_MACAO}|(cn)?mo", city=_MACAO),
-        "TW": _Territory("999079", region=f"{_TAIWAN}|(cn)?tw", city=_TAIWAN),
+        "HK": _Territory("999077", region=f"({_HONG_KONG}).*|(cn)?hk(sar)?|九[龙龍]|新界", city=_HONG_KONG),
+        "MO": _Territory("999078", region=f"({_MACAO}).*|(cn)?mo", city=_MACAO),
+        "TW": _Territory("999079", region=f"({_TAIWAN}).*|(cn)?tw", city=_TAIWAN),
     },
     "DK": {"FO": _Territory(region="færøerne|føroyar|faroeislands"), "GL": _Territory("39..")},
     "FI": {"AX": _Territory("22...")},

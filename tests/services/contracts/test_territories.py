@@ -62,3 +62,18 @@ def test_postal_code_of_another_destination_is_rejected(country: str, region: st
 @pytest.mark.parametrize(("phone", "stored"), [("13800138000", "+86 138 0013 8000"), ("21234567", "+852 2123 4567")])
 def test_phone_number_may_belong_to_either_country(phone: str, stored: str) -> None:
     assert validate_address(replace(ADDRESS, region="香港", phone=phone)).phone == stored
+
+
+@pytest.mark.parametrize(
+    ("city", "destination"),
+    [
+        ("香港中路", "CN"),
+        ("台湾创业园", "CN"),
+        ("Macao Road, Qingdao", "CN"),
+        ("香港特别行政区", "HK"),
+        ("香港九龙", "HK"),
+        ("Macau SAR", "MO"),
+    ],
+)
+def test_mainland_place_named_after_a_region_is_not_in_it(city: str, destination: str) -> None:
+    assert validate_address(replace(ADDRESS, region="中国", city=city)).country == destination
