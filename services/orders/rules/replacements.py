@@ -48,7 +48,14 @@ def exchanged_units(snapshot: FullOrder | Draft) -> Counter[str]:
     totals = GrantTotals(order, snapshot.grants.values())
     if order.captured and not totals.ungranted:
         return Counter()
-    return sent & Counter({line.sku: line.returned for line in order.lines if line.deducted and totals.remaining(line)})
+    unrefunded: Counter[str] = Counter()
+    for line in order.lines:
+        is_price_withheld = line.deducted and totals.remaining(line)
+        # A free product has no price to withhold.
+        is_shipping_withheld = not line.total and order.shipping_deducted and totals.shipping_left
+        if is_price_withheld or is_shipping_withheld:
+            unrefunded[line.sku] = line.returned
+    return sent & unrefunded
 
 
 def return_needs_amount(snapshot: FullOrder | Draft, totals: GrantTotals, items: tuple[LineItem, ...]) -> bool:

@@ -131,3 +131,12 @@ def test_unpaid_exchange_can_be_written_off_but_not_cancelled() -> None:
     assert not sale.accepts(cancellation_rules.cancel, "")
     sale.apply(cancellation_rules.write_off, "")
     sale.audit()
+
+
+def test_withdrawal_after_exchanging_a_free_product_still_concerns_shipping() -> None:
+    sale = Sale({"lamp": Item(10_000, 1, 19_000)}, shipping=490, percent=100)
+    sale.deliver(lamp=1)
+    sale.apply(fulfilment_rules.send_replacement, LAMP, "", "")
+    sale.receive("lamp", agreed=0)
+    withdraw(sale)
+    assert audited_attention(sale) == "refund_incomplete"
