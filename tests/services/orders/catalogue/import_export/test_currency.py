@@ -21,6 +21,9 @@ async def test_price_in_another_currency_is_rejected(store: kvstore.Client) -> N
         ("AU$128", "EUR", "AUD"),
         ("128 usd", "CAD", "USD"),
         ("128 kr.", "EUR", "DKK"),
+        ("128澳元", "CNY", "AUD"),
+        ("128日圓", "TWD", "JPY"),
+        ("128 CFA", "EUR", "XOF"),
     ):
         for header in ("Title,Variant Price", "Name,Regular price"):
             file = f"{header}\nTea,{price}\n"
