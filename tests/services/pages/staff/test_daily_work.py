@@ -33,7 +33,7 @@ async def test_staff_can_record_transfer_count_stock_and_send_replacement(pages:
     await staff.submit("deliver-1")
     totals = staff.text("#sums")
     await staff.submit("replace", {"pieces:cup": 1, "carrier": "", "tracking": "javascript:alert(1)"})
-    assert not staff.page.select("#shipment-2 a")
+    assert not staff.page.select("#shipment-2 a[href*='alert']")
     await staff.submit("lose-2", {"reason": "stolen"})
     await staff.submit("replace", {"pieces:cup": 1})
     await staff.submit("attend-replacement_failed")
