@@ -320,11 +320,12 @@ class Visit:
 
     def link(self, **changes: str | None) -> str:
         """Return the current URL with updated query parameters. Those that are empty or None are removed."""
-        query = {
-            name: value
-            for name, value in {**self.request.query, SHOWN_EVENT_PARAMETER: None, **changes}.items()
-            if value
-        }
+        parameters: dict[str, list[str]] = {}
+        for name, value in self.request.query.items():  # a name may repeat, as `order` does for packing slips
+            parameters.setdefault(name, []).append(value)
+        for name, new_value in {SHOWN_EVENT_PARAMETER: None, **changes}.items():
+            parameters[name] = [new_value] if new_value else []
+        query = [(name, value) for name, values in parameters.items() for value in values if value]
         return safe_local_url(str(self.request.rel_url.with_query(query)))
 
     # --- forms --------------------------------------------------------------------------------------------------------

@@ -7,6 +7,7 @@ from services.orders.migrations import MIGRATIONS
 from services.orders.records.orders import order_key
 from services.orders.records.releases import RELEASE_3_2
 from services.orders.records.restores import RESTORE_KEY, LostInterval, Restore
+from services.pages.visitor.visit import Visit
 from services.shared.auth.tokens import Role, Scope
 from services.shared.store import migrations
 from services.shared.store.ids import now_ms
@@ -166,3 +167,18 @@ async def test_reading_records_no_handover(pages: Pages) -> None:
 
     assert order["number"] in (await staff.follow_link("#open-slips")).text(".sheet")
     assert (await paid_shop.get(f"/v1/orders/{order['id']}", paid_shop.buyer))["is_handed_over"]
+
+
+async def test_all_slips_are_printed_after_a_token_refresh(pages: Pages, monkeypatch: pytest.MonkeyPatch) -> None:
+    staff = await pages.staff()
+    orders = [await pages.paid_shop.place_paid_order({"cup": 1}, ship_to=ADDRESS) for _ in range(2)]
+    await (await staff.open("/staff/packing")).wait_for_text(orders[-1]["number"])
+    visits: list[Visit] = []
+
+    def is_first_visit(visit: Visit) -> bool:
+        visits.append(visit)
+        return visit is visits[0]
+
+    monkeypatch.setattr(Visit, "token_expires_soon", property(is_first_visit))
+    await staff.follow_link("#slips")
+    assert len(staff.page.select("article.sheet")) == len(orders)
