@@ -161,6 +161,7 @@ async def test_reading_records_no_handover(pages: Pages) -> None:
         {"Sec-Fetch-Site": "same-site"},
         {"Sec-Fetch-Site": "none", "Sec-Purpose": "prefetch"},
         {"Referer": f"{url.origin()}.evil.example/"},
+        {"Sec-Fetch-Site": "same-origin", "Referer": str(url.with_path("/sign-in").with_query(next=url.path_qs))},
     ):
         assert (await staff.request("GET", url, headers=headers)).text("#open-slips"), staff.text()
     assert not (await paid_shop.get(f"/v1/orders/{order['id']}", paid_shop.buyer))["is_handed_over"]
