@@ -28,7 +28,7 @@ _TRACKING_COLUMN: Final = (
     r"|(sendungs|paket|tracking)(nummer|nr)|(运|快递|物流)单号"
 )
 _CARRIER_COLUMN: Final = r"carrier|trackingcompany|versanddienstleister|快递公司"
-_DAMAGED_CELL: Final = r'\A[\d.,]+E\+\d+\Z|[\ufffd"\r\n]'  # Excel rounds long numbers, as in 3.4E+17
+_DAMAGED_CELL: Final = r'\A[\d.,]+[Ee]\+\d+\Z|[\ufffd"\r\n]'  # Excel rounds long numbers, as in 3.4E+17
 
 
 class Label(NamedTuple):
@@ -76,6 +76,9 @@ class TrackingFile:
         header = max(preamble, key=lambda row: sum(map(bool, row.cells)), default=blank_header)
         self.titles = header.cells
         self._rows = [row for row in rows if row.number > header.number]
+        # Some files end every row but the header with a separator.
+        widths = [len(row.cells) for row in self._rows if row.order_ids and len(row.cells) >= len(self.titles)]
+        self._row_width = min(widths, default=len(self.titles))
         self.tracking_column = self._find_column(_TRACKING_COLUMN)
         self.carrier_column = self._find_column(_CARRIER_COLUMN)
 
@@ -122,7 +125,11 @@ class TrackingFile:
     def _is_misaligned(self, row: _Row) -> bool:
         """Return whether a stray separator or quotation mark may have moved cells to other columns."""
         width = len(self.titles)
-        return any(row.cells[width:]) or (len(row.cells) < width and '"' in "".join(row.cells))
+        if any(row.cells[width:]) or len(row.cells) > self._row_width:
+            return True
+        # An unclosed quote ends at a later row's opening quote, whose closing one is then left in the cell.
+        cells_with_quotes = [cell for cell in row.cells if '"' in cell]
+        return any(len(row.cells) < width or len(cell.splitlines()) > 1 for cell in cells_with_quotes)
 
     def _find_column(self, pattern: str) -> int | None:
         names = [re.sub(r"[\W_]", "", title).casefold() for title in self.titles]

@@ -141,3 +141,18 @@ async def test_bad_rows_are_reported_and_nothing_ships_twice(pages: Pages, monke
     fields = {**staff.fields("selected"), str(checkbox["name"]): str(checkbox["value"]), "then": "ship"}
     await staff.request("POST", staff.url, data=fields)
     assert "1 of 1" in staff.text("#shipped")
+
+
+@pytest.mark.parametrize(
+    ("text", "expected"),
+    [
+        ('Ref,Name,Tracking\n{0},"Bo,T1\nebay-7,"Al",T7\n{1},Cy,T2', ["", "T2"]),
+        ("Ref,Name,Tracking,Note\n{0},Doe, John,T1,\n{1},Cy,T2,", ["", "T2"]),
+        ("Ref,Tracking\n{0},3.4e+17\n{1},T2", ["", "T2"]),
+        ("Ref,Tracking\n{0},T1,\n{1},T2,", ["T1", "T2"]),
+    ],
+)
+def test_order_gets_its_own_tracking_number_or_none(text: str, expected: list[str]) -> None:
+    file = TrackingFile(text.format(order_number(1), order_number(2), order_number(3)).encode())
+    assert file.tracking_column is not None
+    assert [label.tracking for label in file.labels(file.tracking_column, None, "")] == expected
