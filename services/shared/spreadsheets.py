@@ -26,6 +26,7 @@ _CELL_CHARS_MAX: Final = 4 * 2**20
 _ROW_CHARS_MAX: Final = 2 * _CELL_CHARS_MAX  # a row of tiny cells needs 25 times its size in memory
 _UNPACKED_BYTES_MAX: Final = 2**30  # about a million typical rows; bounds the temporary file
 _COLUMNS_MAX: Final = 5000  # WooCommerce plugins can add several hundred
+_TITLE_LINES_MAX: Final = 5  # a carrier's report may start with a title, an account, a date and blank lines
 _SAMPLE_BYTES: Final = 256 * 1024  # enough to tell encodings apart
 _BYTE_ORDER_MARKS: Final = {codecs.BOM_UTF8: "utf-8-sig", codecs.BOM_UTF16_LE: "utf-16", codecs.BOM_UTF16_BE: "utf-16"}
 # Chinese encodings are detected by counting the double-byte characters that fall in each one's most common ranges.
@@ -167,8 +168,12 @@ def read_rows(file: BinaryIO, encoding: str, *, is_multiline: bool = True) -> Ge
     try:
         lines = iter(read_line, "")
         header = next((line for line in lines if line.strip() and not line.startswith("sep=")), "").lstrip("\ufeff")
-        separator = max(",;\t|", key=re.sub(r'"[^"]*"', "", header).count)
-        rows = _split_lines(chain([header], lines, [_EOF_SENTINEL]), separator, is_multiline=is_multiline)
+        first_lines = [header]
+        while not (separator := _find_separator(first_lines[-1])) and len(first_lines) <= _TITLE_LINES_MAX:
+            if not (line := read_line()):
+                break
+            first_lines.append(line)
+        rows = _split_lines(chain(first_lines, lines, [_EOF_SENTINEL]), separator or ",", is_multiline=is_multiline)
         for count, row in enumerate(rows, 1):
             row_chars = 0
             if len(row) > _COLUMNS_MAX:
@@ -179,6 +184,12 @@ def read_rows(file: BinaryIO, encoding: str, *, is_multiline: bool = True) -> Ge
         raise Problem("invalid_file", f"A cell in row {count + 1} is too long. Check its quotation marks") from None
     finally:
         text.detach()
+
+
+def _find_separator(line: str) -> str | None:
+    unquoted = re.sub(r'"[^"]*"', "", line)
+    separator = max(",;\t|", key=unquoted.count)
+    return separator if separator in unquoted else None
 
 
 def _split_lines(lines: Iterable[str], separator: str, *, is_multiline: bool) -> Iterator[list[str]]:

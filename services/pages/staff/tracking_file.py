@@ -22,7 +22,8 @@ from services.shared.store.ids import parse_order_number
 
 FILE_BYTES_MAX: Final = 2**20  # 1 KB for each row of the largest export
 _ROWS_MAX: Final = EXPORT_ORDERS_MAX + 1  # including the header
-_ORDER_NUMBER: Final = r"(?i)(?<![0-9a-z])[0-9a-z]{4}-[0-9a-z]{4}-[0-9a-z]{4}(?![0-9a-z])"
+# The middle of a UUID has the same shape, and sometimes a valid check digit.
+_ORDER_NUMBER: Final = r"(?i)(?<![0-9a-z])[0-9a-z]{4}-[0-9a-z]{4}-[0-9a-z]{4}(?![0-9a-z]|-[0-9a-f]{12})"
 _TRACKING_COLUMN: Final = (
     r"(package|master)?tracking(number|no|nr|code|id)?|(parcel|waybill)(number|no)"
     r"|(sendungs|paket|tracking)(nummer|nr)|(运|快递|物流)单号"
@@ -116,8 +117,9 @@ class TrackingFile:
             tracking = row.cell(tracking_column)
             carrier = row.cell(carrier_column) or default_carrier
             is_damaged = self._is_misaligned(row) or any(re.search(_DAMAGED_CELL, cell) for cell in (tracking, carrier))
-            if len(ids) == 1 and not is_damaged and not _order_ids(tracking):
-                labels.append(Label(row.number, ids[0], carrier, tracking))
+            references = set(ids) - _order_ids(tracking)  # 1234-5678-9012 may pass for an order number
+            if len(references) == 1 and not is_damaged:
+                labels.append(Label(row.number, references.pop(), carrier, tracking))
             else:
                 labels += [Label(row.number, order_id) for order_id in ids] or [Label(row.number, None)]
         return labels

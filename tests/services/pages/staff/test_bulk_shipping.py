@@ -150,6 +150,9 @@ async def test_bad_rows_are_reported_and_nothing_ships_twice(pages: Pages, monke
         ("Ref,Name,Tracking,Note\n{0},Doe, John,T1,\n{1},Cy,T2,", ["", "T2"]),
         ("Ref,Tracking\n{0},3.4e+17\n{1},T2", ["", "T2"]),
         ("Ref,Tracking\n{0},T1,\n{1},T2,", ["T1", "T2"]),
+        ("Versandliste\n\nReferenz;Sendungsnummer\n{0};T1", ["T1"]),
+        ("Ref,Tracking,Id\n{0},T1,0123abcd-{2}-0123456789ab", ["T1"]),
+        ("Ref,Tracking\n{0},{2}\n{1},{1}", [order_number(3), ""]),
     ],
 )
 def test_order_gets_its_own_tracking_number_or_none(text: str, expected: list[str]) -> None:
