@@ -549,7 +549,9 @@ class OrderEndpoints:
 
         def change(draft: Draft) -> Response:
             draft.check_contact(old_value)
-            fulfilment_rules.change_address(draft, new_value, is_staff=call.caller.is_staff)
+            fulfilment_rules.change_address(
+                draft, new_value, is_staff=call.caller.is_staff, is_unchanged=ship_to == before
+            )
             draft.change_buyer(buyer)
             if (country := draft.order.quote.country) not in ("", ship_to.country) and not is_same_destination:
                 detail = f"Tax and shipping were calculated for {country}. To ship elsewhere, cancel and order again"

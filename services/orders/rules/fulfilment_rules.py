@@ -105,7 +105,8 @@ def ship(draft: Draft, items: tuple[LineItem, ...], carrier: str, tracking: str,
     draft.set_lines(changed_lines)
     number = order.shipments + 1
     draft.set(shipments=number, is_handed_over=order.is_handed_over and any(line.open for line in draft.order.lines))
-    _require_new_label(draft)
+    if any(line.needs_shipping for line, _ in goods):
+        _require_new_label(draft)
     now_ms = draft.now_ms
     return draft.put(Shipment(order.id, number, state, items, carrier, tracking, now_ms, now_ms))
 
@@ -194,8 +195,8 @@ def change_tracking(draft: Draft, number: int, carrier: str, tracking: str) -> S
     return draft.put(shipment, carrier=carrier, tracking=tracking)
 
 
-def change_address(draft: Draft, ship_to: bytes, *, is_staff: bool = True) -> None:
-    """Set the delivery address from an encoded `ShipTo`.
+def change_address(draft: Draft, ship_to: bytes, *, is_staff: bool = True, is_unchanged: bool = False) -> None:
+    """Set the delivery address from an encoded `ShipTo`. If it `is_unchanged`, an exported label stays valid.
 
     This is allowed before anything ships, and again after a failed delivery, which a wrong address may have caused.
     Raises `Problem` `order_state`.
@@ -213,7 +214,8 @@ def change_address(draft: Draft, ship_to: bytes, *, is_staff: bool = True) -> No
     if _erasure_deadline_passed(draft):
         raise Problem("order_state", _missing_address_advice(draft))
     draft.change_address(ship_to)
-    _require_new_label(draft)
+    if not is_unchanged:
+        _require_new_label(draft)
 
 
 def _erasure_deadline_passed(draft: Draft) -> bool:

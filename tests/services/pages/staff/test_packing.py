@@ -183,3 +183,15 @@ async def test_all_slips_are_printed_after_a_token_refresh(pages: Pages, monkeyp
     monkeypatch.setattr(Visit, "token_expires_soon", property(is_first_visit))
     await staff.follow_link("#slips")
     assert len(staff.page.select("article.sheet")) == len(orders)
+
+
+async def test_label_survives_an_unchanged_address_and_the_delivery_of_a_download(pages: Pages) -> None:
+    paid_shop, staff = pages.paid_shop, await pages.staff()
+    song = {"name": "Song", "price": 200, "currency": "EUR", "is_counted": False, "needs_shipping": False}
+    assert (await paid_shop.shop.orders.put("/v1/products/song", json=song, headers=paid_shop.staff.headers)).ok
+    order = await paid_shop.place_paid_order({"cup": 1, "song": 1}, ship_to=ADDRESS)
+    await (await staff.open("/staff/packing/export")).wait_for_text(order["number"])
+    await staff.submit("export")
+    for action, body in (("ship-to", ADDRESS), ("shipments", {"lines": [{"sku": "song", "quantity": 1}]})):
+        await paid_shop.post_ok(paid_shop.staff, f"/v1/orders/{order['id']}/{action}", body)
+        assert await preselected_ids(staff) == []
