@@ -401,10 +401,13 @@ async def payment_awaiting_the_customer_can_be_voided(rig: Rig) -> str | None:
         return "the payment requires no customer action"
     _expect_type(RequiresAction, await payment.find(), "`find` to return the required action")
     await payment.expect_success(rig.provider.void, payment.void())
-    # A provider that has no record of an unscanned code has no record of its void either.
-    is_unrecorded = await payment.find() == RequiresAction(payment.charge)
-    if not (_skip_reason(rig) or is_unrecorded):
-        await payment.expect_no_funds_held()
+    if _skip_reason(rig):
+        return None
+    # A provider that has no record of an unscanned code has no record of its void either. A void that does nothing
+    # looks the same, so tolerate this only in flows whose late payments the shop refunds.
+    if rig.provider.method.flow.may_arrive_late and await payment.find() == RequiresAction(payment.charge):
+        return "`find` does not confirm the void. Check manually that the customer cannot pay after `expires_ms`"
+    await payment.expect_no_funds_held()
     return None
 
 

@@ -5,6 +5,9 @@ from __future__ import annotations
 from collections.abc import Mapping
 from pathlib import Path
 
+import pytest
+from msgspec.structs import replace
+
 import kvstore
 from services.contracts.orders import PaymentFlow
 from services.orders.providers import contract_tests
@@ -63,6 +66,13 @@ async def test_abandoned_order_expires(store: kvstore.Client, tmp_path: Path) ->
         assert await paid_shop.stock_levels("cup") == (10, 0, 0)
 
 
-async def test_contract_accepts_a_void_that_leaves_no_record() -> None:
+async def test_contract_skips_a_void_that_leaves_no_record() -> None:
     rig = contract_tests.Rig(UnscannedWallet())
-    assert await contract_tests.payment_awaiting_the_customer_can_be_voided(rig) is None
+    assert "Check manually" in str(await contract_tests.payment_awaiting_the_customer_can_be_voided(rig))
+
+
+async def test_contract_rejects_a_void_that_leaves_a_card_payment_open() -> None:
+    provider = UnscannedWallet()
+    provider.method = replace(provider.method, flow=PaymentFlow.TOKEN)
+    with pytest.raises(contract_tests.ContractBroken, match="no funds to be held"):
+        await contract_tests.payment_awaiting_the_customer_can_be_voided(contract_tests.Rig(provider))
