@@ -6,6 +6,7 @@ backed up, copied to a server, and served unchanged.
 
 from __future__ import annotations
 
+import hashlib
 import io
 import os
 from typing import Final
@@ -42,4 +43,5 @@ def transfer_image_url(overlay: Overlay) -> str:
     except Exception as error:  # Pillow has no common exception class for damaged files
         detail = f"BANK_TRANSFER_IMAGE: cannot read {name} as an image. Save it again as PNG or JPEG"
         raise CannotServe("invalid_setting", detail) from error
-    return f"/static/{quote(name)}"
+    version = hashlib.blake2b(content, digest_size=8).hexdigest()  # a cached code would pay the previous account
+    return f"/static/{quote(name)}?v={version}"

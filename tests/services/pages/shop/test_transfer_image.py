@@ -10,7 +10,9 @@ import segno
 from services.admin.own_shop.__main__ import validate_environment
 from services.admin.own_shop.server import build_environments
 from services.pages.app import load_site
+from services.shared.overlay import Overlay
 from services.shared.serving.serve import CannotServe
+from services.shared.transfer_image import transfer_image_url
 from tests.services.pages.conftest import SECRET, Pages
 from tests.services.pages.visitor import ADDRESS
 
@@ -59,3 +61,10 @@ def test_server_passes_the_setting_to_the_storefront_and_the_order_service() -> 
         "orders",
         "pages",
     }
+
+
+def test_replaced_image_gets_a_new_url(image: Path) -> None:
+    overlay = Overlay(image.parents[1])
+    old_url = transfer_image_url(overlay)
+    segno.make_qr("https://wallet.example/new-account").save(str(image))
+    assert transfer_image_url(overlay) != old_url
