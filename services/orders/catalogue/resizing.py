@@ -52,6 +52,11 @@ class ResizedImage(Struct, frozen=True):
     hash: str
     files: dict[Size, bytes]
 
+    def shorter_side(self) -> int:
+        """Return the length of the large file's shorter side, in pixels."""
+        with WebPImageFile(io.BytesIO(self.files["large"])) as image:
+            return min(image.size)
+
 
 def resize_upload(upload: bytes) -> ResizedImage:
     """Resize a JPEG, PNG or WebP file. This can take seconds, so call it in a thread.

@@ -32,6 +32,7 @@ _REDIRECTS_MAX: Final = 5
 # A host is skipped after this many consecutive connection failures. If this many hosts fail in a row, the machine is
 # presumed offline and all downloads are skipped. The next import tries again.
 _FAILURES_MAX: Final = 8
+_EMBEDDED_SIDE_PIXELS_MIN: Final = 32  # anything narrower in a description is a spacer, a divider or an icon
 _HEADERS_BYTES_MAX: Final = 2**20  # includes the framing of a chunked body
 _HEADERS: Final = {"Accept": "image/jpeg, image/png, image/webp", "Accept-Encoding": "identity"}
 _EXPORTED_IMAGE: Final = re.compile(r"(?:\A|/pictures/)([0-9a-f]{16})[/.]large(?:\.webp)?\Z")
@@ -57,17 +58,22 @@ class ImageSources:
         self._cache: LRUCache[str, ResizedImage] = LRUCache(_CACHE_SIZE)
         self._resize_lock = asyncio.Lock()  # one resize can take a full core and several hundred MB
 
-    async def get(self, source: str) -> ResizedImage:
-        """Return the image for a URL or file name, preferring a local file with the same name. Raises `Refused`."""
-        async with self._semaphore:
-            image = self._cache[source] = self._cache.get(source) or await self._fetch(source)
-            return image
+    async def get(self, source: str, *, is_embedded: bool) -> ResizedImage:
+        """Return the image for a URL or file name, preferring a local file with the same name. Raises `Refused`.
 
-    async def _fetch(self, source: str) -> ResizedImage:
+        `is_embedded` means that only a description refers to the image.
+        """
+        async with self._semaphore:
+            image = self._cache[source] = self._cache.get(source) or await self._fetch(source, is_embedded)
+        if is_embedded and image.shorter_side() < _EMBEDDED_SIDE_PIXELS_MIN:
+            raise Refused("description_cleaned", source)
+        return image
+
+    async def _fetch(self, source: str, is_embedded: bool) -> ResizedImage:
         try:
             path = self._find_file(source)
             if path is None:
-                content = await self._download(source)
+                content = await self._download(source, is_embedded)
             else:
                 content = await asyncio.to_thread(_read, path, IMAGE_BYTES_MAX)
             if len(content) > IMAGE_BYTES_MAX:
@@ -111,7 +117,7 @@ class ImageSources:
             return original if original.hash == expected_hash else image
         return image
 
-    async def _download(self, source: str) -> bytes:
+    async def _download(self, source: str, is_embedded: bool) -> bytes:
         if not _is_url(source):
             raise Refused("picture_missing", source)
         url = URL(f"https:{source}" if source.startswith("//") else source)
@@ -132,7 +138,8 @@ class ImageSources:
             if is_internal_address_error(error):
                 raise Refused("picture_internal", source) from None
             self._failures[host] += 1
-            self._failed_hosts.add(host)
+            if not is_embedded:  # old descriptions link to many dead hosts, which does not mean that we are offline
+                self._failed_hosts.add(host)
             raise Refused("picture_unreachable", source) from None
         del self._failures[host]
         self._failed_hosts.clear()

@@ -463,12 +463,13 @@ class Importer:
             data = with_images(entry, replace(product, data=data), attached)
             return await self._catalogue.prepare(data, before, self._staff)
 
+        gallery_sources = {*entry.pictures, *(variant.picture for variant in entry.variants)}
         for source, row in image_rows(entry).items():
             try:
                 if source not in hashes and self._is_dry_run:
                     self._sources.check(source)
                 elif source not in hashes:
-                    image = await self._sources.get(source)
+                    image = await self._sources.get(source, is_embedded=source not in gallery_sources)
                     await self._images.add(product_id, image, self._staff, source=stored_source(source))
                     hashes[source], has_added = image.hash, True
             except Refused as error:

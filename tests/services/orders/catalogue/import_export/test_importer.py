@@ -5,6 +5,7 @@ import io
 from ipaddress import ip_network
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from aiohttp import web
@@ -33,7 +34,7 @@ from tests.support.shop.shop import Shop
 
 def png(colour: str) -> bytes:
     file = io.BytesIO()
-    Image.new("RGB", (8, 8), colour).save(file, "PNG")
+    Image.new("RGB", (32, 32), colour).save(file, "PNG")
     return file.getvalue()
 
 
@@ -347,3 +348,26 @@ async def test_description_images_that_cannot_be_moved_are_reported(store: kvsto
     )
     report = await run_import(store, file, is_dry_run=True)
     assert remark_codes(report) == {(3, "description_cleaned"), (4, "description_cleaned")}
+
+
+async def test_spacers_in_a_description_stay_out_of_the_gallery(store: kvstore.Client, tmp_path: Path) -> None:
+    sizes = {"pixel.png": (1, 1), "divider.jpg": (750, 10), "chart.png": (75, 200)}
+    for name, size in sizes.items():
+        Image.new("RGB", size).save(tmp_path / name)
+    description = "".join(f"<img src={name}>" for name in sizes)
+    file = f"SKU,Name,Regular price,Images,Description\na,Tee,1,,{description}\nb,Pin,1,pixel.png,<img src=pixel.png>\n"
+    assert remark_codes(await run_import(store, file, directory=tmp_path)) == {(2, "description_cleaned")}
+    products = await read_products(store)
+    assert [image.source for image in products["tee"].pictures] == ["chart.png"]
+    assert [image.source for image in products["pin"].pictures] == ["pixel.png"]
+
+
+async def test_dead_hosts_in_a_description_do_not_stop_other_downloads(
+    store: kvstore.Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    get = Mock(side_effect=ConnectionRefusedError)
+    monkeypatch.setattr("aiohttp.ClientSession.get", get)
+    urls = [f"https://host-{number}.example/a.png" for number in range(12)]
+    description = "".join(f"<img src={url}>" for url in urls)
+    await run_import(store, f"SKU,Name,Regular price,Description\na,Tee,1,{description}\n")
+    assert [str(call.args[0]) for call in get.call_args_list] == urls
