@@ -24,6 +24,14 @@ def test_catalogue_is_complete_and_up_to_date(path: Path) -> None:
     assert not problems, "\n".join(["Run `python -m tests.services.pages.catalogue`, and translate:", *problems])
 
 
+@pytest.mark.parametrize("directory", [catalogue.CATALOGUES, catalogue.STAFF], ids=["customers", "staff"])
+def test_chinese_uses_the_everyday_word_for_a_credit_note(directory: Path) -> None:
+    translations = catalogue.read_translations(directory / "zh.po")
+    texts = [text for message, text in translations.items() if "credit note" in message.lower()]
+    assert texts
+    assert [text for text in texts if "退款单" not in text] == []
+
+
 def test_number_of_locales_clients_can_load_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     languages, tags = frozenset({"en", "az"}), [name.replace("_", "-") for name in localedata.locale_identifiers()]
     locales = {str(negotiate(tag, "", languages)[1]) for tag in tags}
