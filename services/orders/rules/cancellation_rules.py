@@ -11,7 +11,7 @@ from services.contracts.states import CAPTURED_STATES, OrderEvent, OrderState, P
 from services.orders.records.orders import StockHeld
 from services.orders.rules import payment_rules, refund_rules, replacements
 from services.orders.rules.draft import EXPIRY_JOB, PAYMENT_JOB, Draft, job_subject, settle
-from services.orders.rules.fulfilment_rules import resolve_lines
+from services.orders.rules.fulfilment_rules import require_new_label, resolve_lines
 from services.shared.problems import Problem
 
 
@@ -115,6 +115,8 @@ def cancel_lines(
     if all(line.cancelled == line.quantity for line in draft.order.lines):
         raise Problem("order_state", "This would cancel every line: cancel the order instead")
     draft.set(is_handed_over=draft.order.is_handed_over and any(line.open for line in draft.order.lines))
+    if draft.order.is_due_on_delivery:  # the label states the amount to collect
+        require_new_label(draft)
     draft.add_event("order.lines_cancelled", lines=[msgspec.to_builtins(item) for item in items], reason=reason)
     due = refund_rules.grant_totals(draft).due_since(totals)
     amount = refund_rules.resolve_refund_amount(draft, due, refund_amount, needs_decision=needs_decision)

@@ -106,7 +106,7 @@ def ship(draft: Draft, items: tuple[LineItem, ...], carrier: str, tracking: str,
     number = order.shipments + 1
     draft.set(shipments=number, is_handed_over=order.is_handed_over and any(line.open for line in draft.order.lines))
     if any(line.needs_shipping for line, _ in goods):
-        _require_new_label(draft)
+        require_new_label(draft)
     now_ms = draft.now_ms
     return draft.put(Shipment(order.id, number, state, items, carrier, tracking, now_ms, now_ms))
 
@@ -135,7 +135,8 @@ def hand_over(draft: Draft, *, is_export: bool | None = None) -> None:
         draft.add_event("order.handed_over")
 
 
-def _require_new_label(draft: Draft) -> None:
+def require_new_label(draft: Draft) -> None:
+    """Preselect the order for the next shipping export, because its label is used or outdated."""
     if draft.order.is_exported:
         draft.set(is_exported=False)
 
@@ -215,7 +216,7 @@ def change_address(draft: Draft, ship_to: bytes, *, is_staff: bool = True, is_un
         raise Problem("order_state", _missing_address_advice(draft))
     draft.change_address(ship_to)
     if not is_unchanged:
-        _require_new_label(draft)
+        require_new_label(draft)
 
 
 def _erasure_deadline_passed(draft: Draft) -> bool:

@@ -106,6 +106,23 @@ async def test_export_preselects_orders_that_need_a_label(pages: Pages) -> None:
     assert (await audit(pages.store)).violations == []
 
 
+async def test_cancelled_items_need_a_new_label_only_with_cash_on_delivery(pages: Pages) -> None:
+    paid_shop = pages.paid_shop
+    staff = await pages.staff()
+    prepaid = await paid_shop.place_paid_order({"cup": 3}, ship_to=ADDRESS)
+    body = {"lines": [{"sku": "cup", "quantity": 3}], "ship_to": ADDRESS, "payment": {"provider": "cash_on_delivery"}}
+    unpaid = await paid_shop.post_ok(paid_shop.buyer, "/v1/orders", body)
+    await (await staff.open("/staff/packing/export")).wait_for_text(unpaid["number"])
+    assert '"37.50"' in (await staff.submit("export")).html
+
+    for order in (prepaid, unpaid):
+        await staff.open(f"/staff/orders/{order['id']}")
+        await staff.submit("cancel-lines", {"pieces:cup": 1, "reason": "unwanted"})
+
+    assert await preselected_ids(staff) == [unpaid["id"]]
+    assert '"25.00"' in (await staff.submit("export")).html
+
+
 async def test_export_during_an_upgrade_is_not_repeated(pages: Pages, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(migrations, "GATE_CACHE_S", 0.0)
     RELEASE_3_2._cache.clear()
