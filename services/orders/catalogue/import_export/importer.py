@@ -437,7 +437,7 @@ class Importer:
                 is_adjusted = any(0 < variant.stock_revision < adjustment.mod_revision for adjustment in adjustments)
                 is_stale = is_adjusted or variant.expected_on_shelf not in (None, max(0, totals[sku]))
             if is_stale:
-                entry.warn(variant.row, "stock_kept", record.value.decode())
+                entry.warn(variant.row, "stock_kept", sku if sku in counts else record.value.decode())
                 del target[sku]
             elif target[sku] < 0:
                 entry.warn(variant.row, "count_too_low", str(counts[sku]))

@@ -191,7 +191,8 @@ async def test_shelf_count_includes_unshipped_units_and_applies_once(store: kvst
         assert await import_count("11") == []
         await paid_shop.post_ok(paid_shop.staff, f"{path}/shipments", {"lines": [{"sku": "cup", "quantity": 1}]})
         # The export predates the shipment, although the shelf again holds 10 units.
-        assert await import_count("11") == ["stock_kept"]
+        report = await run_import(store, to_csv([row | {"Counted on the shelf": "11"}]))
+        assert [remark.value for remark in report.remarks if remark.code == "stock_kept"] == ["cup"]
         assert await paid_shop.shop.on_hand("cup") == 9
         for invalid in ("-1", "1.5", "4006381333931"):
             assert await import_count(invalid) == ["invalid_number"]
