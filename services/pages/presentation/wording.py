@@ -367,6 +367,7 @@ REFUSALS: Final = {
         "The order has changed since you opened it, so your request was not applied. Please review it and try again."
     ),
     "refund_unclear": N_("Choose one refund type: items and shipping, goodwill, or the remaining balance."),
+    "cancels_whole_order": N_("To cancel all remaining items, choose “Cancel order”."),
     "too_many_damaged": N_("Include the damaged or missing items in the quantity to cancel."),
     "precondition_failed": N_(
         "Your changes were not saved because someone else edited this page. Open it in a new tab to see their changes, "

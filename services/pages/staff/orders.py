@@ -296,9 +296,19 @@ def _lines_to_restock(visit: Visit) -> list[dict[str, Any]]:
     return lines
 
 
+async def _cancels_every_unit(visit: Visit) -> bool:
+    order = await visit.orders.get(order_path(visit), OrderBody)
+    return all(line.cancelled + visit.number(f"pieces:{line.sku}", 0) == line.quantity for line in order.lines)
+
+
 async def cancel_lines(visit: Visit) -> None:
     body = {"lines": visit.quantities(), "restocked": _lines_to_restock(visit), "reason": visit.text("reason")}
-    await visit.command(order_path(visit, "/cancel-lines"), body | _refund_amount(visit))
+    try:
+        await visit.command(order_path(visit, "/cancel-lines"), body | _refund_amount(visit))
+    except Refusal as refusal:
+        if refusal.code == "order_state" and await _cancels_every_unit(visit):
+            raise Refusal("cancels_whole_order", refusal.status) from refusal
+        raise
     visit.flash(N_("Items cancelled."))
 
 

@@ -33,6 +33,17 @@ async def test_cancelled_items_are_restocked_unless_damaged_or_lost(pages: Pages
     assert await on_hand("cup") == before + 3
 
 
+async def test_cancelling_every_item_points_to_cancel_order(pages: Pages) -> None:
+    _, staff = await open_paid_order(pages, cups=2)
+    await staff.submit("ship")
+    await staff.submit("lose-1", {"reason": "lost"})
+
+    await staff.submit("cancel-lines", {"pieces:cup": 2, "reason": "lost"}, 409)
+
+    assert "choose “Cancel order”" in staff.text("[role=alert]")
+    await staff.submit("cancel")
+
+
 async def test_forms_opened_before_the_handover_warn_first(pages: Pages) -> None:
     _, staff = await open_paid_order(pages, cups=2)
     assert "The warehouse may already" not in staff.text()
