@@ -11,7 +11,15 @@ from msgspec import Meta
 from msgspec.structs import replace
 
 import kvstore
-from services.contracts.orders import SLIPS_MAX, NoteBody, OrderListBody, PackingSlipBody, WaitsFor
+from services.contracts.orders import (
+    SLIPS_MAX,
+    ExportStatus,
+    LineItem,
+    NoteBody,
+    OrderListBody,
+    PackingSlipBody,
+    WaitsFor,
+)
 from services.contracts.shipping import EXPORT_ORDERS_MAX, EXPORT_SELECTION_MAX, NEXT_CURSOR_HEADER
 from services.orders.order.contacts import read_contacts
 from services.orders.order.order_store import OrderStore
@@ -24,7 +32,7 @@ from services.orders.rules.actions import build_packing_slip, lines_to_pack
 from services.orders.rules.draft import Draft, FullOrder
 from services.orders.staff.notes import OrderNotes
 from services.orders.staff.search import OrderSearch, StaffQuery
-from services.orders.staff.shipping_export import csv_file, exportable_lines, parcel_rows
+from services.orders.staff.shipping_export import csv_file, export_status, exportable_lines, parcel_rows
 from services.shared.api.endpoints import Access, Call, Query, get, post
 from services.shared.api.paging import Cursor
 from services.shared.api.uploads import Media
@@ -68,6 +76,7 @@ class SlipQuery(Query, frozen=True):
 class ShippingExportQuery(Query, frozen=True):
     starting_after: Cursor | None = None
     orders: Annotated[str, _order_ids(EXPORT_SELECTION_MAX)] | None = None
+    only_new: bool = False
 
 
 class BackOfficeEndpoints:
@@ -129,8 +138,8 @@ class BackOfficeEndpoints:
         need attention or cannot currently be shipped. It covers at most 1,000 orders. If there are more, send the
         `Next-Cursor` response header as `starting_after`.
 
-        Orders are exported again until they ship. To avoid duplicate labels, send as `orders` only those whose
-        `export_status` in `GET /v1/staff-orders` is `new`.
+        Orders are exported again until they ship. To avoid duplicate labels, send `only_new`, which skips an order
+        unless its `export_status` is `new`, even if two exports run concurrently. `orders` selects orders by id.
 
         Exported orders are recorded as handed over to the warehouse, and their customers are listed in the audit log.
         `HEAD` records nothing.
@@ -140,7 +149,7 @@ class BackOfficeEndpoints:
         if call.request.method == "HEAD":
             return web.Response(content_type=_CSV, charset="utf-8")
         if query.orders is not None:
-            return await self._export_selection(call, _parse_ids(query.orders))
+            return await self._export_selection(call, _parse_ids(query.orders), only_new=query.only_new)
         rows: list[list[str]] = []
         cursor, restore = query.starting_after, await read_restore(self._store)
         for _ in range(EXPORT_ORDERS_MAX // SLIPS_MAX):
@@ -151,21 +160,33 @@ class BackOfficeEndpoints:
             if not page.is_complete:
                 raise Problem("store_unavailable", "The order index is being built. Try again in a minute")
             ids = [entry.order.id for entry in page.data]
-            orders = await self._hand_over(ids, exportable_lines, restore, is_export=True)
+            orders = await self._record_export(ids, restore, only_new=query.only_new)
             rows += await parcel_rows(self._store, orders, restore)
             if (cursor := page.next_cursor) is None:
                 break
         headers = {NEXT_CURSOR_HEADER: cursor} if cursor else {}
         return web.Response(body=csv_file(rows), content_type=_CSV, charset="utf-8", headers=headers)
 
-    async def _export_selection(self, call: Call, ids: list[int]) -> web.Response:
+    async def _export_selection(self, call: Call, ids: list[int], *, only_new: bool) -> web.Response:
         rows: list[list[str]] = []
         restore = await read_restore(self._store)
         for offset in range(0, len(ids), SLIPS_MAX):
-            orders = await self._hand_over(ids[offset : offset + SLIPS_MAX], exportable_lines, restore, is_export=True)
+            orders = await self._record_export(ids[offset : offset + SLIPS_MAX], restore, only_new=only_new)
             await self._audit.record_view(call.staff, *{full_order.order.user_id for full_order in orders})
             rows += await parcel_rows(self._store, orders, restore)
         return web.Response(body=csv_file(rows), content_type=_CSV, charset="utf-8")
+
+    async def _record_export(self, ids: list[int], restore: Restore, *, only_new: bool) -> list[FullOrder]:
+        """Hand over the orders for an export, and return them. Each status is checked within its transaction."""
+        is_wanted: dict[int, bool] = {}
+
+        def select_units(full_order: FullOrder, at_ms: int, restore: Restore) -> list[LineItem]:
+            order = full_order.order
+            is_wanted[order.id] = not only_new or export_status(order) is ExportStatus.NEW
+            return exportable_lines(full_order, at_ms, restore) if is_wanted[order.id] else []
+
+        orders = await self._hand_over(ids, select_units, restore, is_export=True)
+        return [full_order for full_order in orders if is_wanted[full_order.order.id]]
 
     async def _hand_over(
         self,

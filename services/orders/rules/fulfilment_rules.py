@@ -315,6 +315,8 @@ def _reopen(draft: Draft, lost: tuple[LineItem, ...]) -> None:
         shipped, unheld, missed = line.shipped - quantity, line.unheld + quantity, line.missed + quantity
         changed_lines.append(replace(line, shipped=shipped, unheld=unheld, missed=missed))
     draft.set_lines(changed_lines)
+    if lost:  # a label for the rest of the order does not include these units
+        require_new_label(draft)
 
 
 def _undo_loss(draft: Draft, shipment: Shipment) -> None:
@@ -330,11 +332,13 @@ def _undo_loss(draft: Draft, shipment: Shipment) -> None:
 
 
 def _recover_replacement(draft: Draft, shipment: Shipment) -> None:
-    """Clear the reminder about a lost replacement. Raises `Problem` `order_state` if it was refunded instead."""
+    """Clear the reminder about a lost replacement. Raises `Problem` `order_state` if it was made up for."""
+    later_parcels = [parcel for parcel in draft.shipments.values() if parcel.number > shipment.number]
+    resent = {item.sku for parcel in later_parcels if not parcel.has_failed for item in parcel.replacements}
     replaceable = grant_totals(draft).replaceable_units()
     for item in shipment.replacements:
-        if item.quantity > replaceable[item.sku]:
-            detail = f"{item.sku} was refunded: if this parcel comes back, mark it as returned to sender"
+        if item.quantity > replaceable[item.sku] or item.sku in resent:
+            detail = f"{item.sku} was refunded or reshipped: if this parcel comes back, mark it as returned to sender"
             raise Problem("order_state", detail)
     if not any(parcel.replacements and parcel.has_failed for parcel in draft.shipments.values()):
         draft.clear_flags(_REPLACEMENT_FAILED)

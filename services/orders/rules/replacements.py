@@ -9,6 +9,7 @@ Only staff know which lamp came back, so the shop leaves the money to them:
 2. They also choose it if it would include shipping while the customer may hold an exchanged unit.
 3. Withdrawing from an exchanged unit cancels its deduction, which flags the order as `refund_incomplete`.
 4. A unit that was refunded in full cannot be replaced.
+5. Staff decide on a withdrawal from a unit that was received for 0, because its replacement may not have been sent yet.
 """
 
 from __future__ import annotations
@@ -32,6 +33,17 @@ def replaced_skus(snapshot: FullOrder | Draft) -> set[str]:
 def has_returned_replaced_goods(draft: Draft) -> bool:
     replaced = replaced_skus(draft)
     return any(line.returned for line in draft.order.lines if line.sku in replaced)
+
+
+def may_await_replacement(draft: Draft) -> bool:
+    """Return whether a unit came back without a refund, and no replacement accounts for it (rule 5)."""
+    totals = GrantTotals(draft.order, draft.grants.values())
+    exchanged = exchanged_units(draft)
+    return totals.ungranted > 0 and any(
+        line.returned and not exchanged[line.sku] and min(line.deducted, totals.remaining(line)) >= unit_price
+        for line in draft.order.lines
+        if (unit_price := line.total // line.quantity)
+    )
 
 
 def exchanged_units(snapshot: FullOrder | Draft) -> Counter[str]:

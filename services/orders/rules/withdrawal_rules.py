@@ -144,6 +144,7 @@ def _apply_or_refer(draft: Draft, withdrawal: Withdrawal, needs_staff: bool) -> 
         withdrawal.received_ms > parcel.updated_ms + _WITHDRAWAL_PERIOD_MS for parcel in draft.shipments.values()
     )
     needs_staff = needs_staff or may_be_late or draft.order.may_have_left
+    needs_staff |= not withdrawal.quantities and replacements.may_await_replacement(draft)
     if needs_staff or not draft.allows(lambda trial: _cancel_and_return(trial, withdrawal)):
         return _decide(draft, withdrawal, WithdrawalState.OPEN)
     _cancel_and_return(draft, withdrawal)

@@ -9,7 +9,7 @@ from aiohttp import web
 from markupsafe import Markup
 from msgspec.structs import replace
 
-from services.contracts.orders import SLIPS_MAX, ListedOrderBody, OrderListBody, PackingSlipBody
+from services.contracts.orders import SLIPS_MAX, ExportStatus, ListedOrderBody, OrderListBody, PackingSlipBody
 from services.contracts.shipping import EXPORT_SELECTION_MAX
 from services.contracts.shop import RestoreBody
 from services.pages.presentation.wording import N_
@@ -65,7 +65,9 @@ async def export(visit: Visit) -> web.Response:
     statuses = {str(entry.order.id): entry.export_status for entry in (await _orders_to_export(visit)).data}
     if any(statuses.get(order_id) != visit.text(f"order:{order_id}") for order_id in ids):
         raise Refusal("export_changed", 409)
-    reply = await visit.orders.send("GET", "/v1/shipping-export", parameters={"orders": ",".join(ids)}, is_large=True)
+    are_new = all(statuses[order_id] is ExportStatus.NEW for order_id in ids)
+    parameters = {"orders": ",".join(ids), "only_new": "true" if are_new else ""}
+    reply = await visit.orders.send("GET", "/v1/shipping-export", parameters=parameters, is_large=True)
     headers = {"Content-Disposition": f'attachment; filename="orders-to-ship-{visit.reader.now():%Y-%m-%d-%H%M}.csv"'}
     return web.Response(body=reply.body, content_type="text/csv", charset="utf-8", headers=headers)
 

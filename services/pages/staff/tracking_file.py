@@ -29,7 +29,8 @@ _TRACKING_COLUMN: Final = (
     r"|(sendungs|paket|tracking)(nummer|nr)|(运|快递|物流)单号"
 )
 _CARRIER_COLUMN: Final = r"carrier|trackingcompany|versanddienstleister|快递公司"
-_DAMAGED_CELL: Final = r'\A[\d.,]+[Ee]\+\d+\Z|[\ufffd"\r\n]'  # Excel rounds long numbers, as in 3.4E+17
+_NOT_ONE_NUMBER: Final = r"(?i)\A(#?n/?a|none|null|-+)\Z|[,;、\uff0c]"
+_DAMAGED_CELL: Final = r'\A(\d[.,]\d+[Ee]|[\d.,]+[Ee]\+)\d+\Z|[\ufffd"\r\n]'  # Excel rounds long numbers, as in 3.4E+17
 
 
 class Label(NamedTuple):
@@ -118,7 +119,7 @@ class TrackingFile:
             carrier = row.cell(carrier_column) or default_carrier
             is_damaged = self._is_misaligned(row) or any(re.search(_DAMAGED_CELL, cell) for cell in (tracking, carrier))
             references = set(ids) - _order_ids(tracking)  # 1234-5678-9012 may pass for an order number
-            if len(references) == 1 and not is_damaged:
+            if len(references) == 1 and not is_damaged and not re.search(_NOT_ONE_NUMBER, tracking):
                 labels.append(Label(row.number, references.pop(), carrier, tracking))
             else:
                 labels += [Label(row.number, order_id) for order_id in ids] or [Label(row.number, None)]

@@ -111,6 +111,22 @@ def test_lost_replacement_cannot_be_delivered_after_the_refund() -> None:
     assert not sale.accepts(fulfilment_rules.deliver, 2)
 
 
+def test_lost_replacement_cannot_be_delivered_after_a_second_one() -> None:
+    sale = sell_and_replace()
+    sale.apply(fulfilment_rules.mark_lost, 2, None, "")
+    sale.apply(fulfilment_rules.send_replacement, LAMP, "", "")
+    assert not sale.accepts(fulfilment_rules.deliver, 2)
+
+
+@pytest.mark.parametrize(("refund", "attention"), [(0, "withdrawal"), (9000, "")])
+def test_withdrawal_before_the_replacement_is_sent_waits_for_staff(refund: int, attention: str) -> None:
+    sale = Sale({"lamp": Item(10_000, 1, 19_000)}, shipping=490)
+    sale.deliver(lamp=1)
+    sale.receive("lamp", agreed=refund)
+    withdraw(sale)
+    assert audited_attention(sale) == attention
+
+
 def test_recovered_replacement_no_longer_asks_for_another() -> None:
     sale = sell_and_replace()
     sale.apply(fulfilment_rules.mark_lost, 2, None, "")

@@ -149,6 +149,7 @@ async def test_bad_rows_are_reported_and_nothing_ships_twice(pages: Pages, monke
         ('Ref,Name,Tracking\n{0},"Bo,T1\nebay-7,"Al",T7\n{1},Cy,T2', ["", "T2"]),
         ("Ref,Name,Tracking,Note\n{0},Doe, John,T1,\n{1},Cy,T2,", ["", "T2"]),
         ("Ref,Tracking\n{0},3.4e+17\n{1},T2", ["", "T2"]),
+        ("Ref,Tracking\n{0},N/A\n{1},T1;T2\n{2},3.40434E17", ["", "", ""]),
         ("Ref,Tracking\n{0},T1,\n{1},T2,", ["T1", "T2"]),
         ("Versandliste\n\nReferenz;Sendungsnummer\n{0};T1", ["T1"]),
         ("Ref,Tracking,Id\n{0},T1,0123abcd-{2}-0123456789ab", ["T1"]),

@@ -1,5 +1,7 @@
 from __future__ import annotations
 
+import asyncio
+
 import pytest
 
 from services.admin.audit.run import audit
@@ -121,6 +123,28 @@ async def test_cancelled_items_need_a_new_label_only_with_cash_on_delivery(pages
 
     assert await preselected_ids(staff) == [unpaid["id"]]
     assert '"25.00"' in (await staff.submit("export")).html
+    assert "replace its label" in (await staff.open(f"/staff/orders/{unpaid['id']}")).text()
+
+
+async def test_concurrent_exports_contain_an_order_once(pages: Pages) -> None:
+    order = await pages.paid_shop.place_paid_order({"cup": 1}, ship_to=ADDRESS)
+    colleagues = [await pages.staff() for _ in range(2)]
+    for staff in colleagues:
+        await (await staff.open("/staff/packing/export")).wait_for_text(order["number"])
+    await asyncio.gather(*(staff.request("POST", staff.url, data=staff.fields("export")) for staff in colleagues))
+    assert sum(staff.status == 200 and order["number"] in staff.html for staff in colleagues) == 1
+
+
+async def test_lost_parcel_outdates_the_label_for_the_rest_of_its_order(pages: Pages) -> None:
+    paid_shop = pages.paid_shop
+    order = await paid_shop.place_paid_order({"cup": 2}, ship_to=ADDRESS)
+    shipments = f"/v1/orders/{order['id']}/shipments"
+    await paid_shop.post_ok(paid_shop.staff, shipments, {"lines": [{"sku": "cup", "quantity": 1}]})
+    staff = await pages.staff()
+    await (await staff.open("/staff/packing/export")).wait_for_text(order["number"])
+    await staff.submit("export")
+    await paid_shop.post_ok(paid_shop.staff, f"{shipments}/1/lose", {"reason": "missing"})
+    assert await preselected_ids(staff) == [order["id"]]
 
 
 async def test_export_during_an_upgrade_is_not_repeated(pages: Pages, monkeypatch: pytest.MonkeyPatch) -> None:
