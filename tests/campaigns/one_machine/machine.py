@@ -97,6 +97,7 @@ class Machine:
         self._group.mkdir()
         command = ["systemd-nspawn", "--quiet", "--boot", "--register=no", "--keep-unit", "--console=passive"]
         command += ["--resolv-conf=off", f"--directory={self.root}", f"--bind={self._disks}:/mnt"]
+        command += ["--capability=CAP_NET_ADMIN"]  # for the firewall rule; it applies only to `private_network`
         enter = ["sh", "-c", 'echo 0 > "$0/cgroup.procs" && exec "$@"', str(self._group)]
         self._process = subprocess.Popen([*enter, *command], stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL)
         init_procs = self._group / "payload/init.scope/cgroup.procs"
