@@ -10,7 +10,6 @@ from markupsafe import Markup
 from msgspec.structs import replace
 
 from services.contracts.orders import SLIPS_MAX, ExportStatus, ListedOrderBody, OrderListBody, PackingSlipBody
-from services.contracts.shipping import EXPORT_SELECTION_MAX
 from services.contracts.shop import RestoreBody
 from services.pages.presentation.wording import N_
 from services.pages.serving.rendering import View
@@ -23,6 +22,7 @@ from services.pages.visitor.visit import Visit
 from services.shared.store.ids import parse_order_number
 
 _ORDERS_PER_PAGE: Final = 25
+_EXPORTS_PER_PAGE: Final = 100  # each takes about 500 bytes, and a page with its stylesheet may have 100 KB
 
 
 async def _orders_to_ship(visit: Visit, limit: int, after: str) -> OrderListBody:
@@ -40,7 +40,7 @@ async def show_packing(visit: Visit) -> View:
 async def _orders_to_export(visit: Visit) -> OrderListBody:
     entries: list[ListedOrderBody] = []
     after = visit.parameter("starting_after")
-    for _ in range(EXPORT_SELECTION_MAX // SLIPS_MAX):
+    for _ in range(_EXPORTS_PER_PAGE // SLIPS_MAX):
         page = await _orders_to_ship(visit, SLIPS_MAX, after)
         entries += [entry for entry in page.data if entry.export_status and entry.contact]
         if page.next_cursor is None:
