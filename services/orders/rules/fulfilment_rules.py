@@ -332,7 +332,7 @@ def _undo_loss(draft: Draft, shipment: Shipment) -> None:
 
 
 def _recover_replacement(draft: Draft, shipment: Shipment) -> None:
-    """Clear the reminder about a lost replacement. Raises `Problem` `order_state` if it was made up for."""
+    """Clear the reminder about a lost replacement. Raises `Problem` `order_state` after a refund or resend."""
     later_parcels = [parcel for parcel in draft.shipments.values() if parcel.number > shipment.number]
     resent = {item.sku for parcel in later_parcels if not parcel.has_failed for item in parcel.replacements}
     replaceable = grant_totals(draft).replaceable_units()

@@ -3,7 +3,7 @@
 Called buyers wait briefly for a slot (`shared/http/admission.py`), and that short wait controls the pace:
 
 1. The fewer buyers wait in the busiest process, the more numbers are called.
-2. While hardly any wait, the pace grows exponentially. This skips abandoned tickets, and fills a large shop.
+2. While hardly any wait, the pace grows exponentially, which skips abandoned tickets and uses spare capacity.
 3. If more buyers answer than a process has room for, the counter moves back. They keep their numbers.
 """
 
