@@ -11,7 +11,7 @@ suitable link is ready.
 - Waiting calls send nothing, and small status probes locate the leader instead, so an outage does not flood the cluster
   with retries. All waiting calls wake up when a link becomes ready.
 - Watches and local reads go to one node, the *replica*. The leader is chosen only if no other node is connected, or if
-  the previous replica has just failed.
+  the previous replica has just failed. The replica changes every `REPLICA_ROTATION_S`, but open watches do not move.
 - A failed link backs off before reconnecting. Nodes with a different cluster id or protocol version are not used. If
   that rules out every node, or if a node rejects the access key, waiting calls fail immediately. Later calls try again,
   in case an operator has fixed the problem.
@@ -72,6 +72,9 @@ REDIAL_AFTER_S = 1.5
 DIRECT_RETRY_INTERVAL_S = 5.0
 # How long the leader may stand in for a failed replica, in case no other node can serve reads.
 LEADER_FALLBACK_DURATION_S = 5.0
+# Without rotation, all clients would stay on the node that connected first, or that survived a rolling restart. It is
+# infrequent because moving to a partitioned or frozen node delays reads by a second or two.
+REPLICA_ROTATION_S = 30.0
 
 
 class Route(IntEnum):
@@ -330,6 +333,7 @@ class Pool:
         self._leader_term = 0
         self._replica: Link | None = None
         self._prefer_follower_at = 0.0
+        self._rotate_replica_at = loop.time() + REPLICA_ROTATION_S
         self._relay: Link | None = None
         self._retry_direct_at = 0.0  # while relaying, when to next try the leader directly
         self._advertised: set[str] = set()  # the members' advertised client addresses
@@ -357,8 +361,10 @@ class Pool:
             if self._replica is None or self._replica.state is not LinkState.READY:
                 self._replica = self._any_ready()
             if self._replica is not None:
-                if self._replica is leader and self.loop.time() >= self._prefer_follower_at:
-                    self._replica = self._any_follower() or leader
+                now = self.loop.time()
+                if now >= (self._prefer_follower_at if self._replica is leader else self._rotate_replica_at):
+                    self._replica = self._any_follower() or self._replica
+                    self._rotate_replica_at = now + REPLICA_ROTATION_S
                 return self._replica
         elif route is Route.ANY:
             link = self._any_ready()

@@ -341,6 +341,18 @@ async def test_local_reads_prefer_follower(cluster: FakeCluster) -> None:
         assert cluster.nodes[0].reads == []
 
 
+async def test_local_reads_rotate_over_followers(cluster: FakeCluster) -> None:
+    async with kvstore.connect(cluster.endpoints) as kv:
+        await kv.put(b"a", b"1")
+        pool = kv._loop_state().pool
+        await until(lambda: all(link.state is LinkState.READY for link in pool._links.values()))
+        for _ in range(2):
+            pool._rotate_replica_at = 0
+            await kv.get(b"a", level="local")
+            await kv.get(b"a", level="local")
+        assert [len(node.reads) for node in cluster.nodes] == [0, 2, 2]
+
+
 async def test_linearizable_reads_are_served_without_a_reachable_leader(cluster: FakeCluster) -> None:
     async with kvstore.connect(cluster.endpoints) as kv:
         await kv.put(b"a", b"1")
