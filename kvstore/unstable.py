@@ -4,6 +4,7 @@ Applications need only `import kvstore`. This module exists for the services in 
 together with the store. It contains:
 
 - the low-level queue that `Client.queue` is built on: `Queue`, `Worker` and the types of their jobs;
+- `max_staleness`, which moves the reads in a block to a replica;
 - helpers for TLS servers, and for the keys and revisions that the store generates;
 - the classes of objects that the client returns and that a program never constructs, such as `NodeStatus`. The
   attributes and methods that the stable API documents for these objects are stable, but the class names are not.
@@ -16,6 +17,7 @@ from kvstore.client.queue.attempts import AttemptOutcome, JobLost, JobRun
 from kvstore.client.queue.jobs import Job, ParkedJob, Queue
 from kvstore.client.queue.typed import QueueInTransaction
 from kvstore.client.queue.worker import Worker
+from kvstore.client.staleness import max_staleness
 from kvstore.client.sync import SyncQueueInTransaction, SyncTransactionCollection
 from kvstore.protocol.model import (
     RESTORED_AHEAD,
@@ -72,4 +74,5 @@ __all__ = [
     "Worker",
     "accept_tls",
     "append_key",
+    "max_staleness",
 ]

@@ -48,6 +48,7 @@ from kvstore.client.coordination.watch import Stream, Watch, WatchOptions
 from kvstore.client.queue.jobs import ATTEMPTS_MAX, JOB_BACKOFF_MAX_S, JOB_BACKOFF_MIN_S
 from kvstore.client.queue.typed import QueueLayout, TypedQueue
 from kvstore.client.sizes import RECORDS_MAX, count_sizes
+from kvstore.client.staleness import Freshness
 from kvstore.client.tracing import Traceable, Tracing
 from kvstore.client.transactions.intents import RetryState, find_changed_key
 from kvstore.client.transactions.refusals import find_rejected_key
@@ -196,6 +197,7 @@ class Client(Traceable):
         self._rng = chance
         self._last_cluster_id = ""
         self._revision = 0
+        self._freshness = Freshness()
         self._closed = False
         self._state: LoopState | None = None  # cached for the most recently used loop
         self._states: dict[asyncio.AbstractEventLoop, LoopState] = {}
@@ -378,7 +380,9 @@ class Client(Traceable):
         except TypeError as error:
             raise TypeError("compare, success and failure must be lists: compare=[kvstore.absent(key)]") from error
         if limits.is_read_only(request):
-            return expect(await self._read(request, codec.ReadLevel.LINEARIZABLE, 0, timeout, Route.ANY), TxnResult)
+            has_conditions = request.compare or Txn in map(type, request.success)
+            read = self._read if has_conditions else self._read_records
+            return expect(await read(request, codec.ReadLevel.LINEARIZABLE, 0, timeout, Route.ANY), TxnResult)
         return expect(await self._write(request, timeout), TxnResult)
 
     async def compact(self, revision: int, *, timeout: float | None = None) -> CompactResult:
@@ -611,7 +615,7 @@ class Client(Traceable):
         check_int("revision", revision)
         read_level, route = _parse_level(level)
         fallback = default_record(key, default)
-        result = await self._read(Range(key, None, 0, revision), read_level, revision, timeout, route)
+        result = await self._read_records(Range(key, None, 0, revision), read_level, revision, timeout, route)
         records = expect(result, RangeResult).records
         return records[0] if records else fallback
 
@@ -633,12 +637,13 @@ class Client(Traceable):
         while len(records) < len(raw_keys):
             reads = tuple([Range(key, None, 0, revision) for key in raw_keys[len(records) : len(records) + batch_size]])
             try:
-                result = expect(await self._read(Txn((), reads), read_level, revision, timeout, route), TxnResult)
+                response = await self._read_records(Txn((), reads), read_level, revision, timeout, route)
             except Refused as error:
                 if error.code != "result_too_large" or len(reads) == 1:
                     raise
                 batch_size = len(reads) // 2
                 continue
+            result = expect(response, TxnResult)
             records += [part.records[0] if part.records else None for part in result.ranges]
             if not result.revision:  # the store is empty, and a read at revision 0 would see later writes
                 return [None] * len(raw_keys)
@@ -687,7 +692,7 @@ class Client(Traceable):
         reverse = reverse and not count_only  # the loop below counts forwards
         request = Range(start, end, limit, revision, bool(keys_only), bool(count_only), bool(reverse), SortBy(sort))
         read_level, route = _parse_level(level)
-        result = expect(await self._read(request, read_level, revision, timeout, route), RangeResult)
+        result = expect(await self._read_records(request, read_level, revision, timeout, route), RangeResult)
         while count_only and result.more:  # large ranges are counted in parts, all at the same revision
             snapshot_revision = revision or result.revision
             rest = Range(key_after(result.records[0].key), end, 0, snapshot_revision, False, True)
@@ -788,7 +793,7 @@ class Client(Traceable):
             raise ValueError("page_records must be at least 1")
         read_level, route = _parse_level(level)
         request = Range(start, end, page_records, revision, bool(keys_only), False, bool(reverse))
-        page = expect(await self._read(request, read_level, revision, timeout, route), RangeResult)
+        page = expect(await self._read_records(request, read_level, revision, timeout, route), RangeResult)
         async with aclosing(self._iter_pages(request, page, timeout)) as pages:
             async for page in pages:
                 yield page.records
@@ -1294,6 +1299,21 @@ class Client(Traceable):
         state.sessions.submit(call)
         return call
 
+    async def _read_records(
+        self, request: Range | Txn, level: int, revision: int, timeout: float | None, route: Route
+    ) -> object:
+        """Read like `_read`, but from a replica if an enclosing `max_staleness` block allows it."""
+        if self._freshness.allows_local_read():
+            cluster_id = self._last_cluster_id
+            result = await self._read(request, codec.ReadLevel.LOCAL, revision, timeout, Route.REPLICA)
+            if cluster_id == self._last_cluster_id:  # a restored cluster's replica may lag by any amount
+                return result
+        started_at = self._freshness.now()
+        result = await self._read(request, level, revision, timeout, route)
+        if level == codec.ReadLevel.LINEARIZABLE:
+            self._freshness.confirm(started_at)
+        return result
+
     async def _read(
         self, request: model.Read, level: int, revision: int, timeout: float | None, route: Route, address: str = ""
     ) -> object:
@@ -1325,7 +1345,7 @@ class Client(Traceable):
         A committed revision is immutable, so any node that has applied it can respond without a quorum. The leader is
         preferred, because followers may lag.
         """
-        result = await self._read(request, codec.ReadLevel.LOCAL, request.revision, timeout, Route.ANY)
+        result = await self._read_records(request, codec.ReadLevel.LOCAL, request.revision, timeout, Route.ANY)
         return expect(result, RangeResult)
 
     def run_commands(
@@ -1440,6 +1460,7 @@ class Client(Traceable):
         if not previous_id or previous_id == cluster_id:
             return False
         self._revision = 0
+        self._freshness.reset()
         _log.warning(
             "cluster %s has replaced cluster %s, and this client now uses it%s",
             cluster_id,
