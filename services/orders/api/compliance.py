@@ -198,7 +198,7 @@ class ComplianceApi:
                 confirmed_count += 1
         return json_response(encode(ConfirmedPrices(confirmed_count, next_after)))
 
-    @get("/v1/shop/guarantee-notices", {200: list[str]}, reads_token=False)
+    @get("/v1/shop/guarantee-notices", {200: list[str]}, reads_token=False, allows_stale=True)
     async def list_guarantee_notices(self, call: Call) -> web.Response:
         """List the languages in which the legal guarantee notice is available"""
         return json_response(encode(await self._key_suffixes(GUARANTEE_NOTICES)))

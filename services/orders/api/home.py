@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Annotated, Any, Final
 
-from aiohttp import hdrs, web
+from aiohttp import web
 from msgspec import Meta
 from msgspec.structs import asdict, replace
 
@@ -52,15 +52,15 @@ class HomeApi:
         self._images = images
         self._audit = AuditLog(store, Service.ORDERS)
 
-    @get("/v1/shop/home", {200: HomeBody}, reads_token=False, problems=("search_not_ready",))
+    @get("/v1/shop/home", {200: HomeBody}, reads_token=False, problems=("search_not_ready",), allows_stale=True)
     async def read_home(self, call: Call) -> web.Response:
         """Read the home page
 
         The ETag covers only `settings`.
         """
         record = await self._store.get(HOME_KEY)
-        settings, is_anonymous = home_from_record(record), hdrs.AUTHORIZATION not in call.request.headers
-        featured = await self._search.featured(settings.product_ids, settings.category_ids, may_be_stale=is_anonymous)
+        settings = home_from_record(record)
+        featured = await self._search.featured(settings.product_ids, settings.category_ids)
         return json_response(encode(HomeBody(settings, *featured)), headers={"ETag": etag(revision_of(record))})
 
     @put("/v1/shop/home", {200: HomeSettings}, access=Access.ADMIN, condition=Condition.OPTIONAL)

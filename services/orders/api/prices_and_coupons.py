@@ -127,12 +127,12 @@ class PriceApi:
         self._pricing = pricing
         self._audit = AuditLog(store, Service.ORDERS)
 
-    @get("/v1/countries", {200: CountriesBody}, reads_token=False)
+    @get("/v1/countries", {200: CountriesBody}, reads_token=False, allows_stale=True)
     async def read_countries(self, call: Call) -> web.Response:
         """List the countries to which the shop sells"""
         return json_response(encode((await self._pricing.read()).tables.countries))
 
-    @get("/v1/shipping-and-payment", {200: ShippingAndPaymentBody}, reads_token=False)
+    @get("/v1/shipping-and-payment", {200: ShippingAndPaymentBody}, reads_token=False, allows_stale=True)
     async def read_shipping_and_payment(self, call: Call) -> web.Response:
         """Read the shipping rates and payment methods offered to customers"""
         tables = (await self._pricing.read()).tables

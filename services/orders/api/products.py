@@ -126,7 +126,7 @@ class ProductApi:
 
         return await call.command.run(self._store, prepare)
 
-    @get("/v1/catalogue/products/{id}", {200: ProductBody})
+    @get("/v1/catalogue/products/{id}", {200: ProductBody}, allows_stale=True)
     async def read_product(self, call: Call, id: Id) -> web.Response:
         """Read a product with its variants
 
@@ -135,14 +135,13 @@ class ProductApi:
         """
         return await self._response(call, await self._catalogue.product(id), str(id))
 
-    @get("/v1/catalogue/handles/{handle}", {200: ProductBody})
+    @get("/v1/catalogue/handles/{handle}", {200: ProductBody}, allows_stale=True)
     async def find_product(self, call: Call, handle: Handle) -> web.Response:
         """Read a product by its handle
 
         Previous handles work too, unless another product has reused them. The response contains the current handle.
         """
-        stored = await self._catalogue.by_handle(handle, may_be_stale=_is_anonymous(call))
-        return await self._response(call, stored, handle)
+        return await self._response(call, await self._catalogue.by_handle(handle), handle)
 
     @put(
         "/v1/catalogue/products/{id}",
@@ -183,7 +182,7 @@ class ProductApi:
         """
         return await self._response(call, await self._images.add(id, body, call.staff), str(id))
 
-    @get("/v1/pictures/{hash}/{size}", {200: Media(_WEBP_TYPE)})
+    @get("/v1/pictures/{hash}/{size}", {200: Media(_WEBP_TYPE)}, allows_stale=True)
     async def read_picture(self, call: Call, hash: ImageHash, size: Size) -> web.Response:
         """Read an image
 
@@ -199,7 +198,7 @@ class ProductApi:
         is_staff = is_from_staff(call)
         if stored is None or not (is_staff or _is_for_sale(stored.product)):
             raise product_not_found(name)
-        body = await self._body(stored.product, is_staff=is_staff, may_be_stale=_is_anonymous(call))
+        body = await self._body(stored.product, is_staff=is_staff)
         if not is_staff:
             await alert_if_reserved(
                 self._store, {variant.sku: 1 for variant in body.variants if variant.available == 0}
@@ -208,12 +207,10 @@ class ProductApi:
         response.headers["ETag"] = etag(stored.revision)
         return response
 
-    async def _body(self, product: Product, *, is_staff: bool, may_be_stale: bool = False) -> ProductBody:
+    async def _body(self, product: Product, *, is_staff: bool) -> ProductBody:
         visible_variants = [variant for variant in product.variants if variant.is_active or is_staff]
         keys = (manufacturer_key(product.brand), *(on_hand_key(variant.sku) for variant in visible_variants))
-        tree, (manufacturer, *levels) = await self._catalogue.categories.tree_and_records(
-            keys, may_be_stale=may_be_stale
-        )
+        tree, (manufacturer, *levels) = await self._catalogue.categories.tree_and_records(keys)
         variants = tuple(
             body_of(VariantBody, variant, available=available_units(level) if variant.is_counted else None)
             for variant, level in zip(visible_variants, levels, strict=True)
@@ -230,7 +227,7 @@ class SearchApi:
     def __init__(self, search: ProductSearch) -> None:
         self._search = search
 
-    @get("/v1/products", {200: ProductList}, problems=("search_not_ready",))
+    @get("/v1/products", {200: ProductList}, problems=("search_not_ready",), allows_stale=True)
     async def list_products(self, call: Call, query: ProductsQuery) -> web.Response:
         """List and search products
 
@@ -238,10 +235,10 @@ class SearchApi:
         variants, so a page may be short or empty even when there are more results. Continue until there is no
         `next_cursor`.
         """
-        page = await self._search.page(query, is_staff=is_from_staff(call), may_be_stale=_is_anonymous(call))
+        page = await self._search.page(query, is_staff=is_from_staff(call))
         return json_response(encode(page))
 
-    @get("/v1/catalogue/sitemap/{part}", {200: SitemapPart}, problems=("search_not_ready",))
+    @get("/v1/catalogue/sitemap/{part}", {200: SitemapPart}, problems=("search_not_ready",), allows_stale=True)
     async def read_sitemap(self, call: Call, part: Id) -> web.Response:
         """List the handles of all products for sale, for a sitemap
 
@@ -289,7 +286,7 @@ class SkuApi:
             response.headers["Location"] = f"/v1/products/{quote_segment(sku_body.sku)}"
         return response
 
-    @get("/v1/products/{sku}", {200: SkuBody, 304: None})
+    @get("/v1/products/{sku}", {200: SkuBody, 304: None}, allows_stale=True)
     async def read_sku(self, call: Call, sku: Sku) -> web.Response:
         """Read a variant by its SKU
 
@@ -344,7 +341,7 @@ class CategoryApi:
     def __init__(self, categories: Categories) -> None:
         self._categories = categories
 
-    @get("/v1/categories", {200: Page[CategoryBody]})
+    @get("/v1/categories", {200: Page[CategoryBody]}, allows_stale=True)
     async def list_categories(self, call: Call) -> web.Response:
         """List the categories
 
@@ -384,10 +381,6 @@ async def _product_categories(catalogue: Catalogue, product: Product) -> tuple[C
 
 def _is_for_sale(product: Product) -> bool:
     return product.is_active and any(variant.is_active for variant in product.variants)
-
-
-def _is_anonymous(call: Call) -> bool:
-    return "Authorization" not in call.request.headers  # check the header, because an API key may have no `Caller`
 
 
 def is_from_staff(call: Call) -> bool:

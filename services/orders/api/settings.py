@@ -219,7 +219,7 @@ class ShopApi:
         """Remove the shop's logo"""
         return await self._change_shop(call, [kvstore.Delete(LOGO_KEY)], logo="")
 
-    @get("/v1/shop/texts/{name}/{language}", {200: TextBody}, reads_token=False)
+    @get("/v1/shop/texts/{name}/{language}", {200: TextBody}, reads_token=False, allows_stale=True)
     async def read_text(self, call: Call, name: PageName, language: Language) -> web.Response:
         """Read a legal text or another page
 

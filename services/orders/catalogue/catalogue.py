@@ -56,7 +56,7 @@ from services.shared.store.audit_log import UPDATE_ATTEMPTS_MAX, AuditLog, Chang
 from services.shared.store.idempotency import Attempt, IdempotentRequest, Response
 from services.shared.store.ids import IdGenerator, now_ms
 from services.shared.store.owners import Service
-from services.shared.store.records import StaleReads, body_of, encode, read_ranges, record_of, revision_of
+from services.shared.store.records import body_of, encode, read_ranges, record_of, revision_of
 
 _CACHE_SIZE: Final = 10_000  # about 10 MB; enough for all frequently bought variants
 _HANDLE_SUFFIX_MAX: Final = 5  # duplicate names get `mug`, `mug-2` … `mug-5`, then the product id as a suffix
@@ -99,7 +99,6 @@ class Catalogue:
 
     def __init__(self, store: kvstore.Client) -> None:
         self._store = store
-        self._reads = StaleReads(store)
         self._audit = AuditLog(store, Service.ORDERS)
         self._item_cache: FIFOCache[str, StoredItem] = FIFOCache(_CACHE_SIZE)
         self._ids_by_handle: FIFOCache[str, int] = FIFOCache(_CACHE_SIZE)
@@ -110,11 +109,11 @@ class Catalogue:
         record = await self._store.get(product_key(product_id))
         return None if record is None else StoredProduct(decode_product(record.value), record.mod_revision)
 
-    async def by_handle(self, handle: str, *, may_be_stale: bool = False) -> StoredProduct | None:
+    async def by_handle(self, handle: str) -> StoredProduct | None:
         """Return the product with this handle, falling back to the handle's previous owner, or None."""
         cached_id = self._ids_by_handle.get(handle, 0)  # usually correct, which saves a second read
         keys = [handle_key(handle), former_handle_key(handle), product_key(cached_id)]
-        current, former, prefetched = await self._reads.get_many(keys, may_be_stale=may_be_stale)
+        current, former, prefetched = await self._store.get_many(keys)
         if (record := current or former) is None:
             return None
         product_id = self._ids_by_handle[handle] = int(record.value)

@@ -12,6 +12,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from typing import Final
 
 import kvstore
+from kvstore.unstable import max_staleness
 from services.contracts.catalogue.products import CategoryBody
 from services.orders.records.products import CATEGORIES, Category, category_key, decode_category
 from services.shared.problems import Problem, field_problem
@@ -19,7 +20,7 @@ from services.shared.store.audit_log import UPDATE_ATTEMPTS_MAX, AuditLog, Chang
 from services.shared.store.idempotency import Attempt, IdempotentRequest, Response
 from services.shared.store.ids import IdGenerator
 from services.shared.store.owners import Service
-from services.shared.store.records import StaleReads, encode, revision_of
+from services.shared.store.records import encode, revision_of
 
 VERSION_KEY: Final = b"orders/category-version"
 CATEGORIES_MAX: Final = 5_000  # all are cached in each process and listed in one response
@@ -97,7 +98,6 @@ class Categories:
 
     def __init__(self, store: kvstore.Client) -> None:
         self._store = store
-        self._reads = StaleReads(store)
         self._audit = AuditLog(store, Service.ORDERS)
         self._tree = Tree({}, 0)
         self._ids = IdGenerator()
@@ -107,17 +107,16 @@ class Categories:
     async def tree(self) -> Tree:
         return (await self.tree_and_records(()))[0]
 
-    async def tree_and_records(
-        self, keys: Iterable[bytes], *, may_be_stale: bool = False
-    ) -> tuple[Tree, list[kvstore.Record | None]]:
+    async def tree_and_records(self, keys: Iterable[bytes]) -> tuple[Tree, list[kvstore.Record | None]]:
         """Return the current tree and the records at `keys`, which are read together with the tree's version."""
         cached_version = self._tree.version
-        marker, *records = await self._reads.get_many([VERSION_KEY, *keys], may_be_stale=may_be_stale)
+        marker, *records = await self._store.get_many([VERSION_KEY, *keys])
         version = revision_of(marker)
         async with self._reload_lock:
             if version > self._tree.version or version < cached_version:  # the version drops after a restore
-                scan = self._store.scan(prefix=CATEGORIES, page_records=500)
-                categories = [decode_category(record.value) async for record in scan]
+                with max_staleness(0):  # writes trust the cache, so a diverged replica must not fill it
+                    scan = self._store.scan(prefix=CATEGORIES, page_records=500)
+                    categories = [decode_category(record.value) async for record in scan]
                 self._tree = Tree({category.id: category for category in categories}, version)
         return self._tree, records
 

@@ -8,6 +8,7 @@ from collections.abc import Collection
 from msgspec.structs import replace
 
 import kvstore
+from kvstore.unstable import max_staleness
 from services.contracts.catalogue.products import IMAGES_MAX
 from services.orders.catalogue.catalogue import Catalogue, product_not_found
 from services.orders.catalogue.inputs import PictureInput, to_input
@@ -16,7 +17,6 @@ from services.orders.catalogue.writes import ProductWrite, StoredProduct
 from services.orders.records.products import image_file_key
 from services.shared.problems import Problem
 from services.shared.store.audit_log import StaffRequest
-from services.shared.store.records import StaleReads
 
 
 class Images:
@@ -24,7 +24,6 @@ class Images:
 
     def __init__(self, store: kvstore.Client, catalogue: Catalogue) -> None:
         self._store = store
-        self._reads = StaleReads(store)
         self._catalogue = catalogue
         self._resize_lock = asyncio.Lock()  # one resize can take a full core and several hundred MB
 
@@ -69,6 +68,9 @@ class Images:
 
     async def file(self, image_hash: str, size: Size) -> bytes | None:
         """Return an image's WebP file, or None if no product uses the image."""
-        key = image_file_key(image_hash, size)  # a stale read may miss a recent upload
-        record = (await self._reads.get_many([key], may_be_stale=True))[0] or await self._store.get(key)
+        key = image_file_key(image_hash, size)
+        record = await self._store.get(key)
+        if record is None:
+            with max_staleness(0):  # even staff load images anonymously, and a stale read may miss their upload
+                record = await self._store.get(key)
         return None if record is None else record.value

@@ -12,6 +12,7 @@ from typing import Final, NamedTuple
 from msgspec.structs import asdict, replace
 
 import kvstore
+from kvstore.unstable import max_staleness
 from services.contracts.carts import (
     CartBody,
     CartItemBody,
@@ -30,7 +31,7 @@ from services.orders.records.products import Item, available_units, decode_item,
 from services.orders.records.stock import alert_if_reserved
 from services.shared.problems import Problem
 from services.shared.store.ids import now_ms
-from services.shared.store.records import body_of
+from services.shared.store.records import STALENESS_MAX_S, body_of
 
 _EMPTY_QUOTE: Final = QuoteBody(None, (), 0, False, None, None)
 
@@ -81,7 +82,8 @@ class Quotes:
         if not lines:
             return {}
         keys = [build_key(line.sku) for line in lines for build_key in (item_key, on_hand_key)]
-        _, records = await self._pricing.read_tables(keys, may_be_stale=may_be_stale)
+        with max_staleness(STALENESS_MAX_S if may_be_stale else 0):
+            _, records = await self._pricing.read_tables(keys)
         offers = {}
         for record, counter in zip(records[::2], records[1::2], strict=True):
             if record is not None:

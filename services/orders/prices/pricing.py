@@ -14,6 +14,7 @@ from cachetools import FIFOCache
 from msgspec import Meta
 
 import kvstore
+from kvstore.unstable import max_staleness
 from services.contracts.price_tables import COUPON_CODE_PATTERN, METHOD_ID_PATTERN, PriceTables
 from services.orders.prices.tables_and_coupons import Offer, Tables, Terms
 from services.orders.records.invoices import SETTINGS_KEY, decode_settings
@@ -30,7 +31,7 @@ from services.shared.http.client_addresses import address_bucket
 from services.shared.http.limits import Limit
 from services.shared.problems import Problem
 from services.shared.store.ids import now_ms
-from services.shared.store.records import StaleReads, revision_of
+from services.shared.store.records import revision_of
 
 Code = Annotated[
     str,
@@ -75,7 +76,6 @@ class Pricing:
 
     def __init__(self, store: kvstore.Client, clock_s: Callable[[], float] = time.monotonic) -> None:
         self._store = store
-        self._reads = StaleReads(store)
         self._base_terms = Terms(Tables(PriceTables(), 0))
         self._offers: FIFOCache[str, Terms] = FIFOCache(_CACHED_COUPONS_MAX)
         self._customer_limit = Limit("coupons", GUESSES_PER_CUSTOMER, _HOUR_S, clock_s)
@@ -111,14 +111,13 @@ class Pricing:
         self._offers[code] = Terms(tables, code, offer)
         return Terms(tables, code, offer, *(int(counter.value) if counter else 0 for counter in records[1:]))
 
-    async def read_tables(
-        self, extra_keys: Sequence[bytes], *, may_be_stale: bool = False
-    ) -> tuple[Tables, list[kvstore.Record | None]]:
-        """Return the tables and the records of `extra_keys` from the same read. See `StaleReads` for `may_be_stale`."""
+    async def read_tables(self, extra_keys: Sequence[bytes]) -> tuple[Tables, list[kvstore.Record | None]]:
+        """Return the tables and the records of `extra_keys` from the same read."""
         keys = [VERSION_KEY, *extra_keys]
-        version, *records = await self._reads.get_many(keys, may_be_stale=may_be_stale)
+        version, *records = await self._store.get_many(keys)
         if revision_of(version) != self._base_terms.tables.version:
-            stored, invoicing, version, *records = await self._store.get_many([TABLES_KEY, SETTINGS_KEY, *keys])
+            with max_staleness(0):  # orders trust the cache, so a diverged replica must not fill it
+                stored, invoicing, version, *records = await self._store.get_many([TABLES_KEY, SETTINGS_KEY, *keys])
             # A concurrent request may have refreshed the cache in the meantime.
             if revision_of(version) != self._base_terms.tables.version:
                 config = PriceTables() if stored is None else decode_tables(stored.value)

@@ -35,6 +35,7 @@ from aiohttp.hdrs import AUTHORIZATION
 from msgspec import Meta, Struct
 
 import kvstore
+from kvstore.unstable import max_staleness
 from services.shared.api.etags import check_tags, is_conditional, reject_conditions, require_match
 from services.shared.api.uploads import Upload, UploadReader
 from services.shared.auth.tokens import API_KEY_PREFIX, GUEST_TOKEN_PREFIX, Caller, Role, Scope, Tokens
@@ -48,6 +49,7 @@ from services.shared.problems import PROBLEMS, Problem, parameter_problem
 from services.shared.store.audit_log import StaffRequest
 from services.shared.store.idempotency import Idempotency, IdempotentRequest, Response
 from services.shared.store.ids import Id, parse_id
+from services.shared.store.records import STALENESS_MAX_S
 from services.shared.store.sealing import SEALED_STRING_PREFIX
 
 log = structlog.get_logger("services")
@@ -99,6 +101,8 @@ class Endpoint(Struct, frozen=True, kw_only=True):
     - `checks_token`: a bearer token is required, but the handler verifies it, because it may not be an access token.
     - `signed`: the request is authenticated by a signature over its body, which the handler reads and verifies. Only
       rejected requests count against the IP address's rate limit.
+    - `allows_stale`: for an anonymous request, the handler reads from a replica, and may miss the writes of the last
+      `STALENESS_MAX_S`. Use it only for data that is displayed, and fill shared caches under `max_staleness(0)`.
     - `upload`: the body is a file instead of JSON, and is passed to the handler as bytes.
     """
 
@@ -113,6 +117,7 @@ class Endpoint(Struct, frozen=True, kw_only=True):
     reads_token: bool = True
     checks_token: bool = False
     signed: bool = False
+    allows_stale: bool = False
     idempotent: bool = False
     condition: Condition = Condition.NONE
     problems: tuple[str, ...] = ()
@@ -133,6 +138,7 @@ class Endpoint(Struct, frozen=True, kw_only=True):
         assert not (self.idempotent and is_public and self.reads_token), (
             "a public idempotent endpoint cannot read tokens"
         )
+        assert not self.allows_stale or (is_public and self.method == "GET"), f"{path}: only public reads may be stale"
         assert not self.grants_access or self.access is Access.ADMIN, f"{path}: only admins may grant access"
         assert not self.creates or self.condition is not Condition.NONE, f"{path} must support `If-Match: *`"
         assert self.upload is None or self.access in _ALLOWED_ROLES, f"{path}: uploads must be restricted to staff"
@@ -426,7 +432,12 @@ class Api:
                 call.charge_write(call._caller.user_id, call._caller.role)
             if endpoint.idempotent:
                 call._command = self._idempotent_request(call, endpoint, arguments, body)
-            result = await handler(call, **arguments)
+            # Check the header, because there is no `Caller` if the endpoint ignores the token or the API key.
+            if endpoint.allows_stale and AUTHORIZATION not in request.headers:
+                with max_staleness(STALENESS_MAX_S):
+                    result = await handler(call, **arguments)
+            else:
+                result = await handler(call, **arguments)
             if not isinstance(result, Response):
                 return result
             if allowance is not None and not result.is_replay:

@@ -22,11 +22,12 @@ from services.shared.api.openapi_links import response_links
 from services.shared.api.uploads import OCTET_STREAM, Media
 from services.shared.auth.tokens import RECENT_SIGN_IN_S, Audience
 from services.shared.problems import PROBLEMS, ProblemBody
-from services.shared.store.records import encode
+from services.shared.store.records import STALENESS_MAX_S, encode
 
 _REF_TEMPLATE: Final = "#/components/schemas/{name}"
 _JSON_MEDIA_TYPE: Final = "application/json"
 _PROBLEM_MEDIA_TYPE: Final = "application/problem+json"
+_STALENESS_NOTE: Final = f"Without an `Authorization` header, the response may be up to {STALENESS_MAX_S:g} s old."
 _API_KEY_SCHEME: Final = {"type": "http", "scheme": "bearer", "description": "The `secret` from `POST /v1/api-keys`."}
 
 # Shown at the top of /docs. Assumes no prior knowledge.
@@ -203,7 +204,8 @@ def _operation(bound: BoundEndpoint, api: Api, schemas: _Schemas) -> dict[str, A
         operation["security"].append({"apiKey": [scope.value for scope in endpoint.scopes]})
         scopes = " and ".join(f"`{scope}`" for scope in endpoint.scopes)
         access_note = f"{access_note} Scope for API keys: {scopes}.".lstrip()
-    text = "\n\n".join(part for part in (" ".join(description.split()), access_note) if part)
+    staleness_note = _STALENESS_NOTE if endpoint.allows_stale else ""
+    text = "\n\n".join(part for part in (" ".join(description.split()), access_note, staleness_note) if part)
     if text:
         operation["description"] = text
     if endpoint.body is not None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable, Iterable, Sequence
 from functools import cache
 from operator import attrgetter
@@ -19,27 +18,6 @@ T = TypeVar("T")
 
 encode: Final = msgspec.json.Encoder().encode
 STALENESS_MAX_S: Final = 1.0  # small next to the five-second page cache, and avoids most quorum reads under load
-
-
-class StaleReads:
-    """Reads with bounded staleness.
-
-    A `local` read never returns older state than the client has already seen, even from a partitioned replica, so one
-    linearizable read every `STALENESS_MAX_S` is enough.
-    """
-
-    def __init__(self, store: kvstore.Client) -> None:
-        self._store = store
-        self._local_until_s = 0.0
-
-    async def get_many(self, keys: Iterable[bytes], *, may_be_stale: bool) -> list[kvstore.Record | None]:
-        """Fetch records. Use `may_be_stale` only for display, never for decisions. Raises `KvError`."""
-        started_at_s = time.monotonic()
-        if may_be_stale and started_at_s < self._local_until_s:
-            return await self._store.get_many(keys, level="local")
-        if records := await self._store.get_many(keys):  # an empty read does not contact the store
-            self._local_until_s = started_at_s + STALENESS_MAX_S
-        return records
 
 
 async def read_ranges(store: kvstore.Client, ranges: Sequence[kvstore.Range]) -> list[tuple[kvstore.Record, ...]]:

@@ -57,7 +57,7 @@ from services.orders.records.products import (
 from services.shared.api.paging import PageQuery, encode_cursor, key_after_cursor
 from services.shared.problems import Problem, parameter_problem
 from services.shared.store.ids import Id
-from services.shared.store.records import StaleReads, body_of, revision_of
+from services.shared.store.records import body_of, revision_of
 
 log = structlog.get_logger()
 
@@ -126,7 +126,6 @@ class ProductSearch:
 
     def __init__(self, store: kvstore.Client, categories: Categories, language: str) -> None:
         self._store = store
-        self._reads = StaleReads(store)
         self._categories = categories
         self._analyser = Analyser(language)
         self._index = SearchIndex(self._analyser)
@@ -136,13 +135,13 @@ class ProductSearch:
         self._slice_deadline_s = 0.0
         self._tree: Tree | None = None  # the tree whose names are indexed
 
-    async def page(self, query: ProductsQuery, *, is_staff: bool, may_be_stale: bool = False) -> ProductList:
+    async def page(self, query: ProductsQuery, *, is_staff: bool) -> ProductList:
         """Return a page of matching products. Customers see only active products.
 
         Raises `Problem`: `invalid_parameter` for a bad cursor, `search_not_ready`.
         """
         after = _decode_cursor(query.starting_after)
-        tree, [change_marker] = await self._categories.tree_and_records([PRODUCTS_CHANGED], may_be_stale=may_be_stale)
+        tree, [change_marker] = await self._categories.tree_and_records([PRODUCTS_CHANGED])
         is_partial = not await self._wait_for_index(query, revision_of(change_marker))
         self._index_categories(tree)
         index = self._index
@@ -153,12 +152,12 @@ class ProductSearch:
         similar_count = len(results.demoted)
         stock: Stock = {}
         if query.sold_out_last and query.q is None and query.in_stock is None:
-            results = await self._demote_sold_out(results, query, stock, may_be_stale)
+            results = await self._demote_sold_out(results, query, stock)
         ordered = index.iter_sorted(results, query.sort, after)
         candidates, has_more = _take_within_budget(
             islice(ordered, query.limit + 1) if query.in_stock is None else ordered
         )
-        await self._read_stock([entry for _, entry in candidates], stock, may_be_stale)
+        await self._read_stock([entry for _, entry in candidates], stock)
         summaries: list[ProductSummary] = []
         for position, entry in candidates:
             available, is_similar = stock[entry.id], bool(query.q) and position.relevance < 0
@@ -175,9 +174,7 @@ class ProductSearch:
         is_approximate = 0 < similar_count == len(results.slots)
         return ProductList(summaries, has_more, cursor, count, menu, is_approximate, similar_count if count else 0)
 
-    async def _demote_sold_out(
-        self, results: Results, query: ProductsQuery, stock: Stock, may_be_stale: bool
-    ) -> Results:
+    async def _demote_sold_out(self, results: Results, query: ProductsQuery, stock: Stock) -> Results:
         """Rank the sold-out products among the first `VARIANTS_READ_MAX` variants last, reading stock as needed."""
         index, after = self._index, _decode_cursor(query.starting_after)
 
@@ -186,29 +183,29 @@ class ProductSearch:
             return [entry for _, entry in _take_within_budget(islice(ordered, size))[0]]
 
         for start, size in ((after, query.limit * 5 // 4), (after, query.limit * 3), (None, None)):
-            await self._read_stock(list_entries(start, size), stock, may_be_stale)
+            await self._read_stock(list_entries(start, size), stock)
             if len(stock) == len(results.slots) or sum(units != 0 for units in stock.values()) > query.limit:
                 break
         candidate_ids = stock if after is None else (entry.id for entry in list_entries(None, None))
         return index.demote(results.slots, (product_id for product_id in candidate_ids if stock.get(product_id) == 0))
 
-    async def _read_stock(self, entries: list[Entry], stock: Stock, may_be_stale: bool) -> None:
+    async def _read_stock(self, entries: list[Entry], stock: Stock) -> None:
         entries = [entry for entry in entries if entry.id not in stock]
         keys = [on_hand_key(sku) for entry in entries for sku in entry.counted_skus or ()]
         records: list[kvstore.Record | None] = []
         for start in range(0, len(keys), VARIANTS_READ_MAX):
-            records += await self._reads.get_many(keys[start : start + VARIANTS_READ_MAX], may_be_stale=may_be_stale)
+            records += await self._store.get_many(keys[start : start + VARIANTS_READ_MAX])
         levels = iter(records)
         stock.update((entry.id, _available(entry, levels)) for entry in entries)
 
     async def featured(
-        self, product_ids: Sequence[int], category_ids: Sequence[int], *, may_be_stale: bool
+        self, product_ids: Sequence[int], category_ids: Sequence[int]
     ) -> tuple[list[ProductSummary], list[CategoryTile]]:
         """Return summaries and tiles for the home page, skipping inactive products and unknown categories.
 
         `category_ids` defaults to the first non-empty top-level categories. Products may be missing during startup.
         """
-        tree, [change_marker] = await self._categories.tree_and_records([PRODUCTS_CHANGED], may_be_stale=may_be_stale)
+        tree, [change_marker] = await self._categories.tree_and_records([PRODUCTS_CHANGED])
         if self._revision >= 0:
             await self._wait_for_revision(revision_of(change_marker))
         index, tiles = self._index, []
@@ -228,7 +225,7 @@ class ProductSearch:
                 used_images.add(cover := min(reversed(pictures), key=used_images.__contains__, default=""))
                 tiles.append(CategoryTile(category_id, tree.by_id[category_id].name, cover))
         stock: Stock = {}
-        await self._read_stock(entries, stock, may_be_stale)
+        await self._read_stock(entries, stock)
         return [body_of(ProductSummary, entry, available=stock[entry.id], is_similar=False) for entry in entries], tiles
 
     async def _wait_for_index(self, query: ProductsQuery, revision: int) -> bool:

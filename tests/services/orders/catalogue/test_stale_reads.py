@@ -2,27 +2,37 @@
 
 from __future__ import annotations
 
-from types import SimpleNamespace
+import itertools
+from collections.abc import AsyncIterator
 from typing import Any
+from unittest.mock import patch
 
 import pytest
+from msgspec.structs import replace
 
 import kvstore
+from demo.seed.load import load_prices
+from kvstore.client import staleness
+from kvstore.client.transport.pool import Route
 from kvstore.protocol.codec import ReadLevel
+from kvstore.unstable import max_staleness
+from services.orders.catalogue.categories import Categories
+from services.orders.prices.pricing import Pricing
+from services.orders.records.products import image_file_key
 from services.shared.store import records
 from tests.support.shop.shop import Shop
+from tests.support.staleness import stop_staleness_clock
 
 
 async def test_only_anonymous_reads_survive_quorum_loss_for_one_second(
     store: kvstore.Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    clock = SimpleNamespace(monotonic=lambda: 100.0)
-    monkeypatch.setattr(records, "time", clock)
+    stop_staleness_clock(monkeypatch)
     async with Shop(store, with_users=False) as shop:
         staff, customer, get = await shop.staff(), await shop.customer(), shop.orders.get
         await shop.stock(staff, "cup", 5)
         handle = (await (await get("/v1/products")).json())["data"][0]["handle"]
-        paths = ("/v1/products", f"/v1/catalogue/handles/{handle}")
+        paths = ("/v1/products", "/v1/categories", "/v1/countries", "/v1/shop/home", f"/v1/catalogue/handles/{handle}")
 
         async def statuses(headers: dict[str, str] | None = None) -> set[int]:
             return {(await get(path, headers=headers)).status for path in paths}
@@ -46,21 +56,66 @@ async def test_only_anonymous_reads_survive_quorum_loss_for_one_second(
             assert await quote_status(5) == 200
             assert await quote_status(6) == 503, "an out-of-stock quote should require a quorum"
             assert (await get("/v1/products/cup/stock")).status == 503
-            clock.monotonic = lambda: 100.0 + records.STALENESS_MAX_S
+            stop_staleness_clock(monkeypatch, records.STALENESS_MAX_S)
             assert await statuses() == {await quote_status(1)} == {503}
         assert await statuses() == {200}
 
 
-async def test_empty_read_does_not_extend_the_staleness_window(
+@pytest.fixture
+async def lagging_shop(store: kvstore.Client, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Shop]:
+    """Yield an order service whose local reads see only its initial state, in which a cup costs 1250."""
+    stop_staleness_clock(monkeypatch)
+    async with Shop(store, with_users=False) as shop:
+        await shop.stock(await shop.staff(), "cup", 5)
+        read = shop.orders_store._read
+        revision = shop.orders_store.revision
+
+        async def read_old_revision(request: Any, level: int, *args: Any) -> object:
+            if Route.REPLICA in args and isinstance(request, kvstore.Txn):
+                reads: Any = request.success
+                request = replace(request, success=tuple(replace(part, revision=revision) for part in reads))
+            elif Route.REPLICA in args:
+                request = replace(request, revision=revision)
+            return await read(request, level, *args)
+
+        monkeypatch.setattr(shop.orders_store, "_read", read_old_revision)
+        yield shop
+
+
+async def test_staff_and_orders_see_a_price_that_the_replica_lacks(
+    lagging_shop: Shop, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    api = lagging_shop.orders
+    staff = await lagging_shop.staff()
+    customer = await lagging_shop.customer()
+    await lagging_shop.stock(staff, "cup", 0, price=1500)
+    assert (await (await api.get("/v1/products/cup")).json())["price"] == 1250
+    assert (await (await api.get("/v1/products/cup", headers=staff.headers)).json())["price"] == 1500
+
+    async def order_as_quoted() -> Any:
+        items = {"lines": [{"sku": "cup", "quantity": 1}]}
+        quote = await (await api.post("/v1/quote", json=items)).json()
+        body = {**items, "expected_total": quote["total"], "expected_currency": "EUR"}
+        return await (await api.post("/v1/orders", json=body, headers=customer.command_headers())).json()
+
+    assert (await order_as_quoted())["code"] == "total_changed"
+    monkeypatch.setattr(staleness, "monotonic", itertools.count(1, records.STALENESS_MAX_S).__next__)
+    assert (await order_as_quoted())["total"] == 1500
+
+
+async def test_new_image_is_found_before_the_replica_has_it(lagging_shop: Shop) -> None:
+    image_hash = "a" * 16
+    await lagging_shop.store.put(image_file_key(image_hash, "small"), b"image")
+    assert await (await lagging_shop.orders.get(f"/v1/pictures/{image_hash}/small")).read() == b"image"
+
+
+async def test_replica_does_not_fill_the_caches_that_writes_trust(
     store: kvstore.Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    reads, levels, get_many = records.StaleReads(store), list[str](), store.get_many
-    await reads.get_many([], may_be_stale=True)
-
-    async def recording_get_many(keys: list[bytes], level: Any = "linearizable") -> list[kvstore.Record | None]:
-        levels.append(level)
-        return await get_many(keys, level=level)
-
-    monkeypatch.setattr(store, "get_many", recording_get_many)
-    await reads.get_many([b"key"], may_be_stale=True)
-    assert levels == ["linearizable"]
+    stop_staleness_clock(monkeypatch)
+    await load_prices(store)
+    await Categories(store).ensure(["Kitchen"], None)
+    for load in (Pricing(store).read, Categories(store).tree):
+        with patch.object(store, "_read", wraps=store._read) as read, max_staleness(1):
+            await load()
+        assert [call.args[1] for call in read.call_args_list] == [ReadLevel.LOCAL, ReadLevel.LINEARIZABLE]
