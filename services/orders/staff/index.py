@@ -3,7 +3,7 @@
 | key, after `orders/` | value |
 |---|---|
 | `order-index/{lowest id}` | `Block`: entries for a few hundred orders, up to the next block's lowest id |
-| `order-index-position` | `Position`: how much of the event log has been indexed |
+| `order-index-position` | `Position`: how much of the event log has been indexed, and which blocks changed recently |
 
 Rules:
 
@@ -17,6 +17,8 @@ Rules:
 6. If the position is missing or events were lost, all entries are rebuilt. Searches use the old ones in the meantime.
 7. A damaged record affects only its own order, whose entry is emptied so that it retains no personal data. The order is
    logged, the owner is alerted, and the auditor reports it.
+8. Listing the blocks makes the store read the whole index. A process therefore follows the others' writes through
+   `RecentWrites`, and lists the blocks only when it starts or has fallen too far behind.
 """
 
 from __future__ import annotations
@@ -81,7 +83,7 @@ HAS_PERSONAL_DATA: Final = 64
 _BIT_TABLES: Final = {action: bytes(bool(mark & bit) for mark in range(256)) for action, bit in ACTION_BITS.items()}
 _RETURN_ACTIONS: Final = {ReturnWait.DECISION: WaitsFor.RETURN_DECISION, ReturnWait.GOODS: WaitsFor.RETURN_GOODS}
 
-# Blocks split at twice this size. This is a trade-off: each change rewrites a block, and a search lists all block keys.
+# Blocks split at twice this size. This is a trade-off: each change rewrites a block, and a search visits every block.
 BLOCK_BYTES: Final = 24 * 1024
 _ENTRY_BYTES: Final = 16  # per-entry overhead in addition to the line
 # These keep a transaction below 1 MiB, even with the longest lines and largest blocks.
@@ -92,6 +94,7 @@ _STEPS_MAX: Final = 25  # per `catch_up`: about 5,000 new orders, or one second
 _INDEXING_INTERVAL_S: Final = 1.0
 _TIME_SLICE_S: Final = 0.005  # how long to search before yielding to other requests
 _SAMPLE_BLOCKS: Final = 8
+_RECENT_BLOCKS_MAX: Final = 200  # about 40,000 orders; adds 6 KB to each step, which is small next to a block
 
 log = structlog.get_logger("services.orders")
 
@@ -104,16 +107,38 @@ class Block(Struct, frozen=True, tag_field="v", tag=1):
     text: Personal[str]
 
 
+class RecentWrites(Struct, frozen=True):
+    """Every block written after the revision `since`, by lowest id.
+
+    `latest` were written together with the position, so they have its revision. `earlier` holds (lowest id, revision)
+    for the others, oldest first.
+    """
+
+    since: int
+    earlier: list[tuple[int, int]]
+    latest: list[int]
+
+    def revisions(self, position_revision: int) -> dict[int, int]:
+        return dict(self.earlier) | dict.fromkeys(self.latest, position_revision)
+
+    def followed_by(self, lowest_ids: Collection[int], position_revision: int) -> RecentWrites:
+        """Return the value for the next position, which is written together with these blocks."""
+        earlier = [(id_, rev) for id_, rev in self.revisions(position_revision).items() if id_ not in lowest_ids]
+        since = max((revision for _, revision in earlier[:-_RECENT_BLOCKS_MAX]), default=self.since)
+        return RecentWrites(since, earlier[-_RECENT_BLOCKS_MAX:], list(lowest_ids))
+
+
 class Position(Struct, frozen=True, tag_field="v", tag=1):
     """Indexing progress.
 
     `event` is the key of the last indexed log record, without the log's prefix. During a rebuild, `next_order` is the
-    order key to resume from. `form` is the index format version.
+    order key to resume from. `form` is the index format version. `recent` is None if 3.1.0 wrote the position.
     """
 
     event: str
     next_order: str
     form: int
+    recent: RecentWrites | None = None
 
 
 decode_position: Final = msgspec.json.Decoder(Position).decode
@@ -206,6 +231,7 @@ class OrderIndex:
         self._lock = asyncio.Lock()
         self._listed_revision = -1  # the position revision at which `_revisions` is valid
         self._revisions: dict[int, int] = {}  # block revisions by lowest id
+        self._lowest_ids = [0]  # sorted; includes the first block even before it is written
         self._cache: dict[int, _CachedBlock] = {}
 
     async def catch_up(self) -> bool:
@@ -242,10 +268,23 @@ class OrderIndex:
     async def _list_blocks(self, position: kvstore.RangeResult) -> None:
         """Refresh `_revisions` as of the revision at which `position` was read."""
         revision = revision_of(record_of(position))
-        if revision != self._listed_revision or not revision:  # a missing position says nothing about the blocks
-            records = self._store.scan(prefix=BLOCKS, revision=position.revision, keys_only=True)
-            self._revisions = {int(record.key[len(BLOCKS) :]): record.mod_revision async for record in records}
-            self._listed_revision = revision
+        if revision and revision == self._listed_revision:  # a missing position says nothing about the blocks
+            return
+        recent = _recent_writes(position)
+        if recent is not None and recent.since <= self._listed_revision < revision:
+            self._update_blocks(recent.revisions(revision), revision)
+            return
+        records = self._store.scan(prefix=BLOCKS, revision=position.revision, keys_only=True)
+        self._revisions = {int(record.key[len(BLOCKS) :]): record.mod_revision async for record in records}
+        self._lowest_ids = sorted({0, *self._revisions})
+        self._listed_revision = revision
+
+    def _update_blocks(self, revisions: Mapping[int, int], position_revision: int) -> None:
+        for lowest_id in revisions:
+            if lowest_id != 0 and lowest_id not in self._revisions:
+                bisect.insort(self._lowest_ids, lowest_id)
+        self._revisions.update(revisions)
+        self._listed_revision = position_revision
 
     async def _load(self) -> None:
         position = await self._store.range(POSITION_KEY)
@@ -301,13 +340,12 @@ class OrderIndex:
     ) -> Position | None:
         """Index one batch of orders. Return the new position, or None if another process won the race."""
         await self._list_blocks(position_read)
-        lowest_ids = sorted({0, *self._revisions})
         block_ids: dict[int, int] = {}  # by order id
         touched_blocks: set[int] = set()
         for next_position, ids in await self._next_orders(position, rebuild_start, position_read.revision):
             position = next_position
             for order_id in ids:
-                block_ids[order_id] = lowest_ids[bisect.bisect(lowest_ids, order_id) - 1]
+                block_ids[order_id] = self._lowest_ids[bisect.bisect(self._lowest_ids, order_id) - 1]
                 touched_blocks.add(block_ids[order_id])
             if len(block_ids) >= _ORDERS_PER_STEP or len(touched_blocks) >= _BLOCKS_PER_STEP:
                 break
@@ -320,14 +358,15 @@ class OrderIndex:
             if not changes[block_id].items() <= before.items():
                 for lowest_id, part in _split(block_id, before | changes[block_id]).items():
                     encoded_blocks[lowest_id] = await self._personal_data.encode(part, SHOP)
+        recent = _recent_writes(position_read) or RecentWrites(position_read.revision, [], [])
+        position = replace(position, recent=recent.followed_by(encoded_blocks, self._listed_revision))
         puts: list[kvstore.Operation] = [kvstore.Put(block_key(id_), value) for id_, value in encoded_blocks.items()]
         # Use the reserve, so that erased data leaves the index even when the store is full.
         puts += [kvstore.Put(POSITION_KEY, encode(position)), use_reserve(Service.ORDERS)]
         result = await self._store.txn([kvstore.unchanged(POSITION_KEY, self._listed_revision)], puts)
         if not result.succeeded:
             return None
-        self._revisions |= dict.fromkeys(encoded_blocks, result.revision)
-        self._listed_revision = result.revision
+        self._update_blocks(dict.fromkeys(encoded_blocks, result.revision), result.revision)
         return position
 
     async def _next_orders(
@@ -336,7 +375,7 @@ class OrderIndex:
         """Return the next orders to index in small groups, each with the position that follows it."""
         if position.next_order:
             start, end = position.next_order.encode(), kvstore.prefix_end(_ORDERS)
-            page = await self._store.range(start, end, limit=_ORDERS_PER_STEP, revision=revision, keys_only=True)
+            page = await self._store.range(start, end, limit=_ORDERS_PER_STEP, keys_only=True)
             ids = [int(record.key[len(_ORDERS) :]) for record in page.records]
             steps: list[tuple[Position, Collection[int]]] = [
                 (replace(position, next_order=f"{order_key(order_id).decode()}\0"), (order_id,)) for order_id in ids
@@ -425,6 +464,14 @@ def _pending_actions(order: Order) -> Iterable[WaitsFor]:
         yield WaitsFor.SHIPMENT
     if order.shipments and any(line.shipped > line.delivered for line in order.lines):
         yield WaitsFor.DELIVERY
+
+
+def _recent_writes(position: kvstore.RangeResult) -> RecentWrites | None:
+    """Return the position's recent writes, or None if they are unknown or a restore may have undone later ones."""
+    record = record_of(position)
+    if record is None or position.is_from_backup(record):
+        return None
+    return decode_position(record.value).recent
 
 
 def _event_position(event: kvstore.Record) -> str:

@@ -19,6 +19,7 @@ HARMLESS: Final[dict[str, str]] = {
     "key.orders/buyer-queue/counters": "3.1.0 has a waiting room of its own, and never reads these records.",
     "key.orders/buyer-queue/used/": "3.1.0 has a waiting room of its own, and never reads these records.",
     "shared.queue.counters.Counters": "It is stored only under orders/buyer-queue/.",
+    "orders.staff.index.Position.recent": "3.1.0 drops it, and readers then list all blocks, as 3.1.0 does.",
     "key.*migration/approved/": "It is written only together with a position that makes 3.1.0 stop itself.",
     "pages.visitor.cookie.Memory.cart_copy": "3.1.0 drops this copy, and the next read of the cart restores it.",
     "pages.visitor.cookie.Memory.paid_order": "3.1.0 drops it, which only lowers a page's priority during a flood.",

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import re
+from contextlib import AsyncExitStack
 from functools import partial
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 from urllib.parse import quote
 
 import msgspec
@@ -32,6 +34,7 @@ from tests.services.orders.test_delivery_addresses import order_path, parcel, ru
 from tests.services.test_between_services import restore_backup
 from tests.support.shop.paid_shop import ADDRESS, PaidShop
 from tests.support.shop.shop import problem
+from tests.support.stores import embedded_store
 
 
 async def write_orders(store: kvstore.Client, ids: range) -> None:
@@ -74,6 +77,55 @@ async def test_processes_share_the_work_and_recover_from_lost_events(
     await store.delete(POSITION_KEY)
     monkeypatch.setattr(index, "_STEPS_MAX", 1)
     assert not (await first.snapshot()).is_complete
+
+
+async def indexed_ids(order_index: OrderIndex) -> list[int]:
+    return await (await order_index.snapshot()).find("smith", None, range(ID_MAX), 999, oldest_first=True)
+
+
+async def test_processes_that_take_turns_list_the_blocks_only_once(
+    store: kvstore.Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(index, "BLOCK_BYTES", 200)
+    monkeypatch.setattr(index, "_ORDERS_PER_STEP", 5)
+    monkeypatch.setattr(index, "_STEPS_MAX", 1)
+    await write_orders(store, range(100, 160))
+    worker = OrderIndex(store)
+    reader = OrderIndex(store)
+    with patch.object(type(store), "scan", side_effect=store.scan) as scan:
+        while not await worker.catch_up():
+            await store.compact((await store.put(b"sale", b"")).revision)
+            await reader.snapshot()
+        await write_orders(store, range(160, 162))
+        assert await indexed_ids(worker) == await indexed_ids(reader) == list(range(100, 162))
+    assert scan.call_count == 2
+
+
+@pytest.mark.parametrize("cause", ["many_writes", "last_release", "restore"])
+async def test_reader_notices_changes_that_the_position_does_not_list(
+    store: kvstore.Client, monkeypatch: pytest.MonkeyPatch, tmp_path: Path, cause: str
+) -> None:
+    monkeypatch.setattr(index, "BLOCK_BYTES", 200)
+    monkeypatch.setattr(index, "_RECENT_BLOCKS_MAX", 1 if cause == "many_writes" else 99)
+    reader = OrderIndex(store)
+    await write_orders(store, range(100, 120))
+    await reader.snapshot()
+    await store.backup(tmp_path / "backup")
+    await write_orders(store, range(120, 140))
+    await OrderIndex(store).catch_up()
+    async with AsyncExitStack() as stack:
+        if cause == "last_release":
+            (record,) = (await store.range(POSITION_KEY)).records
+            position = msgspec.json.decode(record.value)
+            del position["recent"]
+            await store.put(POSITION_KEY, msgspec.json.encode(position))
+        elif cause == "restore":
+            await reader.snapshot()
+            store = await stack.enter_async_context(embedded_store(await restore_backup(tmp_path / "backup")))
+            monkeypatch.setattr(reader, "_store", store)
+        await write_orders(store, range(99, 100))
+        expected_ids = list(range(99, 120 if cause == "restore" else 140))
+        assert await indexed_ids(OrderIndex(store)) == await indexed_ids(reader) == expected_ids
 
 
 async def test_damaged_record_does_not_hide_other_orders_to_pack(store: kvstore.Client) -> None:
