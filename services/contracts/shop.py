@@ -209,6 +209,7 @@ class RestoreBody(Struct, frozen=True):
     """The restores awaiting confirmation by an admin. `orders` or `accounts` is null if that service has none.
 
     `are_payments_listed` is true once the providers have been searched for unknown payments after the latest restore.
+    `orders_checked` is null unless a confirmation is continuing in the background, and then shows its progress.
     """
 
     is_open: bool
@@ -216,6 +217,7 @@ class RestoreBody(Struct, frozen=True):
     orders: LostBody | None
     accounts: LostBody | None
     are_payments_listed: bool
+    orders_checked: int | None = None
 
 
 class UnknownPaymentBody(Struct, frozen=True):

@@ -45,6 +45,7 @@ from services.orders.checkout.carts import Carts
 from services.orders.checkout.placement import OrderPlacement
 from services.orders.emails.follower import NotificationFollower
 from services.orders.emails.sending import OrderEmails
+from services.orders.fulfilment.restore_confirmation import finish_confirmations
 from services.orders.migrations import MIGRATIONS
 from services.orders.order.contacts import verify_guest
 from services.orders.order.order_store import OrderStore
@@ -208,6 +209,7 @@ def create_app(
     app.cleanup_ctx.append(partial(check_keys_on_startup, store, Service.ORDERS))
     app.cleanup_ctx.append(partial(migration_context, store, MIGRATIONS))
     app.cleanup_ctx.append(background_task(partial(watch_for_restores, store)))
+    app.cleanup_ctx.append(background_task(partial(finish_confirmations, store)))
     app.cleanup_ctx.append(background_task(partial(watch_backups, store)))
     app.cleanup_ctx.append(background_task(partial(watch_alarms, store, Service.ORDERS, put_store_alert)))
     app.cleanup_ctx.append(background_task(partial(keep_unlocked, store, Service.ORDERS, read_restore)))

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import Final
 
+from aiohttp import web
+
 from services.contracts.orders import OrderListBody
 from services.contracts.shop import RestoreBody, UnknownPaymentBody
 from services.pages.presentation.wording import N_
@@ -14,11 +16,16 @@ from services.pages.visitor.visit import Visit
 from services.shared.api import paging
 
 _PAGE_SIZE: Final = 50
+_REFRESH_INTERVAL_S: Final = 3
 
 
-async def show_restore(visit: Visit) -> View:
+async def show_restore(visit: Visit) -> View | web.Response:
     get, orders = visit.orders.get, None
     restore = await get("/v1/restore", RestoreBody)
+    if restore.orders_checked is not None and visit.refusal is None:
+        response = View("staff/restore_progress.html", restore=restore).response(visit)
+        response.headers["Refresh"] = str(_REFRESH_INTERVAL_S)
+        return response
     payments = await get(
         "/v1/unknown-payments", paging.Page[UnknownPaymentBody], limit=_PAGE_SIZE,
         starting_after=visit.parameter("payments_after"),
@@ -37,7 +44,9 @@ async def record_parcel(visit: Visit) -> None:
 
 
 async def confirm(visit: Visit) -> str:
-    await visit.command("/v1/restore/confirm", {"noticed_at": visit.text("noticed_at")})
+    reply = await visit.command("/v1/restore/confirm", {"noticed_at": visit.text("noticed_at")})
+    if reply.decoded(RestoreBody).is_open:
+        return "/staff/restore?confirmed=1"
     visit.flash(N_("Shipping has resumed."))
     return "/staff/packing"
 

@@ -20,6 +20,8 @@ HARMLESS: Final[dict[str, str]] = {
     "key.orders/buyer-queue/used/": "3.1.0 has a waiting room of its own, and never reads these records.",
     "shared.queue.counters.Counters": "It is stored only under orders/buyer-queue/.",
     "orders.staff.index.Position.recent": "3.1.0 drops it, and readers then list all blocks, as 3.1.0 does.",
+    "key.orders/restore-confirmation": "3.1.0 never reads it, and sees an open restore until all orders are marked.",
+    "orders.fulfilment.restore_confirmation.Confirmation": "It is stored only in orders/restore-confirmation.",
     "key.*migration/approved/": "It is written only together with a position that makes 3.1.0 stop itself.",
     "pages.visitor.cookie.Memory.cart_copy": "3.1.0 drops this copy, and the next read of the cart restores it.",
     "pages.visitor.cookie.Memory.paid_order": "3.1.0 drops it, which only lowers a page's priority during a flood.",

@@ -16,14 +16,16 @@ from services.admin.audit.run import audit
 from services.orders.emails import sending
 from services.orders.payments.inbox import Inbox
 from services.orders.providers.provider import News, WebhookEvent
-from services.orders.records.orders import UNREPORTED_ERASURES
-from services.orders.records.restores import RESTORE_KEY, read_restore
+from services.orders.records.orders import UNREPORTED_ERASURES, decode_order
+from services.orders.records.restores import RESTORE_KEY, LostInterval, Restore, read_restore
 from services.shared.auth.tokens import Role
 from services.shared.store.ids import now_ms, parse_timestamp
 from services.shared.store.owners import Service
 from services.shared.store.personal_data import personal_data
+from services.shared.store.records import encode
 from services.shared.work import jobs
 from tests.services.orders.fulfilment.test_holds import SALE, assert_held, guest_order, ids_to_pack, place_paid_order
+from tests.services.orders.staff.test_index import write_orders
 from tests.services.test_between_services import restore_backup
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import until
@@ -135,6 +137,17 @@ async def test_nothing_ships_or_expires_until_an_admin_confirms_the_restore(tmp_
         await paid_shop.post_ok(paid_shop.staff, f"/v1/orders/{unshipped['id']}/shipments", {})
         await paid_shop.stop_workers()
         assert (await audit(store)).violations == []
+
+
+async def test_confirmation_marks_many_orders_in_one_write(paid_shop: PaidShop) -> None:
+    store = paid_shop.shop.store
+    await write_orders(store, range(1, 51))
+    lost = LostInterval(0, now_ms())
+    await store.put(RESTORE_KEY, encode(Restore(orders=lost, orders_ms=lost.until_ms)))
+    await confirm_restore(paid_shop, await paid_shop.shop.admin())
+    records = (await store.range(prefix=b"orders/order/")).records
+    assert all(decode_order(record.value).is_handover_unknown for record in records)
+    assert len({record.mod_revision for record in records}) == 1
 
 
 async def test_refund_is_not_paid_twice_if_restore_loses_its_retry(tmp_path: Path, cheap_hashes: None) -> None:

@@ -1,10 +1,12 @@
 from __future__ import annotations
 
 import asyncio
+from unittest.mock import AsyncMock
 
 import pytest
 
 from services.admin.audit.run import audit
+from services.orders.fulfilment.restore_confirmation import advance_confirmation
 from services.orders.migrations import MIGRATIONS
 from services.orders.records.orders import order_key
 from services.orders.records.releases import RELEASE_3_2
@@ -74,6 +76,23 @@ async def test_admin_reviews_unshipped_orders_after_restore(pages: Pages) -> Non
     assert admin.text("#to-pack a") == unshipped["number"]
     await (await admin.open(f"/staff/orders/{uncertain['id']}")).submit("release")
     assert "ship" in admin.forms()
+
+
+async def test_long_confirmation_of_a_restore_shows_progress(pages: Pages, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("services.orders.api.restore._MARKING_TIME_S", 0)
+    # Suspend the service's own task, so that the test decides when the work finishes.
+    monkeypatch.setattr(
+        "services.orders.fulfilment.restore_confirmation.advance_confirmation", AsyncMock(return_value=False)
+    )
+    admin = await pages.staff(Role.ADMIN)
+    lost = LostInterval(0, now_ms())
+    await pages.store.put(RESTORE_KEY, encode(Restore(orders=lost, orders_ms=lost.until_ms)))
+    await (await admin.open("/staff/restore")).submit("confirm")
+    assert "Orders checked so far: 0" in admin.text("#progress")
+    assert "Shipping has resumed" not in admin.text("main")
+    while await advance_confirmation(pages.store):
+        pass
+    assert "Shipping has resumed" in (await admin.open("/staff/restore?confirmed=1")).text("main")
 
 
 async def preselected_ids(staff: Visitor) -> list[int]:

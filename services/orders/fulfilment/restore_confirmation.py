@@ -1,0 +1,140 @@
+"""Completes an admin's confirmation of a restore (`records/restores.py`), however many orders are open.
+
+Every open order from the backup must get `is_handover_unknown` before the restore is closed, or its customer could
+cancel a parcel that has left. This includes unpaid orders, because the restore may have lost their payment too.
+
+The admin's request marks orders for a few seconds. If some remain, it stores a `Confirmation`, which any process of the
+order service continues. This is not a job, because workers of 3.1.0 would dead-letter it.
+
+Rules:
+
+1. The restore stays open until the last order is marked.
+2. Marking is idempotent and precedes the write of its progress, so a crash or a second process only repeats a page.
+3. A confirmation covers only the lost periods that the admin saw. Another restore discards it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from functools import partial
+from typing import Final
+
+import msgspec
+import structlog
+from msgspec import Struct
+from msgspec.structs import replace
+
+import kvstore
+from services.contracts.states import OrderState
+from services.orders.records.damage import decode_intact
+from services.orders.records.id_indexes import order_id_at, state_index_prefixes
+from services.orders.records.orders import decode_order, order_key
+from services.orders.records.releases import upgrade_order
+from services.orders.records.restores import RESTORE_KEY, LostInterval, Restore, read_stored_restore
+from services.shared.store.records import encode, revision_of
+
+CONFIRMATION_KEY: Final = b"orders/restore-confirmation"
+# Unpaid orders come first, so that an order paid during the scan is not missed.
+_INDEXES: Final = state_index_prefixes((OrderState.PENDING_PAYMENT, OrderState.CONFIRMED))
+_PAGE_SIZE: Final = 100  # a larger transaction would conflict with other changes more often
+_WRITE_BYTES_MAX: Final = 512 * 1024  # even with one more order of the largest size, a transaction stays below 1 MiB
+_POLL_INTERVAL_S: Final = 5.0  # an admin may be waiting, but there is almost never anything to do
+
+log = structlog.get_logger("services.orders")
+
+
+class Confirmation(Struct, frozen=True, tag_field="v", tag=1):
+    """The lost periods that an admin has confirmed, and the progress of the scan of open orders.
+
+    The scan has finished `indexes_done` state indexes, and resumes after the position `after` in the next one.
+    """
+
+    orders: LostInterval | None
+    accounts: LostInterval | None
+    confirmed_ms: int
+    indexes_done: int = 0
+    after: str = ""
+    orders_checked: int = 0
+
+    @property
+    def is_complete(self) -> bool:
+        return self.orders is None or self.indexes_done >= len(_INDEXES)
+
+    def apply_to(self, restore: Restore) -> Restore:
+        """Return the restore, closed if all its orders are marked."""
+        if not self.is_complete:
+            return restore
+        return replace(restore, orders=None, accounts=None, confirmed_ms=self.confirmed_ms)
+
+    def writes(self, restore: Restore) -> list[kvstore.Operation]:
+        """Return the writes that save the progress or close the restore. They require that `restore` is unchanged."""
+        if not self.is_complete:
+            return [kvstore.Put(CONFIRMATION_KEY, encode(self))]
+        return [kvstore.Put(RESTORE_KEY, encode(self.apply_to(restore))), kvstore.Delete(CONFIRMATION_KEY)]
+
+
+_decode_confirmation: Final = msgspec.json.Decoder(Confirmation).decode
+
+
+async def read_confirmation(store: kvstore.Client, restore: Restore) -> tuple[Confirmation | None, kvstore.Compare]:
+    """Return this restore's unfinished confirmation, if any, and a comparison that fails if the record changes."""
+    record = await store.get(CONFIRMATION_KEY)
+    unchanged = kvstore.unchanged(CONFIRMATION_KEY, revision_of(record))
+    for confirmation in await decode_intact(store, [record], _decode_confirmation):
+        if (confirmation.orders, confirmation.accounts) == (restore.orders, restore.accounts):
+            return confirmation, unchanged
+    return None, unchanged
+
+
+async def mark_next_page(store: kvstore.Client, restore: Restore, confirmation: Confirmation) -> Confirmation:
+    """Mark the next open orders, and return the new progress without storing it. Raises `KvError`."""
+    index = _INDEXES[confirmation.indexes_done]
+    start = kvstore.key_after(index + confirmation.after.encode())
+    page = await store.range(start, kvstore.prefix_end(index), limit=_PAGE_SIZE, keys_only=True)
+    positions = [record.key.removeprefix(index) for record in page.records]
+    ids = [order_id for order_id in map(order_id_at, positions) if restore.is_in_doubt(order_id)]
+    confirmation = replace(confirmation, orders_checked=confirmation.orders_checked + len(ids))
+    while ids:
+        ids = await store.run_transaction(partial(_mark_orders, store, ids))
+    if page.more:
+        return replace(confirmation, after=positions[-1].decode())
+    return replace(confirmation, indexes_done=confirmation.indexes_done + 1, after="")
+
+
+async def _mark_orders(store: kvstore.Client, ids: Sequence[int], txn: kvstore.Transaction) -> list[int]:
+    """Mark as many orders as fit in the transaction, and return the ids of the rest."""
+    records = await txn.get_many([order_key(order_id) for order_id in ids])
+    remaining_ids = []
+    size_bytes = 0
+    for order in await decode_intact(store, records, decode_order):
+        if size_bytes >= _WRITE_BYTES_MAX:
+            remaining_ids.append(order.id)
+        elif not order.is_handover_unknown:
+            value = encode(replace(await upgrade_order(store, order), is_handover_unknown=True))
+            txn.put(order_key(order.id), value)
+            size_bytes += len(value)
+    return remaining_ids
+
+
+async def advance_confirmation(store: kvstore.Client) -> bool:
+    """Continue or discard the stored confirmation. Return False if there is none, or another process was faster."""
+    if await store.get(CONFIRMATION_KEY) is None:
+        return False
+    restore, restore_unchanged = await read_stored_restore(store)
+    confirmation, unchanged = await read_confirmation(store, restore)
+    writes: list[kvstore.Operation] = [kvstore.Delete(CONFIRMATION_KEY)]
+    if confirmation is not None:
+        writes = (await mark_next_page(store, restore, confirmation)).writes(restore)
+    return (await store.txn([restore_unchanged, unchanged], writes)).succeeded
+
+
+async def finish_confirmations(store: kvstore.Client) -> None:
+    """Complete each confirmation that its request left unfinished. Runs until cancelled."""
+    while True:
+        await asyncio.sleep(_POLL_INTERVAL_S)
+        try:
+            while await advance_confirmation(store):
+                pass
+        except kvstore.KvError as error:
+            log.warning("cannot check or continue the confirmation of a restore; will retry", code=error.code)
