@@ -1,7 +1,7 @@
 """Runs all audit checks and builds the report.
 
-The auditor reads each service's store at a fixed revision. If that revision is compacted during the audit, it restarts
-at a newer one.
+The auditor reads each service's store at a fixed revision. If that revision is compacted early in the audit, it
+restarts at a newer one.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from services.admin.audit.plaintext import check_encrypted
 from services.admin.audit.recorded_changes import check_recorded_changes
 from services.admin.audit.shop import check_shop
 from services.admin.audit.staff_index import check_staff_index
-from services.admin.audit.view import Progress, View
+from services.admin.audit.view import EXPIRED_REVISION_ADVICE, Progress, View
 from services.orders.migrations import MIGRATIONS as ORDER_MIGRATIONS
 from services.orders.payments.declines import DECLINED_CARDS
 from services.orders.providers.provider import Books
@@ -51,6 +51,9 @@ from services.users.migrations import MIGRATIONS as USER_MIGRATIONS
 
 # Three compactions in a row mean that the store retains too little history for its size.
 ATTEMPTS_MAX: Final = 3
+# An early compaction may be a single `kvstore compact`, and restarting costs little. A later one suggests that the
+# audit outlasts the history, as the next attempt would.
+RESTART_WITHIN_S: Final = 60.0
 _SCANNED_PREFIXES: Final = (
     orders.ORDERS, ADDRESSES, NOTES, *(prefix for prefix, _ in orders.PARTS.values()),
     order_indexes.STATES, order_indexes.USERS, order_indexes.ATTENTION, order_indexes.OPEN_RETURNS,
@@ -111,13 +114,15 @@ async def audit(
                 progress,
                 declined_cards,
             )
-        except kvstore.Refused as error:
-            if error.code != "revision_compacted":
-                raise
+        except kvstore.RevisionCompacted:
+            if time.monotonic() - started_at >= RESTART_WITHIN_S:
+                break
         else:
             duration_s = round(time.monotonic() - started_at, 3)
             return msgspec.structs.replace(report, runs=attempt, duration_s=duration_s)
-    raise CannotAudit(f"the audited revision was compacted {ATTEMPTS_MAX} times: increase --history-age on the nodes")
+    raise CannotAudit(
+        f"the audited revision left the store's history before the audit ended. {EXPIRED_REVISION_ADVICE}"
+    )
 
 
 async def _run(

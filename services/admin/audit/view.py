@@ -18,11 +18,12 @@ from services.shared.store.records import read_ranges
 KEYS_PER_READ: Final = 40
 SCAN_PAGE_SIZE: Final = 500
 
-# A store without writes never compacts its latest revision. No option raises the limit on log entries.
+# Leases expire in a copy too, so its history also ages. A command that used the services' cluster file would pin them
+# to the copy. No option raises the limit on log entries.
 EXPIRED_REVISION_ADVICE: Final = (
-    "Run the command on a copy of the store that is restored from a backup and receives no writes, or keep a longer "
-    "history by restarting every node with a larger --history-age and --history-size. The history never covers more "
-    "than a million log entries, so a very busy shop needs the copy."
+    "Keep a longer history by restarting every node with a larger --history-age and --history-size (it never exceeds "
+    "a million log entries). Or restore a backup to a separate node, start it with --history-age=86400, and run the "
+    "command on that copy with KVSTORE_CLUSTER_FILE=none."
 )
 
 UNREADABLE: Final = declare("unreadable", "Every record can be decoded as the type that its key implies.")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import msgspec
@@ -133,6 +134,24 @@ async def test_audit_restarts_at_newer_revision_after_compaction(
     else:
         report = await audit(damaged_shop.store)
         assert (report.is_clean, report.runs) == (True, compaction_count + 1)
+
+
+async def test_audit_that_outlasts_the_history_gives_advice_instead_of_restarting(
+    damaged_shop: DamagedShop, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    read_jobs = run.missing_jobs.read_jobs
+    revisions: list[int] = []
+
+    async def compact_then_read(view: Any) -> Any:
+        revisions.append(view.revision)
+        await damaged_shop.store.compact((await damaged_shop.store.put(b"other", b"")).revision)
+        return await read_jobs(view)
+
+    monkeypatch.setattr(run.missing_jobs, "read_jobs", compact_then_read)
+    monkeypatch.setattr(run, "time", SimpleNamespace(monotonic=lambda: 3600.0 * len(revisions)))
+    with pytest.raises(CannotAudit, match=r"--history-size.*restore a backup"):
+        await audit(damaged_shop.store)
+    assert len(revisions) == 1
 
 
 async def test_order_that_disagrees_with_provider_is_rechecked(damaged_shop: DamagedShop) -> None:
