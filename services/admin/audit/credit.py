@@ -17,7 +17,7 @@ from typing import Final, TypeVar
 import msgspec
 
 from services.admin.audit.findings import declare
-from services.admin.audit.view import View
+from services.admin.audit.view import SCAN_PAGE_SIZE, View
 from services.contracts.credit import Hold
 from services.orders.providers.credit import METHOD
 from services.orders.providers.provider import LIST_MAX, Charge, ChargeEntry, RefundEntry
@@ -32,14 +32,17 @@ CREDIT_STATEMENT: Final = declare(
     "credit_statement", "A store credit statement has no gaps and adds up to the balance. No hold overdraws it."
 )
 
+# Each page of the books starts a new scan, and skips the records that are neither charges nor refunds.
+_BOOKS_PAGE_SIZE: Final = 5 * LIST_MAX
+
 T = TypeVar("T")
 
 
 async def _scan_decoded(
-    view: View, prefix: bytes, value_type: type[T], after: str = ""
+    view: View, prefix: bytes, value_type: type[T], after: str = "", page_size: int = SCAN_PAGE_SIZE
 ) -> AsyncGenerator[tuple[str, T], None]:
     """Yield (key suffix, decoded value) for the records under `prefix`, starting after the key `prefix + after`."""
-    async for record in view.scan(prefix, start=after.encode() + b"\0" if after else b""):
+    async for record in view.scan(prefix, start=after.encode() + b"\0" if after else b"", page_size=page_size):
         if (value := view.decode(partial(msgspec.json.decode, type=value_type), record)) is not None:
             yield record.key[len(prefix) :].decode(errors="replace"), value
 
@@ -103,7 +106,8 @@ class CreditBooks:
 
     async def charges(self, after: str = "") -> list[ChargeEntry]:
         page: list[ChargeEntry] = []
-        async with aclosing(_scan_decoded(self._users, HOLDS, Hold, after.removesuffix(":authorise"))) as holds:
+        last_hold = after.removesuffix(":authorise")
+        async with aclosing(_scan_decoded(self._users, HOLDS, Hold, last_hold, _BOOKS_PAGE_SIZE)) as holds:
             async for name, hold in holds:
                 if _has_valid_amounts(hold):
                     key = f"{name}:authorise"
@@ -115,7 +119,7 @@ class CreditBooks:
 
     async def refunds(self, after: str = "") -> list[RefundEntry]:
         page: list[RefundEntry] = []
-        async with aclosing(_scan_decoded(self._users, RECEIPTS, Receipt, after)) as receipts:
+        async with aclosing(_scan_decoded(self._users, RECEIPTS, Receipt, after, _BOOKS_PAGE_SIZE)) as receipts:
             async for key, receipt in receipts:
                 request = receipt.request
                 if receipt.refusal is None and request.operation in ("refund", "grant"):

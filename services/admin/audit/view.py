@@ -1,12 +1,14 @@
 """A read-only view of the store at a fixed revision.
 
-Scans are paginated, so their memory use does not depend on the size of the store.
+Scans are paginated, so their memory use does not depend on the size of the store. A committed revision is the same on
+every node, so scans and gets at a fixed revision prefer a follower, and continue while the cluster has no leader.
 """
 
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
-from typing import Final, TypeVar
+from functools import partial
+from typing import Final, Literal, TypeVar
 
 import msgspec
 
@@ -14,9 +16,12 @@ import kvstore
 from services.admin.audit.findings import Findings, declare
 from services.shared.store.records import read_ranges
 
-# This many orders of a few KB each fit in a 1 MiB response. If they are larger, `read_ranges` splits the request.
-KEYS_PER_READ: Final = 40
-SCAN_PAGE_SIZE: Final = 500
+# This many orders of a few KB each fit in a 1 MiB response. If they are larger, the request is split.
+KEYS_PER_READ: Final = 256
+# The store counts up to 1,000 records beyond each page, so pages must be much larger. It also limits them to 1 MiB.
+SCAN_PAGE_SIZE: Final = 10_000
+# Long enough for a node to restart, because one failed read discards the work of many minutes.
+READ_TIMEOUT_S: Final = 60.0
 
 # Leases expire in a copy too, so its history also ages. A command that used the services' cluster file would pin them
 # to the copy. No option raises the limit on log entries.
@@ -43,42 +48,61 @@ class View:
         self._store = store
         self._progress = progress
         self._scanned = self._total = 0
+        self._level: Literal["local", "linearizable"] = "local" if revision else "linearizable"
         self.revision = revision
         self.findings = findings
 
     async def count_records(self, prefixes: Sequence[bytes]) -> None:
         """Count the records to be scanned, for progress reporting."""
         for prefix in prefixes:
-            result = await self._store.range(prefix=prefix, revision=self.revision, count_only=True)
+            result = await self._store.range(
+                prefix=prefix, revision=self.revision, count_only=True, level=self._level, timeout=READ_TIMEOUT_S
+            )
             self._total += result.count
 
     async def scan(
-        self, prefix: bytes, *, start: bytes = b"", keys_only: bool = False
+        self, prefix: bytes, *, start: bytes = b"", keys_only: bool = False, page_size: int = SCAN_PAGE_SIZE
     ) -> AsyncIterator[kvstore.Record]:
         """Yield the records under `prefix` in key order, starting at `prefix + start`."""
-        records = self._store.scan(
-            prefix + start,
-            kvstore.prefix_end(prefix),
-            revision=self.revision,
-            keys_only=keys_only,
-            page_records=SCAN_PAGE_SIZE,
-        )
-        async for record in records:
-            self._scanned += 1
-            if self._progress is not None and self._scanned % SCAN_PAGE_SIZE == 0:
+        async for page in self._pages(prefix + start, kvstore.prefix_end(prefix), keys_only, page_size):
+            self._scanned += len(page)
+            if self._progress is not None:
                 self._progress(self._scanned, self._total)
-            yield record
+            for record in page:
+                yield record
+
+    async def _pages(
+        self, start: bytes, end: bytes, keys_only: bool, page_size: int
+    ) -> AsyncIterator[Sequence[kvstore.Record]]:
+        """Yield the pages of a range. `Client.scan` would request all but the first from the leader."""
+        read = partial(self._store.range, keys_only=keys_only, level=self._level, timeout=READ_TIMEOUT_S)
+        page = await read(start, end, limit=page_size, revision=self.revision)
+        yield page.records
+        if not page.more:
+            return
+        revision = self.revision or page.revision
+        # End at the last record. Otherwise the store would skip, for every page, the history of all newer orders.
+        last = await read(start, end, limit=1, revision=revision, reverse=True)
+        end = last.records[0].key + b"\0"
+        while page.more:
+            page = await read(page.records[-1].key + b"\0", end, limit=page_size, revision=revision)
+            yield page.records
 
     async def get(self, keys: Sequence[bytes], *, keys_only: bool = False) -> list[kvstore.Record | None]:
-        """Return the record for each key, with None for missing keys."""
+        """Return the record for each key, with None for missing keys. With `keys_only`, values may be omitted."""
         results: list[kvstore.Record | None] = []
         for batch in chunks(keys, KEYS_PER_READ):
-            ranges = [kvstore.Range(key, revision=self.revision, keys_only=keys_only) for key in batch]
-            results += [records[0] if records else None for records in await self.read(ranges)]
+            if self.revision:
+                results += await self._store.get_many(
+                    batch, revision=self.revision, level=self._level, timeout=READ_TIMEOUT_S
+                )
+            else:
+                ranges = [kvstore.Range(key, keys_only=keys_only) for key in batch]
+                results += [records[0] if records else None for records in await self.read(ranges)]
         return results
 
     async def read(self, ranges: Sequence[kvstore.Range]) -> list[tuple[kvstore.Record, ...]]:
-        return await read_ranges(self._store, ranges)
+        return await read_ranges(self._store, ranges, READ_TIMEOUT_S)
 
     def decode(self, decoder: Callable[[bytes], T], record: kvstore.Record) -> T | None:
         """Decode a record. If that fails, add a violation and return None."""

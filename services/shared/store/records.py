@@ -20,7 +20,9 @@ encode: Final = msgspec.json.Encoder().encode
 STALENESS_MAX_S: Final = 1.0  # small next to the five-second page cache, and avoids most quorum reads under load
 
 
-async def read_ranges(store: kvstore.Client, ranges: Sequence[kvstore.Range]) -> list[tuple[kvstore.Record, ...]]:
+async def read_ranges(
+    store: kvstore.Client, ranges: Sequence[kvstore.Range], timeout_s: float | None = None
+) -> list[tuple[kvstore.Record, ...]]:
     """Return the records in each range.
 
     The reads share a revision only if they fit in one response (1 MiB). Raises `KvError`, including `Refused`
@@ -29,12 +31,15 @@ async def read_ranges(store: kvstore.Client, ranges: Sequence[kvstore.Range]) ->
     if not ranges:
         return []
     try:
-        results = (await store.txn(success=ranges)).results
+        results = (await store.txn(success=ranges, timeout=timeout_s)).results
     except kvstore.Refused as error:
         if error.code != "result_too_large" or len(ranges) == 1:
             raise
         half = len(ranges) // 2
-        return [*await read_ranges(store, ranges[:half]), *await read_ranges(store, ranges[half:])]
+        return [
+            *await read_ranges(store, ranges[:half], timeout_s),
+            *await read_ranges(store, ranges[half:], timeout_s),
+        ]
     return [result.records for result in results if isinstance(result, kvstore.RangeResult)]
 
 

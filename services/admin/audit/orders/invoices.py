@@ -12,7 +12,7 @@ import kvstore
 from services.admin.audit.findings import Difference, declare
 from services.admin.audit.orders.money import MANUAL_FLOWS, counts_as_refunded
 from services.admin.audit.orders.order_case import DurableJobs, OrderRecords
-from services.admin.audit.view import SCAN_PAGE_SIZE, View, batched
+from services.admin.audit.view import KEYS_PER_READ, View, batched
 from services.contracts.invoices import Document, Summary, is_series_start
 from services.contracts.prices import Taxed
 from services.orders.invoices.issuing import FAILED_JOB
@@ -99,7 +99,7 @@ class DocumentPass:
         for order_id in self._pending:
             findings.add(DOCUMENT_SUMS, PENDING_DOCUMENTS, f"an order {order_id}", "none")
         last_number, last_issued_at, count = 0, "", 0
-        async for batch in batched(view.scan(SUMMARIES), SCAN_PAGE_SIZE):
+        async for batch in batched(view.scan(SUMMARIES), KEYS_PER_READ):
             summaries = [
                 (record, decoded) for record in batch if (decoded := view.decode(decode_summary, record)) is not None
             ]
