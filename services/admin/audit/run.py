@@ -27,7 +27,6 @@ from services.admin.audit.orders.prices import check_coupons
 from services.admin.audit.plaintext import check_encrypted
 from services.admin.audit.recorded_changes import check_recorded_changes
 from services.admin.audit.shop import check_shop
-from services.admin.audit.staff_index import check_staff_index
 from services.admin.audit.view import EXPIRED_REVISION_ADVICE, Progress, View
 from services.orders.migrations import MIGRATIONS as ORDER_MIGRATIONS
 from services.orders.payments.declines import DECLINED_CARDS
@@ -155,8 +154,8 @@ async def _run(
     await check_shop(view)
     await order_pass.unpaid_counts.check(view)
     checked["invoices and credit notes"] = await order_pass.documents.finish()
-    checked["index entries"] = await order_indexes.check_indexes(view)
-    checked["index entries"] += await check_staff_index(view)
+    checked["index entries"] = await order_pass.index_entries.check(view)
+    checked["index entries"] += order_pass.staff_index.finish()
     checked["stored responses"] = await responses.check_responses(view)
     checked["carts"] = await responses.check_carts(view)
     checked["changes of prices and roles"] = await check_recorded_changes(view, users)

@@ -22,6 +22,8 @@ KEYS_PER_READ: Final = 256
 SCAN_PAGE_SIZE: Final = 10_000
 # Long enough for a node to restart, because one failed read discards the work of many minutes.
 READ_TIMEOUT_S: Final = 60.0
+# About 10 MB. With more keys than this, `SparseRecords` requests every key that it is asked for.
+_LISTED_KEYS_MAX: Final = 100_000
 
 # Leases expire in a copy too, so its history also ages. A command that used the services' cluster file would pin them
 # to the copy. No option raises the limit on log entries.
@@ -55,10 +57,14 @@ class View:
     async def count_records(self, prefixes: Sequence[bytes]) -> None:
         """Count the records to be scanned, for progress reporting."""
         for prefix in prefixes:
-            result = await self._store.range(
-                prefix=prefix, revision=self.revision, count_only=True, level=self._level, timeout=READ_TIMEOUT_S
-            )
-            self._total += result.count
+            self._total += await self.count(prefix)
+
+    async def count(self, prefix: bytes) -> int:
+        """Return the number of records under `prefix`. The client counts a large range in several requests."""
+        result = await self._store.range(
+            prefix=prefix, revision=self.revision, count_only=True, level=self._level, timeout=READ_TIMEOUT_S
+        )
+        return result.count
 
     async def scan(
         self, prefix: bytes, *, start: bytes = b"", keys_only: bool = False, page_size: int = SCAN_PAGE_SIZE
@@ -158,6 +164,35 @@ class GroupedScan:
 
     async def _advance(self) -> None:
         self._next = await anext(self._records, None)
+
+
+class SparseRecords:
+    """Gets records that few orders have. At an old revision, the store searches its history for each missing key.
+
+    The keys under `prefix` are listed once, so that only existing records are requested.
+    """
+
+    def __init__(self, view: View, prefix: bytes) -> None:
+        self._view = view
+        self._prefix = prefix
+        self._keys: set[bytes] | None = None
+
+    async def get(self, keys: Sequence[bytes]) -> list[kvstore.Record | None]:
+        """Return the record for each key, with None for missing keys."""
+        if self._keys is None:
+            self._keys = await self._list_keys()
+        is_complete = len(self._keys) < _LISTED_KEYS_MAX
+        wanted = list(self._keys.intersection(keys) if is_complete else set(keys))
+        records = dict(zip(wanted, await self._view.get(wanted), strict=True))
+        return [records.get(key) for key in keys]
+
+    async def _list_keys(self) -> set[bytes]:
+        keys: set[bytes] = set()
+        async for record in self._view.scan(self._prefix, keys_only=True):
+            keys.add(record.key)
+            if len(keys) == _LISTED_KEYS_MAX:
+                break
+        return keys
 
 
 def chunks(items: Sequence[T], size: int) -> Iterator[Sequence[T]]:

@@ -1,10 +1,11 @@
 """Checks order numbers and the order indexes.
 
-The per-order checks find missing index entries, while `check_indexes` scans the indexes for stale ones.
+The per-order checks find missing index entries, while `IndexEntries` finds stale ones.
 """
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterator
 from typing import Final
 
@@ -17,7 +18,7 @@ ATTENTION: Final = b"orders/order-attention/"
 OPEN_RETURNS: Final = b"orders/open-return/"
 STATES: Final = b"orders/order-state/"
 USERS: Final = b"orders/user-orders/"
-_ID_MAX: Final = 2**53 - 1  # keys store this minus the id, so that the newest order sorts first
+ID_MAX: Final = 2**53 - 1  # keys store this minus the id, so that the newest order sorts first
 
 # Section of the open returns index -> the return states that it covers.
 _RETURN_SECTIONS: Final = {"decision": ("requested",), "goods": ("approved", "partially_received")}
@@ -29,7 +30,7 @@ _MODULUS: Final = 0b100101
 
 def encode_descending(number: int) -> str:
     """Encode a number as a key segment, such that larger numbers sort first."""
-    return f"{_ID_MAX - number:016d}"
+    return f"{ID_MAX - number:016d}"
 
 
 def state_index_key(order: Order) -> bytes:
@@ -121,26 +122,48 @@ def return_index(case: OrderRecords) -> Iterator[Difference]:
             yield Difference(key, "an entry" if is_expected else "no entry", "none" if is_expected else "an entry")
 
 
-async def check_indexes(view: View) -> int:
-    """Check that every index entry matches an order, and return the number of entries."""
-    entry_count = 0
-    codes = {STATES: "state_index", USERS: "user_index", ATTENTION: "attention_index", OPEN_RETURNS: "return_index"}
-    for prefix, code in codes.items():
-        async for batch in batched(view.scan(prefix, keys_only=True), KEYS_PER_READ):
-            entry_count += len(batch)
-            keys = [record.key for record in batch]
-            order_records = await view.get([b"orders/order/%d" % _parse_order_id(key) for key in keys])
-            for key, record in zip(keys, order_records, strict=True):
-                if record is None:
-                    view.findings.add(code, key, "an existing order", "no such order")
-                    continue
-                order = view.decode(decode_order, record)
-                if order is not None and key not in (
-                    state_index_key(order), user_index_key(order), attention_index_key(order),
-                    *return_index_keys(order),
-                ):  # fmt: skip
-                    view.findings.add(code, key, "an entry that matches its order", f"the order is {order.state}")
-    return entry_count
+class IndexEntries:
+    """Counts the index entries that belong to an order. An index that has no others need not be searched."""
+
+    def __init__(self) -> None:
+        self._matched: Counter[bytes] = Counter()
+
+    def add(self, case: OrderRecords) -> None:
+        order_id = case.order.id
+        # A copy of an order under another key would count its entries twice, and so hide a stale one.
+        if case.key != b"orders/order/%d" % order_id or not 0 <= order_id <= ID_MAX:
+            return
+        self._matched[STATES] += case.in_state_index
+        self._matched[USERS] += case.in_user_index
+        self._matched[ATTENTION] += case.attention_entry is not None
+        self._matched[OPEN_RETURNS] += len(case.open_returns)
+
+    async def check(self, view: View) -> int:
+        """Check that every entry matches an order, and return the number of entries. Add all orders first."""
+        total = 0
+        codes = {STATES: "state_index", USERS: "user_index", ATTENTION: "attention_index", OPEN_RETURNS: "return_index"}
+        for prefix, code in codes.items():
+            count = await view.count(prefix)
+            if count != self._matched[prefix]:
+                await _report_stale_entries(view, prefix, code)
+            total += count
+        return total
+
+
+async def _report_stale_entries(view: View, prefix: bytes, code: str) -> None:
+    async for batch in batched(view.scan(prefix, keys_only=True), KEYS_PER_READ):
+        keys = [record.key for record in batch]
+        order_records = await view.get([b"orders/order/%d" % _parse_order_id(key) for key in keys])
+        for key, record in zip(keys, order_records, strict=True):
+            if record is None:
+                view.findings.add(code, key, "an existing order", "no such order")
+                continue
+            order = view.decode(decode_order, record)
+            if order is not None and key not in (
+                state_index_key(order), user_index_key(order), attention_index_key(order),
+                *return_index_keys(order),
+            ):  # fmt: skip
+                view.findings.add(code, key, "an entry that matches its order", f"the order is {order.state}")
 
 
 def _parse_order_id(key: bytes) -> int:
@@ -148,4 +171,4 @@ def _parse_order_id(key: bytes) -> int:
     segment = key.rpartition(b"/")[2]
     if not segment.isdigit():
         return 0
-    return int(segment) if key.startswith(USERS) else _ID_MAX - int(segment)
+    return int(segment) if key.startswith(USERS) else ID_MAX - int(segment)

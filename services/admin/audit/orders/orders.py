@@ -24,6 +24,8 @@ from services.admin.audit.orders.customers import CardTestingDetector, UnpaidCou
 from services.admin.audit.orders.invoices import DocumentPass
 from services.admin.audit.orders.order_case import ORDER_CHECKS, DurableJobs, OrderRecords
 from services.admin.audit.orders.order_indexes import (
+    ATTENTION,
+    IndexEntries,
     attention_index_key,
     return_index_keys,
     state_index_key,
@@ -31,7 +33,8 @@ from services.admin.audit.orders.order_indexes import (
 )
 from services.admin.audit.orders.prices import CouponUses
 from services.admin.audit.orders.stock import ExpectedStock
-from services.admin.audit.view import RECORD_KEY, GroupedScan, View, batched
+from services.admin.audit.staff_index import StaffIndexPass
+from services.admin.audit.view import RECORD_KEY, GroupedScan, SparseRecords, View, batched
 from services.contracts import credit
 from services.orders.checkout.carts import decode_cart
 from services.orders.records.invoices import DOCUMENTS
@@ -80,6 +83,11 @@ class OrderPass:
         self.unpaid_counts = UnpaidCounts()
         self._card_testing = CardTestingDetector(view.findings, declined_cards)
         self.documents = DocumentPass(view, jobs)
+        self.index_entries = IndexEntries()
+        self.staff_index = StaffIndexPass(view)
+        self._attention_entries = SparseRecords(view, ATTENTION)
+        self._proofs = SparseRecords(view, PROOFS)
+        self._carts = SparseRecords(view, responses.CARTS)
         self.counts = dict.fromkeys(["order", *PARTS], 0)
         self.expected_charges: dict[str, set[str]] = {name: set() for name in audited_providers}
         self.expected_refunds: dict[str, set[str]] = {name: set() for name in self.expected_charges}
@@ -89,20 +97,23 @@ class OrderPass:
         addresses = GroupedScan(self._view, ADDRESSES, self._report_orphan)
         documents = GroupedScan(self._view, DOCUMENTS, self._report_orphan)
         await self.documents.start()
+        await self.staff_index.start()
         async for batch in batched(self._view.scan(ORDERS), _BATCH_SIZE):
             orders: list[tuple[bytes, Order, dict[str, list[Any]]]] = []
             ids_with_address: set[int] = set()
             for record in batch:
                 raw_id = record.key[len(ORDERS) :]
                 part_records = {kind: await group.take(raw_id) for kind, group in groups.items()}
-                address = await addresses.take(raw_id)
+                address_records = await addresses.take(raw_id)
                 order_documents = await documents.take(raw_id)
                 order = self._view.decode(decode_order, record)
                 if order is None:
                     continue
                 if raw_id != b"%d" % order.id:
                     self._view.findings.add(RECORD_KEY, record.key, f"orders/order/{order.id}", record.key.decode())
-                if address:
+                for address in address_records:
+                    if address.key != ADDRESSES + raw_id:
+                        self._report_orphan(address)
                     ids_with_address.add(order.id)
                 parts = {kind: self._decode_parts(kind, records) for kind, records in part_records.items()}
                 orders.append((record.key, order, parts | {"document": order_documents}))
@@ -132,13 +143,13 @@ class OrderPass:
         view = self._view
         state_entries = await view.get([state_index_key(order) for _, order, _ in orders])
         user_entries = await view.get([user_index_key(order) for _, order, _ in orders], keys_only=True)
-        attention = await view.get([attention_index_key(order) for _, order, _ in orders])
+        attention = await self._attention_entries.get([attention_index_key(order) for _, order, _ in orders])
         return_entries = await view.get(
             [key for _, order, _ in orders for key in return_index_keys(order)], keys_only=True
         )
         open_returns = frozenset(record.key for record in return_entries if record is not None)
-        proofs = await view.get([b"%b%d" % (PROOFS, order.id) for _, order, _ in orders], keys_only=True)
-        carts = await view.get([b"orders/cart/%d" % order.cart_id for _, order, _ in orders])
+        proofs = await self._proofs.get([b"%b%d" % (PROOFS, order.id) for _, order, _ in orders])
+        carts = await self._carts.get([b"%b%d" % (responses.CARTS, order.cart_id) for _, order, _ in orders])
         for index, (key, order, parts) in enumerate(orders):
             reasons, cart, entry = attention[index], carts[index], state_entries[index]
             parts["event"][:0] = first_events(order)
@@ -170,6 +181,8 @@ class OrderPass:
         self.coupon_uses.add(case)
         self.unpaid_counts.add(case)
         self._card_testing.add(case)
+        self.index_entries.add(case)
+        self.staff_index.add(case)
         counts = self.counts
         counts["order"] += 1
         counts["payment"] += len(case.payments)
