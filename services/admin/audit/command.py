@@ -5,13 +5,14 @@ from __future__ import annotations
 import sys
 from collections.abc import Iterable, Sequence
 from contextlib import nullcontext
+from functools import partial
 from typing import Final
 
 import aiohttp
 import click
 import msgspec
 from rich.console import Console
-from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeRemainingColumn
+from rich.progress import BarColumn, Progress, TaskProgressColumn, TextColumn, TimeRemainingColumn
 from rich.table import Column, Table
 from rich.text import Text
 
@@ -42,13 +43,12 @@ async def run_audit(
             await require_both_services(store, users_store)
             books = [_require_books(open_provider(session)) for open_provider in providers]
             console = Console(stderr=True)
-            columns = (TextColumn("{task.description}"), BarColumn(), MofNCompleteColumn(), TimeRemainingColumn())
+            columns = (TextColumn("{task.description}"), BarColumn(), TaskProgressColumn(), TimeRemainingColumn())
             with Progress(*columns, console=console, transient=True, disable=not console.is_terminal) as bar:
-                task_id = bar.add_task("Auditing", total=None)
                 report = await audit(
                     store,
                     books,
-                    lambda done, expected: bar.update(task_id, completed=done, total=expected or None),
+                    partial(_show_stage, bar) if console.is_terminal else None,
                     users_store=users_store,
                     declined_cards=declined_cards,
                 )
@@ -60,6 +60,16 @@ async def run_audit(
     else:
         print_report(report)
     return EXIT_CLEAN if report.is_clean else EXIT_VIOLATIONS
+
+
+def _show_stage(bar: Progress, stage: str, done: int, total: int) -> None:
+    """Update the progress bar. Each stage gets a new task, so that its time estimate is its own."""
+    description = f"Auditing {stage}"
+    if bar.tasks and bar.tasks[0].description != description:
+        bar.remove_task(bar.task_ids[0])
+    if not bar.tasks:
+        bar.add_task(description, total=total or None)
+    bar.update(bar.task_ids[0], completed=done)
 
 
 async def require_both_services(orders_store: kvstore.Client, users_store: kvstore.Client) -> None:

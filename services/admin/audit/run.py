@@ -7,7 +7,8 @@ restarts at a newer one.
 from __future__ import annotations
 
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Final
 
 import msgspec
@@ -20,31 +21,17 @@ from services.admin.audit.books import BooksPass
 from services.admin.audit.catalogue import check_catalogue
 from services.admin.audit.credit import CreditBooks, check_ledger
 from services.admin.audit.findings import CODES, Findings, Violation
-from services.admin.audit.orders import missing_jobs, order_indexes, orders, responses, stock
+from services.admin.audit.orders import missing_jobs, responses, stock
 from services.admin.audit.orders.notes import check_notes
 from services.admin.audit.orders.orders import OrderPass
 from services.admin.audit.orders.prices import check_coupons
 from services.admin.audit.plaintext import check_encrypted
 from services.admin.audit.recorded_changes import check_recorded_changes
 from services.admin.audit.shop import check_shop
-from services.admin.audit.view import EXPIRED_REVISION_ADVICE, Progress, View
+from services.admin.audit.view import EXPIRED_REVISION_ADVICE, View
 from services.orders.migrations import MIGRATIONS as ORDER_MIGRATIONS
 from services.orders.payments.declines import DECLINED_CARDS
 from services.orders.providers.provider import Books
-from services.orders.records.invoices import DOCUMENTS, FAILED_DOCUMENTS, PENDING_DOCUMENTS, SUMMARIES
-from services.orders.records.movements import MOVEMENTS
-from services.orders.records.orders import ADDRESSES, NOTES
-from services.orders.records.products import (
-    CATEGORIES,
-    FORMER_HANDLES,
-    HANDLES,
-    ITEMS,
-    PICTURES,
-    PRODUCTS,
-    STOCK,
-    UNITS,
-)
-from services.shared.store.audit_log import entries_prefix
 from services.shared.store.owners import Service
 from services.users.migrations import MIGRATIONS as USER_MIGRATIONS
 
@@ -53,13 +40,9 @@ ATTEMPTS_MAX: Final = 3
 # An early compaction may be a single `kvstore compact`, and restarting costs little. A later one suggests that the
 # audit outlasts the history, as the next attempt would.
 RESTART_WITHIN_S: Final = 60.0
-_SCANNED_PREFIXES: Final = (
-    orders.ORDERS, ADDRESSES, NOTES, *(prefix for prefix, _ in orders.PARTS.values()),
-    order_indexes.STATES, order_indexes.USERS, order_indexes.ATTENTION, order_indexes.OPEN_RETURNS,
-    STOCK, UNITS, PRODUCTS, ITEMS, HANDLES, FORMER_HANDLES, PICTURES, CATEGORIES,
-    responses.RESPONSES, responses.CARTS, missing_jobs.JOBS, missing_jobs.DEAD_LETTERS,
-    entries_prefix(Service.ORDERS), DOCUMENTS, SUMMARIES, PENDING_DOCUMENTS, FAILED_DOCUMENTS, MOVEMENTS,
-)  # fmt: skip
+
+# A callback that receives (stage, records checked, total records). The total is 0 if it is unknown.
+StageProgress = Callable[[str, int, int], None]
 
 
 class CannotAudit(Exception):
@@ -91,7 +74,7 @@ class Report(Struct, frozen=True):
 async def audit(
     store: kvstore.Client,
     books: Books | Sequence[Books] = (),
-    progress: Progress | None = None,
+    progress: StageProgress | None = None,
     *,
     users_store: kvstore.Client | None = None,
     declined_cards: int = DECLINED_CARDS,
@@ -128,44 +111,55 @@ async def _run(
     store: kvstore.Client,
     users_store: kvstore.Client,
     books: Sequence[Books],
-    progress: Progress | None,
+    progress: StageProgress | None,
     declined_cards: int,
 ) -> Report:
     findings = Findings()
     delivery = await read_delivery_progress(users_store)  # see `between_services.py` for the order of these three reads
     revision = (await store.range(b"orders/order/", limit=1)).revision
-    view = View(store, revision, findings, progress)
+    view = View(store, revision, findings)
     users = View(users_store, (await users_store.range(b"users/user/", limit=1)).revision, findings)
     views = {Service.ORDERS: view, Service.USERS: users}
-    if progress is not None:
-        await view.count_records(_SCANNED_PREFIXES)
+
+    def start_stage(name: str) -> None:
+        if progress is not None:
+            progress(name, 0, 0)
+
+    start_stage("jobs")
     jobs = await missing_jobs.read_jobs(view)
     await missing_jobs.check_reconciliation_jobs(view, jobs)
     all_books = [*books, CreditBooks(View(users_store, 0, findings))]
     order_pass = OrderPass(
         view, jobs, [name for provider in all_books for name in provider.method.names_on_books], declined_cards
     )
-    await order_pass.run()
+    await order_pass.run(partial(progress, "orders") if progress else None)
     checked = {f"{kind}s": count for kind, count in order_pass.counts.items()}
+    start_stage("notes, products and stock")
     checked["notes"] = await check_notes(view, jobs)
     checked["products"], skus = await check_catalogue(view)
     await stock.check_stock(view, order_pass.expected_stock, skus)
     checked["coupons"] = await check_coupons(view, order_pass.coupon_uses)
     await check_shop(view)
     await order_pass.unpaid_counts.check(view)
+    start_stage("invoices")
     checked["invoices and credit notes"] = await order_pass.documents.finish()
+    start_stage("indexes")
     checked["index entries"] = await order_pass.index_entries.check(view)
     checked["index entries"] += order_pass.staff_index.finish()
+    start_stage("stored responses and carts")
     checked["stored responses"] = await responses.check_responses(view)
     checked["carts"] = await responses.check_carts(view)
+    start_stage("audit logs and accounts")
     checked["changes of prices and roles"] = await check_recorded_changes(view, users)
     checked["entries of audit logs"] = sum(
         [await check_audit_log(service_view, service) for service, service_view in views.items()]
     )
     checked |= await check_event_delivery(view, users, delivery, jobs)
     checked["accounts with credit"] = await check_ledger(users)
+    start_stage("encryption")
     await check_encrypted(views)
     checked["jobs due"], checked["jobs parked"] = len(jobs.due), len(jobs.dead_lettered)
+    start_stage("books")
     skipped_count = 0
     for names, provider in {provider.method.names_on_books: provider for provider in all_books}.items():
         expected_charges = [payment for name in names for payment in order_pass.expected_charges[name]]

@@ -37,27 +37,16 @@ UNREADABLE: Final = declare("unreadable", "Every record can be decoded as the ty
 RECORD_KEY: Final = declare("record_key", "Every record's key matches its content.")
 
 T = TypeVar("T")
-# A callback that receives (records read, total records).
-Progress = Callable[[int, int], None]
 
 
 class View:
     """The store as of `revision`. If `revision` is 0, each read sees the latest state."""
 
-    def __init__(
-        self, store: kvstore.Client, revision: int, findings: Findings, progress: Progress | None = None
-    ) -> None:
+    def __init__(self, store: kvstore.Client, revision: int, findings: Findings) -> None:
         self._store = store
-        self._progress = progress
-        self._scanned = self._total = 0
         self._level: Literal["local", "linearizable"] = "local" if revision else "linearizable"
         self.revision = revision
         self.findings = findings
-
-    async def count_records(self, prefixes: Sequence[bytes]) -> None:
-        """Count the records to be scanned, for progress reporting."""
-        for prefix in prefixes:
-            self._total += await self.count(prefix)
 
     async def count(self, prefix: bytes) -> int:
         """Return the number of records under `prefix`. The client counts a large range in several requests."""
@@ -71,9 +60,6 @@ class View:
     ) -> AsyncIterator[kvstore.Record]:
         """Yield the records under `prefix` in key order, starting at `prefix + start`."""
         async for page in self._pages(prefix + start, kvstore.prefix_end(prefix), keys_only, page_size):
-            self._scanned += len(page)
-            if self._progress is not None:
-                self._progress(self._scanned, self._total)
             for record in page:
                 yield record
 

@@ -154,6 +154,14 @@ async def test_audit_that_outlasts_the_history_gives_advice_instead_of_restartin
     assert len(revisions) == 1
 
 
+async def test_progress_counts_the_orders_and_names_the_later_stages(damaged_shop: DamagedShop) -> None:
+    calls: list[tuple[str, int, int]] = []
+    await audit(damaged_shop.store, progress=lambda *call: calls.append(call))
+    order_count = len(damaged_shop.orders)
+    assert ("orders", order_count, order_count) in calls
+    assert calls[-1] == ("books", 0, 0)
+
+
 async def test_order_that_disagrees_with_provider_is_rechecked(damaged_shop: DamagedShop) -> None:
     """The provider's books may be newer than the audited revision, so only a persistent mismatch is a violation."""
     payment, order = damaged_shop.part("payment", "in parts"), damaged_shop.order("in parts")

@@ -92,7 +92,10 @@ class OrderPass:
         self.expected_charges: dict[str, set[str]] = {name: set() for name in audited_providers}
         self.expected_refunds: dict[str, set[str]] = {name: set() for name in self.expected_charges}
 
-    async def run(self) -> None:
+    async def run(self, progress: Callable[[int, int], None] | None = None) -> None:
+        """Check all orders. `progress` receives (orders checked, total orders)."""
+        total = await self._view.count(ORDERS) if progress is not None else 0
+        done = 0
         groups = {kind: GroupedScan(self._view, prefix, self._report_orphan) for kind, (prefix, _) in PARTS.items()}
         addresses = GroupedScan(self._view, ADDRESSES, self._report_orphan)
         documents = GroupedScan(self._view, DOCUMENTS, self._report_orphan)
@@ -118,6 +121,9 @@ class OrderPass:
                 parts = {kind: self._decode_parts(kind, records) for kind, records in part_records.items()}
                 orders.append((record.key, order, parts | {"document": order_documents}))
             await self._check_batch(orders, ids_with_address)
+            done += len(batch)
+            if progress is not None:
+                progress(done, total)
         for group in (*groups.values(), addresses, documents):
             await group.finish()
 
