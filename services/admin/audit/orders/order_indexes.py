@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterator
+from functools import cache
 from typing import Final
 
 from services.admin.audit.findings import Difference
@@ -74,6 +75,7 @@ def _multiply_by_alpha(value: int) -> int:
     return value ^ _MODULUS if value >= 32 else value
 
 
+@cache  # there are only 32 × 32 products
 def _multiply(left: int, right: int) -> int:
     product = 0
     for bit in range(5):
