@@ -673,6 +673,25 @@ async def orphaned_state_index_entry(shop: DamagedShop) -> str:
     return "orders/order-state/confirmed/0000000000000007"
 
 
+@damage("state_index")
+async def stale_entry_in_place_of_a_missing_one(shop: DamagedShop) -> str:
+    await order_missing_from_state_index(shop)
+    return await order_indexed_under_two_states(shop)
+
+
+@damage("state_index")
+async def stale_entry_and_a_copied_order(shop: DamagedShop) -> str:
+    await shop.put("orders/order/7", await shop.read(shop.order("expired")))
+    return await orphaned_state_index_entry(shop)
+
+
+@damage("orphan")
+async def address_under_a_longer_key(shop: DamagedShop) -> str:
+    key = f"orders/order-address/{shop.orders['placed']}/1"
+    await shop.put(key, b"{}")
+    return key
+
+
 @damage("user_index")
 async def order_missing_from_user_index(shop: DamagedShop) -> str:
     order = await shop.read(shop.order("placed"))
