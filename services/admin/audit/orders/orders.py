@@ -32,8 +32,8 @@ from services.admin.audit.orders.order_indexes import (
     user_index_key,
 )
 from services.admin.audit.orders.prices import CouponUses
+from services.admin.audit.orders.staff_index import StaffIndexPass
 from services.admin.audit.orders.stock import ExpectedStock
-from services.admin.audit.staff_index import StaffIndexPass
 from services.admin.audit.view import RECORD_KEY, GroupedScan, SparseRecords, View, batched
 from services.contracts import credit
 from services.orders.checkout.carts import decode_cart
