@@ -18,6 +18,7 @@ _COMMANDS: Final = {
     **{name: ("admin", name) for name in ("access", "audit", "check-overlay", "check-provider", "reconcile-credit")},
     "import": ("admin", "import_products"),
     "export": ("admin", "export_products"),
+    "export-tables": ("admin", "export_tables"),
 }
 
 

@@ -1,4 +1,4 @@
-"""`python -m services.admin`: commands for audits, access keys, provider tests, and product import and export."""
+"""`python -m services.admin`: commands for audits, access keys, provider tests, imports and exports."""
 
 from __future__ import annotations
 
@@ -220,3 +220,25 @@ def export_products(endpoints: str, file: Path, images: Path | None) -> None:
     from services.admin.import_export import run_export
 
     uvloop.run(run_export(endpoints, file, images))
+
+
+@main.command("export-tables")
+@endpoints_option("orders")
+@users_endpoints_option("users")
+@click.argument("directory", type=click.Path(path_type=Path))
+@click.option("--personal-data", is_flag=True, help="Include names, email addresses, postal addresses and free text.")
+@click.option("--password-hashes", is_flag=True, help="Include the customers' password hashes.")
+def export_tables(
+    endpoints: str, users_endpoints: str, directory: Path, personal_data: bool, password_hashes: bool
+) -> None:
+    """Export the shop's data as tables for DuckDB and PostgreSQL.
+
+    DIRECTORY must not exist, and appears only when the export is complete. The shop can stay open. The command needs
+    the access key and the master key of each service, and is recorded in both audit logs.
+    """
+    from services.admin.sql_export.command import run_export
+    from services.admin.sql_export.tables import Sensitive
+
+    requests = {Sensitive.PERSONAL_DATA: personal_data, Sensitive.PASSWORD_HASHES: password_hashes}
+    included = {kind for kind, is_requested in requests.items() if is_requested}
+    uvloop.run(run_export(endpoints, users_endpoints, directory, included))

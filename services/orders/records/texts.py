@@ -56,6 +56,16 @@ def seal_text(shop_key: DataKey, order_id: int, text_key: bytes, text: str) -> s
     return f"{_MARKER}{order_id}:{base64.b64encode(encrypted).decode()}"
 
 
+def unseal_text(shop_key: DataKey, order_id: int, text_key: bytes, stored: str) -> str:
+    """Reverse `seal_text`, or return an empty string if the key was erased. Raises `DecryptionError`."""
+    if not stored.startswith(_MARKER):
+        return stored
+    if not text_key:
+        return ""
+    key = DataKey(order_id, shop_key.decrypt(text_key))
+    return key.decrypt(base64.b64decode(stored.partition(":")[2])).decode()
+
+
 def is_same_text(shop_key: DataKey, order_id: int, text_key: bytes, stored: str, text: str) -> bool:
     """Return whether `stored` decrypts to `text`. Ciphertexts are randomised, so they cannot be compared directly."""
     if not (text_key and stored.startswith(_MARKER)):
