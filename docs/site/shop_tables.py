@@ -11,6 +11,7 @@ import click
 from services.__main__ import main as commands
 from services.admin.audit.findings import CODES
 from services.admin.audit.run import audit as _register_checks  # noqa: F401
+from services.admin.sql_export.tables import TABLES
 from services.contracts.states import MACHINES
 from services.orders.jobs import DEAD_LETTER_REASONS
 from services.shared.problems import PROBLEMS
@@ -103,6 +104,15 @@ def checks() -> str:
     return "\n".join([*lines, *(f"| `{code}` | {invariant} |" for code, invariant in sorted(CODES.items()))])
 
 
+def sql_tables() -> str:
+    lines = []
+    for table in TABLES:
+        lines += [f"**`{table.name}`**: {table.meaning}", "", "| column | type | meaning |", "|---|---|---|"]
+        lines += [f"| `{column.name}` | {column.sql_type} | {column.description} |" for column in table.columns]
+        lines.append("")
+    return re.sub(r"--[a-z][a-z-]+", r"`\g<0>`", "\n".join(lines))
+
+
 def _format_flags(option: click.Option) -> str:
     return " ".join(f"`{name}`" for name in (*option.opts, *option.secondary_opts))
 
@@ -126,6 +136,7 @@ def _format_default(option: click.Option, names: list[str]) -> str:
 PARTS: Final = {
     "problems": problems,
     "checks": checks,
+    "sql_tables": sql_tables,
     "states": states,
     "reasons": reasons,
     "users_endpoints": lambda: _endpoints_table(documents()[0]),

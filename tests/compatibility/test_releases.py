@@ -23,6 +23,8 @@ from click.testing import CliRunner
 import kvstore
 from kvstore.cli.backup import restore
 from services.admin.audit.run import audit
+from services.admin.sql_export.command import export_tables
+from services.admin.sql_export.tables import Sensitive
 from services.contracts.catalogue.products import quote_segment
 from services.contracts.states import OrderState
 from services.orders.jobs import OrderJobs
@@ -101,6 +103,8 @@ async def test_archived_shop_keeps_its_data_and_takes_orders(
         assert (await audit(store)).violations == []
         assert await _find_unknown_fields(store) == {}
         await sync_erased_list(store, tmp_path / "erased-accounts")
+        export = await export_tables(dict.fromkeys(Service, store), tmp_path / "export", set(Sensitive))
+        assert export.rows["orders"] == (await store.range(prefix=b"orders/order/", count_only=True)).count
         async with PaidShop(
             store, tmp_path, workers=0, with_users=True, all_methods=True, with_credit=True
         ) as paid_shop:

@@ -35,6 +35,7 @@ async def test_restarted_service_rejects_a_different_cluster(tmp_path: Path, mon
     "command",
     [
         ["audit"],
+        ["export-tables", "shop-export"],
         ["users", "rotate-master-key"],
         ["orders", "finish-upgrade"],
         ["rotate-keys", "--drop-old"],
