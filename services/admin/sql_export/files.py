@@ -21,7 +21,10 @@ from services.shared.store.ids import timestamp
 _END_OF_DATA: Final = re.compile(r"\n\\\.(?=\r?\n)")
 _COPY_STATEMENTS: Final = {
     "load-postgres.sql": "\\copy {0} FROM '{0}.csv' (FORMAT csv, HEADER, ENCODING 'UTF8')",
-    "load-duckdb.sql": "COPY {0} FROM '{0}.csv' (FORMAT csv, HEADER, QUOTE '\"', ESCAPE '\"', AUTO_DETECT false);",
+    # DuckDB's parallel reader guesses where rows start, and fails on multi-line text that resembles a row.
+    "load-duckdb.sql": (
+        "COPY {0} FROM '{0}.csv' (FORMAT csv, HEADER, QUOTE '\"', ESCAPE '\"', AUTO_DETECT false, PARALLEL false);"
+    ),
 }
 
 
