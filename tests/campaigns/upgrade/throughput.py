@@ -1,13 +1,14 @@
 """`python -m tests.campaigns.upgrade.throughput`: measures how much a background migration slows down purchases.
 
 The buyers of `python -m bench sale` saturate a large shop before, during and after the test-only migration. The old
-orders are clones without charges, invoices or stock movements, so this shop cannot be audited.
+orders are clones of those sold during the warm-up.
 """
 
 from __future__ import annotations
 
 import argparse
 import asyncio
+import os
 import sys
 import tempfile
 import time
@@ -19,25 +20,23 @@ from statistics import mean
 from typing import Final
 
 import uvloop
-from msgspec.structs import replace
 
 import kvstore
 from bench.common.arguments import between
 from bench.sale import measure, orders
 from bench.sale.shop import ADMIN, OurShop
-from services.admin.audit.orders.orders import ORDERS
-from services.orders.records.orders import decode_order, order_key, part_key, user_order_key
-from services.shared.store.ids import order_number
-from services.shared.store.records import encode
+from services.orders.staff.index import OrderIndex
 from tests.campaigns.runner import run_concurrently
 from tests.campaigns.upgrade.deployment import NEXT
 from tests.campaigns.upgrade.progress import count_orders, read_position, wait_for_exit, wait_for_position
+from tests.support.environment import SECRETS
+from tests.support.rig.cluster import until
 from tests.support.rig.process import Process, python
 from tests.support.rig.shop import ShopProcess
+from tests.support.shop.cloning import clone_orders
 
 _RUN: Final = measure.Run(is_priced=True, has_documents=True, sales=sys.maxsize)
 _DEMAND: Final = orders.synthetic()
-_CLONES_PER_TXN: Final = 250  # three writes each, within a transaction's 1,024
 _MIGRATION_TIMEOUT_S: Final = 3600.0  # only ends a run that hangs
 
 _log = partial(print, flush=True)
@@ -49,7 +48,8 @@ class MigratingShop(OurShop):
         sell = partial(self._sell, provider_port)
         async with kvstore.connect(self._url(ADMIN)) as store:
             await sell("warm-up", partial(asyncio.sleep, _RUN.warmup_s))
-            await _clone_orders(store, order_count)
+            await clone_orders(store, order_count)
+            await until(OrderIndex(store).catch_up, _MIGRATION_TIMEOUT_S, "the staff index")
             for process in (*self._roles["orders"], *self._roles["worker"]):
                 assert isinstance(process, ShopProcess)
                 await process.terminate()
@@ -105,25 +105,6 @@ class MigratingShop(OurShop):
         return rate.result()
 
 
-async def _clone_orders(store: kvstore.Client, total: int) -> None:
-    """Copy the first order and its payment to earlier ids, until there are `total` orders."""
-    order = decode_order((await store.range(prefix=ORDERS, limit=1)).records[0].value)
-    payment = await store.get(part_key("payment", order.id, 1))
-    assert payment is not None
-    missing = total - (await store.range(prefix=ORDERS, count_only=True)).count
-    clone_ids = range(order.id - missing, order.id)
-    for start in range(0, missing, _CLONES_PER_TXN):
-        writes = []
-        for clone_id in clone_ids[start : start + _CLONES_PER_TXN]:
-            clone = replace(order, id=clone_id, number=order_number(clone_id), user_id=clone_id)
-            writes += [
-                kvstore.Put(order_key(clone_id), encode(clone)),
-                kvstore.Put(part_key("payment", clone_id, 1), payment.value),
-                kvstore.Put(user_order_key(clone.user_id, clone_id, clone.created_ms), b""),
-            ]
-        await store.txn(success=writes)
-
-
 def main() -> None:
     parser = argparse.ArgumentParser("python -m tests.campaigns.upgrade.throughput", description=__doc__)
     parser.add_argument("--orders", type=between(1, 10**7), default=200_000, help="default: %(default)s")
@@ -132,6 +113,7 @@ def main() -> None:
         help="seconds to measure before and after, and a third of the maximum during it (default: %(default)s)",
     )  # fmt: skip
     options = parser.parse_args()
+    os.environ.update(SECRETS)  # cloning needs the same master keys as the shop
     shop = MigratingShop()
     with (
         tempfile.TemporaryDirectory(prefix="kvstore-bench-") as directory,
