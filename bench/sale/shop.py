@@ -194,7 +194,7 @@ class OurShop:
     def _start_services(self, *orders_options: str) -> Shop:
         setup = self._setup
         variables = {**setup.environment, **sandbox_variables(setup.provider_url)}
-        shop = Shop({Service.ORDERS: self._cluster}, variables, setup.directory)
+        shop = Shop({}, variables, setup.directory)
         self._cleanup.callback(shop.stop)
         # A few customers place all orders, so lift the limits on daily volume and on card attempts.
         options = ["--no-access-log", "--customer-kib-per-day=0", "--declined-cards=1000000", *orders_options]
