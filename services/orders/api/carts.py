@@ -112,7 +112,8 @@ class CartApi:
     @get("/v1/carts/newest", {200: CartBody}, access=Access.SIGNED_IN, problems=("not_found",))
     async def read_newest_cart(self, call: Call, query: CartQuery) -> web.Response:
         """Read your newest cart, even if it has already been ordered"""
-        return await self.read_cart(call, await self._carts.newest_id(call.caller.user_id), query)
+        shopper = Shopper(call.caller.user_id, client_address(call.request))
+        return await self._response(await self._carts.newest(call.caller.user_id), _choices(query), shopper)
 
     @get("/v1/carts/{id}", {200: CartBody}, access=Access.SIGNED_IN)
     async def read_cart(self, call: Call, id: Id, query: CartQuery) -> web.Response:
