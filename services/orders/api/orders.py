@@ -12,6 +12,7 @@ from msgspec.json import Decoder
 from msgspec.structs import asdict, replace
 
 import kvstore
+from kvstore.unstable import max_staleness
 from services.contracts.addresses import AddressInput, PostalAddress, destination_country, validate_address
 from services.contracts.carts import QuoteProblem
 from services.contracts.email_addresses import EMAIL_SCHEMA, base_address, clean_email, mailbox_key
@@ -93,7 +94,7 @@ from services.shared.store.idempotency import Response
 from services.shared.store.ids import Id, now_ms
 from services.shared.store.owners import Service
 from services.shared.store.personal_data import SHOP, personal_data
-from services.shared.store.records import body_of, encode, revision_of
+from services.shared.store.records import STALENESS_MAX_S, body_of, encode, revision_of
 
 LineItems = Annotated[tuple[LineItemInput, ...], Meta(min_length=1, max_length=LINES_MAX)]
 _decode_body = Decoder(OrderBody).decode
@@ -296,7 +297,9 @@ class OrderEndpoints:
 
         Returns the overview, the contact details, documents, images and one page of events.
         """
-        full_order = await self._orders.read_for(call.caller, id)
+        # For a guest, a replica is current: `verify_guest` has already read the order with a quorum.
+        with max_staleness(STALENESS_MAX_S if is_guest(call.caller.user_id) else 0):
+            full_order = await self._orders.read_for(call.caller, id)
         order = full_order.order
         # The order was read with a quorum, and a later `local` read never returns an older state.
         overview, events, summaries, records = await asyncio.gather(

@@ -60,7 +60,7 @@ class PostalAddresses:
                 raise Problem("too_many_addresses", f"You can save at most {ADDRESSES_MAX} addresses; delete one first")
             address = new_address(self._ids.next(), fields, self._clock_ms())
             key = address_key(user_id, address.id)
-            if await txn.get(key) is not None:
+            if any(record.key == key for record in existing.records):
                 raise Problem("contended", "Try again")  # another process generated the same id
             txn.put(key, await personal_data(self._store, Service.USERS).encode(address, user_id))
             EVENTS.emit(txn, *address_event(events.ADDRESS_ADDED, user_id, address.id))
