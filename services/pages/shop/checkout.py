@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 from contextlib import suppress
-from typing import Final
+from typing import Final, NamedTuple
 
 import msgspec
 from aiohttp import web
@@ -18,6 +18,7 @@ from aiohttp import web
 from services.contracts.addresses import COUNTRIES, PostalAddress, destination_country
 from services.contracts.carts import CartBody, QuoteBody
 from services.contracts.orders import NOTE_CHARS_MAX, GuestOrderBody, OrderBody, PaymentStatus
+from services.contracts.price_tables import CountriesBody
 from services.contracts.states import OrderState
 from services.contracts.users import AccountBody, AddressBody
 from services.pages.presentation.wording import BILLING, N_
@@ -34,6 +35,7 @@ from services.pages.shop.cart import (
 from services.pages.shop.paying import (
     order_and_wait,
     payment_options,
+    read_store_credit,
     selected_payment,
     unpaid_order,
     url_after_payment,
@@ -44,37 +46,59 @@ from services.shared.api import paging
 from services.shared.http.admission import Stage
 
 
+class _UserDetails(NamedTuple):
+    """The buyer's data. `addresses` and `account` are None for guests, or if the user service is unavailable."""
+
+    addresses: list[AddressBody] | None
+    account: AccountBody | None
+    store_credit: dict[str, int]
+
+
 async def saved_addresses(visit: Visit) -> list[AddressBody]:
     return (await visit.users.get("/v1/users/me/addresses", paging.Page[AddressBody], limit=100)).data
 
 
-async def _read_user_details(visit: Visit) -> tuple[list[AddressBody] | None, AccountBody | None]:
-    """Return the saved addresses and the account. Both are None for guests, or if the user service is unavailable."""
+async def _read_user_details(visit: Visit) -> _UserDetails:
     if visit.user is None:
-        return None, None
-    return await asyncio.gather(
+        return _UserDetails(None, None, {})
+    addresses, account, store_credit = await asyncio.gather(
         visit.optional(visit.users, saved_addresses(visit)),
         visit.optional(visit.users, visit.users.get("/v1/users/me", AccountBody)),
+        read_store_credit(visit),
     )
+    if addresses:  # an address saved before 3.2.0 may not have its destination's code
+        addresses = [msgspec.structs.replace(address, country=destination_country(address)) for address in addresses]
+    return _UserDetails(addresses, account, store_credit)
+
+
+async def _read_cart_and_details(
+    visit: Visit, countries: CountriesBody
+) -> tuple[CartBody | QuoteBody | None, _UserDetails]:
+    """Read both concurrently, unless the saved addresses must first supply the country to price the cart for."""
+    # With `gather`, `read_cart` could outlive a revoked session and copy its cart into the signed-out cookie.
+    details = asyncio.create_task(_read_user_details(visit))
+    try:
+        if not visit.memory.country:
+            saved = (await details).addresses or ()
+            candidates = (
+                address.country for address in saved if not countries.served or address.country in countries.served
+            )
+            visit.memory.country = next(candidates, "")
+        return await read_cart(visit), await details
+    finally:
+        details.cancel()
 
 
 async def show_checkout(visit: Visit) -> View | web.Response:
     """Show the checkout form. If the user service is unavailable, the address must be entered manually."""
     if has_blocked_cookies(visit):
         return await show_cart(visit)
-    countries, (saved, account) = await asyncio.gather(read_countries(visit), _read_user_details(visit))
+    countries = await read_countries(visit)
+    cart, (saved, account, store_credit) = await _read_cart_and_details(visit, countries)
     if saved is None and not _is_new_address(visit):  # the selected address can no longer be offered as a choice
         _show_as_new_address(visit, _shipping_address(visit))
-    # An address saved before 3.2.0 may not have its destination's code.
-    saved = [msgspec.structs.replace(address, country=destination_country(address)) for address in saved or ()]
-    if not visit.memory.country:
-        candidates = (
-            address.country for address in saved if not countries.served or address.country in countries.served
-        )
-        visit.memory.country = next(candidates, "")
-    cart = await read_cart(visit)
     served = served_countries(cart, countries)
-    addresses = [address for address in saved if not served or address.country in served]
+    addresses = [address for address in saved or () if not served or address.country in served]
     # The customer pressed Back on the bank's site.
     if cart is None and (unpaid := await unpaid_order(visit)) is not None:
         return redirect(f"/orders/{unpaid.id}")
@@ -93,7 +117,9 @@ async def show_checkout(visit: Visit) -> View | web.Response:
         account=account,
         goods=_cart_fields(cart),
         note_chars_max=NOTE_CHARS_MAX,
-        ways=await payment_options(visit, cart.total or 0, cart.currency or "", as_guest=visit.user is None),
+        ways=await payment_options(
+            visit, cart.total or 0, cart.currency or "", as_guest=visit.user is None, store_credit=store_credit
+        ),
     )
 
 
@@ -178,8 +204,6 @@ async def _place_order(visit: Visit, ship_to: dict[str, str]) -> str:
         reply = await order_and_wait(visit, "/v1/orders", body | cart)
         order = reply.decoded(OrderBody)
         visit.memory.cart_copy = {}
-        with suppress(Refusal):  # best effort; at worst, cancelling the order puts its items back in the cart
-            await visit.command("/v1/carts")
     else:
         reply = await order_and_wait(visit, "/v1/guest-orders", body | {"lines": visit.quantities()})
         guest_order = reply.decoded(GuestOrderBody)
@@ -192,17 +216,28 @@ async def _place_order(visit: Visit, ship_to: dict[str, str]) -> str:
     visit.flash(N_("Thank you! Your order has been placed."))
     if (order.authorised or order.captured) and order.payment_status is not PaymentStatus.DUE_ON_DELIVERY:
         memory.paid_order = order.id
+    follow_ups = [_start_new_cart(visit)] if visit.text("cart_id") else []
     if _is_new_address(visit) and visit.text("save") and "Idempotent-Replayed" not in reply.headers:
-        save_reply = None
-        with suppress(Refusal):
-            save_reply = await visit.optional(visit.users, visit.users.send("POST", "/v1/users/me/addresses", ship_to))
-        if save_reply is None:
-            visit.flash(N_("Your order has been placed, but we could not save the address to your account."))
+        follow_ups.append(_save_address(visit, ship_to))
+    await asyncio.gather(*follow_ups)
     if order.total and order.state is not OrderState.CONFIRMED:
         if "payment" in body:
             return await url_after_payment(visit, order.id, 1, wait_s=0)
         visit.flash(N_("Your order has been placed and is awaiting payment."))
     return f"/orders/{order.id}"
+
+
+async def _start_new_cart(visit: Visit) -> None:
+    with suppress(Refusal):  # best effort; at worst, cancelling the order puts its items back in the cart
+        await visit.command("/v1/carts")
+
+
+async def _save_address(visit: Visit, address: dict[str, str]) -> None:
+    reply = None
+    with suppress(Refusal):
+        reply = await visit.optional(visit.users, visit.users.send("POST", "/v1/users/me/addresses", address))
+    if reply is None:
+        visit.flash(N_("Your order has been placed, but we could not save the address to your account."))
 
 
 PAGES: Final = [Page("/checkout", show_checkout, actions={"order": submit}, stage=Stage.ORDER)]

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import re
+from collections.abc import Mapping
 from contextlib import suppress
 from typing import Final, NamedTuple
 
@@ -42,13 +43,22 @@ class PaymentOption(NamedTuple):
     is_test: bool = False
 
 
-async def payment_options(visit: Visit, amount: int, currency: str, *, as_guest: bool) -> list[PaymentOption]:
-    """Return the visitor's payment options for an amount in minor units. Raises `Refusal`."""
+async def payment_options(
+    visit: Visit, amount: int, currency: str, *, as_guest: bool, store_credit: Mapping[str, int] | None = None
+) -> list[PaymentOption]:
+    """Return the visitor's payment options for an amount in minor units. Raises `Refusal`.
+
+    Pass `store_credit` if you already have the result of `read_store_credit`.
+    """
     if not amount:
         return []
     translate, options, disabled = visit.reader.text, list[PaymentOption](), list[PaymentOption]()
     path = f"/v1/payment-methods?amount={amount}&currency={currency}"
-    for method in await visit.get_shared(path, list[PaymentMethodBody], force_cache=True):
+    methods = await visit.get_shared(path, list[PaymentMethodBody], force_cache=True)
+    if store_credit is None:
+        accepts_credit = any(method.provider == credit.PROVIDER for method in methods)
+        store_credit = await read_store_credit(visit) if accepts_credit else {}
+    for method in methods:
         title, cards = visit.reader.translated(method.title), visit.site.test_cards.get(method.provider)
         # Token providers without test cards are skipped, because they need their own form to tokenise a card.
         if cards:
@@ -61,7 +71,7 @@ async def payment_options(visit: Visit, amount: int, currency: str, *, as_guest:
                 )
                 for card in cards
             ]
-        elif method.provider == credit.PROVIDER and (available := await _available_credit(visit, currency)) < amount:
+        elif method.provider == credit.PROVIDER and (available := store_credit.get(currency, 0)) < amount:
             if available > 0:
                 balance = visit.reader.money(available, currency)
                 description = translate(
@@ -75,12 +85,12 @@ async def payment_options(visit: Visit, amount: int, currency: str, *, as_guest:
     return options + disabled if options else []
 
 
-async def _available_credit(visit: Visit, currency: str) -> int:
-    """Return the visitor's store credit in minor units, or 0 if the user service is unavailable."""
+async def read_store_credit(visit: Visit) -> dict[str, int]:
+    """Return the visitor's store credit in minor units by currency. It is empty if the user service is unavailable."""
     if visit.user is None:
-        return 0
+        return {}
     body = await visit.optional(visit.users, visit.users.get("/v1/users/me/credit", credit.CreditBody))
-    return sum(balance.available for balance in body.balances if balance.currency == currency) if body else 0
+    return {balance.currency: balance.available for balance in body.balances} if body else {}
 
 
 def selected_payment(visit: Visit, order_id: str) -> dict[str, str]:
