@@ -1,8 +1,9 @@
-"""Limits on the sequential store round trips in a purchase. Run with `-s` to print the counts."""
+"""Limits on the store requests of a purchase. Run with `-s` to print the counts."""
 
 from __future__ import annotations
 
 from collections.abc import Awaitable
+from typing import NamedTuple
 from unittest.mock import patch
 
 import pytest
@@ -11,50 +12,103 @@ from demo.seed.load import load_prices
 from services.orders.records.invoices import SUMMARIES
 from services.pages.visitor.backend import Service
 from tests.services.pages.conftest import Pages
-from tests.services.pages.visitor import ADDRESS
+from tests.services.pages.visitor import ADDRESS, Visitor
 from tests.support.shop.programs import client_for
-from tests.support.shop.round_trips import round_trips
+from tests.support.shop.round_trips import BUYER_AGENT, round_trips
 
-# "product" includes the related products, which are usually cached. "add" includes loading the cart afterwards. "order"
-# includes the worker's payment and the confirmation page, and takes one round trip fewer if the invoice has not been
-# issued yet.
-ROUND_TRIPS_MAX = {
-    "guest": {"product": 4, "add": 1, "checkout": 2, "order": 7},
-    "customer": {"product": 4, "add": 9, "checkout": 5, "order": 7},
+
+class Cost(NamedTuple):
+    sequential_quorum_trips: int
+    quorum_requests: int
+    requests: int
+
+
+# These apply to a quiet shop. In a busy one, a guest's cart and checkout need no quorum. "order" includes the payment.
+GUEST_COSTS = {
+    "add": Cost(0, 0, 0),
+    "cart": Cost(1, 1, 1),
+    "checkout": Cost(1, 1, 1),
+    "order": Cost(2, 2, 2),
+    "confirmation": Cost(1, 1, 5),
 }
+CUSTOMER_COSTS = {
+    "add": Cost(3, 3, 6),
+    "cart": Cost(1, 1, 3),
+    "checkout": Cost(1, 4, 6),
+    "order": Cost(3, 3, 4),
+    "confirmation": Cost(1, 1, 4),
+}
+# A first purchase also creates a cart, looks for the country in the saved addresses, and saves the address.
+NEW_CUSTOMER_COSTS = CUSTOMER_COSTS | {"add": Cost(4, 4, 6), "checkout": Cost(2, 4, 6), "order": Cost(4, 5, 7)}
+
+
+async def measure_purchase(pages: Pages, visitor: Visitor, *, is_buy_now: bool = False) -> dict[str, Cost]:
+    clients = [client_for(pages.store, name) for name in ("users", "orders", "worker")]
+    costs: dict[str, Cost] = {}
+
+    async def measure(step: str, work: Awaitable[object]) -> None:
+        for client in clients:
+            client._freshness.reset()  # as if the buyer had paused, so no step benefits from an earlier quorum read
+        async with round_trips(clients) as requests:
+            await work
+        quorum_requests = sum(map(len, requests.trips))
+        costs[step] = Cost(len(requests.trips), quorum_requests, quorum_requests + len(requests.local_reads))
+
+    async def submit(form_id: str, values: dict[str, str]) -> str:
+        """Measure a form submission, and return the URL that it redirects to."""
+        data = visitor.fields(form_id, values)
+        headers = {"Origin": str(visitor.url.origin())}
+        await measure(form_id, visitor.request("POST", visitor.url, data=data, headers=headers, allow_redirects=False))
+        assert visitor.headers is not None
+        return visitor.headers["Location"]
+
+    visitor.session.headers["User-Agent"] = BUYER_AGENT
+    await visitor.open("/products/cup")
+    await submit("add", {"then": "checkout"} if is_buy_now else {})
+    if not is_buy_now:
+        await measure("cart", visitor.open("/cart"))
+    await measure("checkout", visitor.open("/checkout"))
+    form = {**ADDRESS, "country": "DE", "postal_code": "10115", "email": "ada@example.com", "way": "sandbox:tok_ok"}
+    order_url = await submit("order", form)
+    await measure("confirmation", visitor.open(order_url))
+    assert "Confirmed" in visitor.text("#state")
+    return costs
 
 
 @pytest.mark.idle_clock
-@pytest.mark.parametrize("buyer", ROUND_TRIPS_MAX)
-async def test_purchase_stays_within_round_trip_limits(pages: Pages, buyer: str) -> None:
-    paid_shop = pages.paid_shop
-    await paid_shop.stop_workers()
-    paid_shop.start_patient_worker()
+@pytest.mark.parametrize(
+    ("buyer", "first_limits", "later_limits"),
+    [("guest", GUEST_COSTS, GUEST_COSTS), ("customer", NEW_CUSTOMER_COSTS, CUSTOMER_COSTS)],
+)
+async def test_purchase_stays_within_round_trip_limits(
+    pages: Pages,
+    monkeypatch: pytest.MonkeyPatch,
+    buyer: str,
+    first_limits: dict[str, Cost],
+    later_limits: dict[str, Cost],
+) -> None:
+    monkeypatch.setattr("kvstore.client.staleness.monotonic", lambda: 0.0)
+    monkeypatch.setattr("services.orders.records.invoices._BATCH_WINDOW_MS", 2**42)  # the worker's job is never due
+    monkeypatch.setattr("services.pages.visitor.visit.SHARED_TTL_S", 600)
+    await pages.serve(has_cache=True)
+    await pages.paid_shop.stop_workers()
+    pages.paid_shop.start_patient_worker()
     await load_prices(pages.store)
-    kitchen = await paid_shop.post_ok(paid_shop.staff, "/v1/categories", {"name": "Kitchen"})
-    mugs = await paid_shop.post_ok(paid_shop.staff, "/v1/categories", {"name": "Mugs", "parent_id": kitchen["id"]})
-    variants = [{"sku": "mug", "price": 900}]
-    mug = {"name": "Blue mug", "currency": "EUR", "category_ids": [mugs["id"]], "variants": variants}
-    await paid_shop.post_ok(paid_shop.staff, "/v1/catalogue/products", mug)
-    await paid_shop.post_ok(paid_shop.staff, "/v1/products/mug/stock", {"delta": 10, "reason": "received"})
-    visitor = await (pages.guest() if buyer == "guest" else pages.customer())
-    form = {**ADDRESS, "country": "DE", "postal_code": "10115", "email": "ada@example.com", "way": "sandbox:tok_ok"}
-    clients = [client_for(pages.store, name) for name in ("users", "orders", "worker")]
-    min_trips: dict[str, int] = {}
-
-    async def measure(step: str, work: Awaitable[object]) -> None:
-        async with round_trips(clients) as trips:
-            await work
-        min_trips[step] = min(len(trips), min_trips.get(step, len(trips)))
-
-    for _ in range(3):  # the first purchase warms the caches, and a periodic task may disturb another
-        await measure("product", visitor.open("/products/blue-mug"))
-        await measure("add", visitor.submit("add"))
-        await measure("checkout", visitor.open("/checkout"))
-        await measure("order", visitor.submit("order", form))
-        assert "Confirmed" in visitor.text("#state")
-    print(buyer, min_trips)
-    assert {step: trips for step, trips in min_trips.items() if not 0 < trips <= ROUND_TRIPS_MAX[buyer][step]} == {}
+    new_visitor = pages.guest if buyer == "guest" else pages.customer
+    await measure_purchase(pages, await new_visitor())  # warms the caches
+    visitor = await new_visitor()
+    purchases = {
+        "first": await measure_purchase(pages, visitor),
+        "later": await measure_purchase(pages, visitor),
+        "buy now": await measure_purchase(pages, visitor, is_buy_now=True),
+    }
+    for name, costs in purchases.items():
+        print(buyer, name, {step: tuple(cost) for step, cost in costs.items()})
+    for name, costs in purchases.items():
+        limits = first_limits if name == "first" else later_limits
+        assert costs["order"].sequential_quorum_trips >= 2, "the order or its payment was not counted"
+        for step, cost in costs.items():
+            assert all(count <= limit for count, limit in zip(cost, limits[step], strict=True)), (name, step, cost)
 
 
 async def test_guest_purchase_takes_four_api_calls(pages: Pages, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -1,7 +1,8 @@
-"""Count the sequential store round trips (the critical path) of in-process work, without using a clock.
+"""Count the sequential quorum round trips (the critical path) of in-process work, without using a clock.
 
-Store requests are held until nothing else can run, and then released together as one round trip. Concurrent requests
-therefore count once, and a worker's requests count if a customer is waiting for them.
+Writes and linearizable reads are held until nothing else can run, and then released together as one round trip, so
+concurrent requests count once. Only requests that the buyer waits for are counted: those that serve a browser with
+`BUYER_AGENT`, and the worker's for payments. Work that follows a timer, such as the queue's reports, is left out.
 
 This requires a selector event loop, which `pytest.mark.idle_clock` provides.
 """
@@ -11,24 +12,49 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection
 from contextlib import asynccontextmanager
+from contextvars import ContextVar
+from dataclasses import dataclass, field
 from typing import Any
 from unittest.mock import patch
 
+from aiohttp import web
+
 import kvstore
+from kvstore.protocol.codec import ReadLevel
+
+BUYER_AGENT = "counted-buyer"  # the storefront forwards the User-Agent to the services
+_is_serving_customer = ContextVar("is_serving_customer", default=False)
+
+
+@dataclass
+class StoreRequests:
+    """The requests of each quorum round trip, and the reads that needed no quorum."""
+
+    trips: list[list[object]] = field(default_factory=list)
+    local_reads: list[object] = field(default_factory=list)
 
 
 @asynccontextmanager
-async def round_trips(clients: Collection[kvstore.Client]) -> AsyncIterator[list[list[object]]]:
-    """Yield a list that collects the requests of each round trip that `clients` make within the block."""
+async def round_trips(clients: Collection[kvstore.Client]) -> AsyncIterator[StoreRequests]:
+    """Collect the requests that `clients` make within the block."""
     loop: Any = asyncio.get_running_loop()
-    trips: list[list[object]] = []
+    requests = StoreRequests()
+    handle_request = web.RequestHandler._handle_request
     held_requests: list[tuple[object, asyncio.Event]] = []
     in_flight = 0  # requests in flight from any client, including the sandbox provider
+
+    async def mark_and_handle(connection: web.RequestHandler, request: web.BaseRequest, *arguments: Any) -> object:
+        is_from_browser = request.headers.get("User-Agent") == BUYER_AGENT
+        _is_serving_customer.set(is_from_browser)
+        return await handle_request(connection, request, *arguments)
 
     def gated(send: Callable[..., Awaitable[object]]) -> Callable[..., Awaitable[object]]:
         async def wait_and_send(client: kvstore.Client, request: object, *arguments: object) -> object:
             nonlocal in_flight
-            if client in clients:
+            is_counted = client in clients and (_is_serving_customer.get() or "/payment/" in repr(request))
+            if is_counted and send.__name__ == "_read" and arguments[0] == ReadLevel.LOCAL:
+                requests.local_reads.append(request)
+            elif is_counted:
                 held_requests.append((request, released := asyncio.Event()))
                 await released.wait()
             in_flight += 1
@@ -47,13 +73,16 @@ async def round_trips(clients: Collection[kvstore.Client]) -> AsyncIterator[list
         while True:
             await asyncio.sleep(0.001 if in_flight or not held_requests else 0)
             if held_requests and not (in_flight or loop._ready or loop._selector.select(0)):
-                trips.append([request for request, _ in held_requests])
+                requests.trips.append([request for request, _ in held_requests])
                 release()
 
-    with patch.multiple(kvstore.Client, _read=gated(kvstore.Client._read), _write=gated(kvstore.Client._write)):
+    with (
+        patch.multiple(kvstore.Client, _read=gated(kvstore.Client._read), _write=gated(kvstore.Client._write)),
+        patch.object(web.RequestHandler, "_handle_request", mark_and_handle),
+    ):
         release_task = asyncio.create_task(release_when_idle())
         try:
-            yield trips
+            yield requests
         finally:
             release_task.cancel()
             release()
