@@ -75,9 +75,9 @@ class View:
         revision = self.revision or page.revision
         # End at the last record. Otherwise the store would skip, for every page, the history of all newer orders.
         last = await read(start, end, limit=1, revision=revision, reverse=True)
-        end = last.records[0].key + b"\0"
+        end = kvstore.key_after(last.records[0].key)
         while page.more:
-            page = await read(page.records[-1].key + b"\0", end, limit=page_size, revision=revision)
+            page = await read(kvstore.key_after(page.records[-1].key), end, limit=page_size, revision=revision)
             yield page.records
 
     async def get(self, keys: Sequence[bytes], *, keys_only: bool = False) -> list[kvstore.Record | None]:

@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 
 import kvstore
+from kvstore.protocol.keys import KEY_BYTES_MAX
 from services.admin.audit.findings import Findings
 from services.admin.audit.view import SparseRecords, View
 from tests.support.rig.cluster import Cluster
@@ -25,6 +26,13 @@ async def test_scan_ignores_later_changes_at_the_end_of_its_range(store: kvstore
     await store.txn(success=[kvstore.Delete(KEYS[-1]), kvstore.Put(KEYS[-2], b"new"), kvstore.Put(b"item/9", b"new")])
     pairs = [(record.key, record.value) async for record in view.scan(b"item/", page_size=page_size)]
     assert pairs == [(key, b"old") for key in KEYS]
+
+
+async def test_scan_continues_after_the_longest_keys(store: kvstore.Client) -> None:
+    keys = [key.ljust(KEY_BYTES_MAX, b"x") for key in KEYS]
+    result = await store.txn(success=[kvstore.Put(key, b"") for key in keys])
+    view = View(store, result.revision, Findings())
+    assert [record.key async for record in view.scan(b"item/", page_size=3)] == keys
 
 
 @pytest.mark.parametrize("listed_keys_max", [2, 100])
