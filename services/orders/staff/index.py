@@ -14,7 +14,8 @@ Rules:
 4. The text is encrypted with the shop's key. Erasing an order's address removes all personal data from its entry.
 5. Each searching process caches the blocks and reloads only the changed ones. It does so every `CACHE_TTL_S`, so that
    erased data also disappears from memory.
-6. If the position is missing or events were lost, all entries are rebuilt. Searches use the old ones in the meantime.
+6. If the position is missing or damaged, or events were lost, all entries are rebuilt. Searches use the old ones in the
+   meantime.
 7. A damaged record affects only its own order, whose entry is emptied so that it retains no personal data. The order is
    logged, the owner is alerted, and the auditor reports it.
 8. Listing the blocks makes the store read the whole index. A process therefore follows the others' writes through
@@ -39,7 +40,7 @@ from msgspec.structs import replace
 import kvstore
 from services.contracts.orders import PaymentFlow, WaitsFor
 from services.contracts.states import OrderState, PaymentState
-from services.orders.records.damage import report_damage
+from services.orders.records.damage import decode_intact, report_damage
 from services.orders.records.orders import (
     Order,
     ReturnWait,
@@ -265,12 +266,24 @@ class OrderIndex:
 
     # --- reading ------------------------------------------------------------------------------------------------------
 
+    async def _intact_position(self, position_read: kvstore.RangeResult) -> Position | None:
+        """Return the position, or None if it is missing or damaged."""
+        positions = await decode_intact(self._store, position_read.records, decode_position)
+        return positions[0] if positions else None
+
+    async def _recent_writes(self, position_read: kvstore.RangeResult) -> RecentWrites | None:
+        """Return the position's recent writes, or None if they are unknown or a restore may have undone later ones."""
+        position = await self._intact_position(position_read)
+        if position is None or position_read.is_from_backup(record_of(position_read)):
+            return None
+        return position.recent
+
     async def _list_blocks(self, position: kvstore.RangeResult) -> None:
         """Refresh `_revisions` as of the revision at which `position` was read."""
         revision = revision_of(record_of(position))
         if revision and revision == self._listed_revision:  # a missing position says nothing about the blocks
             return
-        recent = _recent_writes(position)
+        recent = await self._recent_writes(position)
         if recent is not None and recent.since <= self._listed_revision < revision:
             self._update_blocks(recent.revisions(revision), revision)
             return
@@ -322,7 +335,7 @@ class OrderIndex:
             last_swept = sequence_of(sweep_read.records[0].text).rpartition("-")[0] if sweep_read.records else ""
             last = _event_position(newest_read.records[0]) if newest_read.records else last_swept
             target = last if target is None else target
-            position = decode_position(position_read.records[0].value) if position_read.records else None
+            position = await self._intact_position(position_read)
             rebuild_start = Position(last, _ORDERS.decode(), FORMAT_VERSION)
             if position is None or position.form != FORMAT_VERSION or position.event < last_swept:
                 position = rebuild_start
@@ -358,7 +371,7 @@ class OrderIndex:
             if not changes[block_id].items() <= before.items():
                 for lowest_id, part in _split(block_id, before | changes[block_id]).items():
                     encoded_blocks[lowest_id] = await self._personal_data.encode(part, SHOP)
-        recent = _recent_writes(position_read) or RecentWrites(position_read.revision, [], [])
+        recent = await self._recent_writes(position_read) or RecentWrites(position_read.revision, [], [])
         position = replace(position, recent=recent.followed_by(encoded_blocks, self._listed_revision))
         puts: list[kvstore.Operation] = [kvstore.Put(block_key(id_), value) for id_, value in encoded_blocks.items()]
         # Use the reserve, so that erased data leaves the index even when the store is full.
@@ -464,14 +477,6 @@ def _pending_actions(order: Order) -> Iterable[WaitsFor]:
         yield WaitsFor.SHIPMENT
     if order.shipments and any(line.shipped > line.delivered for line in order.lines):
         yield WaitsFor.DELIVERY
-
-
-def _recent_writes(position: kvstore.RangeResult) -> RecentWrites | None:
-    """Return the position's recent writes, or None if they are unknown or a restore may have undone later ones."""
-    record = record_of(position)
-    if record is None or position.is_from_backup(record):
-        return None
-    return decode_position(record.value).recent
 
 
 def _event_position(event: kvstore.Record) -> str:

@@ -128,6 +128,17 @@ async def test_reader_notices_changes_that_the_position_does_not_list(
         assert await indexed_ids(OrderIndex(store)) == await indexed_ids(reader) == expected_ids
 
 
+@pytest.mark.parametrize("loss", [kvstore.Delete(POSITION_KEY), kvstore.Put(POSITION_KEY, b"damaged")])
+async def test_erased_address_leaves_the_index_although_the_position_is_lost(
+    store: kvstore.Client, loss: kvstore.Operation
+) -> None:
+    reader = OrderIndex(store)
+    await write_orders(store, range(1, 4))
+    await reader.snapshot()
+    await store.txn(success=[kvstore.Delete(address_key(2)), loss])
+    assert await indexed_ids(OrderIndex(store)) == await indexed_ids(reader) == [1, 3]
+
+
 async def test_damaged_record_does_not_hide_other_orders_to_pack(store: kvstore.Client) -> None:
     await write_orders(store, range(1, 8))
     await store.put(order_key(3), b"damaged")
