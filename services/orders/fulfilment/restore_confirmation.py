@@ -27,7 +27,7 @@ from msgspec.structs import replace
 
 import kvstore
 from services.contracts.states import OrderState
-from services.orders.records.damage import decode_intact
+from services.orders.records.damage import decode_intact, report_damage
 from services.orders.records.id_indexes import order_id_at, state_index_prefixes
 from services.orders.records.orders import decode_order, order_key
 from services.orders.records.releases import upgrade_order
@@ -54,7 +54,7 @@ class Confirmation(Struct, frozen=True, tag_field="v", tag=1):
     accounts: LostInterval | None
     confirmed_ms: int
     indexes_done: int = 0
-    after: str = ""
+    after: bytes = b""
     orders_checked: int = 0
 
     @property
@@ -90,31 +90,36 @@ async def read_confirmation(store: kvstore.Client, restore: Restore) -> tuple[Co
 async def mark_next_page(store: kvstore.Client, restore: Restore, confirmation: Confirmation) -> Confirmation:
     """Mark the next open orders, and return the new progress without storing it. Raises `KvError`."""
     index = _INDEXES[confirmation.indexes_done]
-    start = kvstore.key_after(index + confirmation.after.encode())
+    start = kvstore.key_after(index + confirmation.after)
     page = await store.range(start, kvstore.prefix_end(index), limit=_PAGE_SIZE, keys_only=True)
     positions = [record.key.removeprefix(index) for record in page.records]
-    ids = [order_id for order_id in map(order_id_at, positions) if restore.is_in_doubt(order_id)]
+    ids = []
+    for position in positions:
+        if not position.isdigit():
+            await report_damage(store, index + position)
+        elif restore.is_in_doubt(order_id := order_id_at(position)):
+            ids.append(order_id)
     confirmation = replace(confirmation, orders_checked=confirmation.orders_checked + len(ids))
     while ids:
         ids = await store.run_transaction(partial(_mark_orders, store, ids))
     if page.more:
-        return replace(confirmation, after=positions[-1].decode())
-    return replace(confirmation, indexes_done=confirmation.indexes_done + 1, after="")
+        return replace(confirmation, after=positions[-1])
+    return replace(confirmation, indexes_done=confirmation.indexes_done + 1, after=b"")
 
 
 async def _mark_orders(store: kvstore.Client, ids: Sequence[int], txn: kvstore.Transaction) -> list[int]:
     """Mark as many orders as fit in the transaction, and return the ids of the rest."""
     records = await txn.get_many([order_key(order_id) for order_id in ids])
-    remaining_ids = []
     size_bytes = 0
-    for order in await decode_intact(store, records, decode_order):
+    for done, (order_id, record) in enumerate(zip(ids, records, strict=True)):
         if size_bytes >= _WRITE_BYTES_MAX:
-            remaining_ids.append(order.id)
-        elif not order.is_handover_unknown:
-            value = encode(replace(await upgrade_order(store, order), is_handover_unknown=True))
-            txn.put(order_key(order.id), value)
-            size_bytes += len(value)
-    return remaining_ids
+            return list(ids[done:])
+        for order in await decode_intact(store, [record], decode_order):
+            if not order.is_handover_unknown:
+                value = encode(replace(await upgrade_order(store, order), is_handover_unknown=True))
+                txn.put(order_key(order_id), value)  # a damaged `order.id` must not overwrite another order
+                size_bytes += len(value)
+    return []
 
 
 async def advance_confirmation(store: kvstore.Client) -> bool:

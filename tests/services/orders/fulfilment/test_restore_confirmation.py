@@ -11,7 +11,7 @@ from msgspec.structs import replace
 import kvstore
 from services.orders.fulfilment import restore_confirmation
 from services.orders.fulfilment.restore_confirmation import CONFIRMATION_KEY, Confirmation, advance_confirmation
-from services.orders.records.orders import decode_order, order_key
+from services.orders.records.orders import STATE_INDEX, decode_order, order_key
 from services.orders.records.restores import RESTORE_KEY, LostInterval, Restore, read_restore
 from services.shared.store.ids import now_ms, timestamp
 from services.shared.store.records import encode, read_values
@@ -83,3 +83,21 @@ async def test_another_restore_discards_the_confirmation(store: kvstore.Client, 
         pass
     assert await read_restore(store) == restore
     assert await store.get(CONFIRMATION_KEY) is None
+
+
+async def test_malformed_index_entries_do_not_keep_the_restore_open(store: kvstore.Client) -> None:
+    await start_confirmation(store)
+    await store.txn(success=[kvstore.Put(STATE_INDEX + b"confirmed/0\xff%d" % number, b"") for number in range(9)])
+    while await advance_confirmation(store):
+        pass
+    assert not (await read_restore(store)).is_open
+    assert all(order.is_handover_unknown for order in await read_values(store, map(order_key, IDS), decode_order))
+
+
+async def test_order_with_a_damaged_id_does_not_overwrite_another(store: kvstore.Client) -> None:
+    await start_confirmation(store)
+    damaged, other = await read_values(store, map(order_key, IDS[:2]), decode_order)
+    await store.put(order_key(damaged.id), encode(replace(damaged, id=other.id)))
+    while await advance_confirmation(store):
+        pass
+    assert await read_values(store, [order_key(other.id)], decode_order) == [replace(other, is_handover_unknown=True)]
