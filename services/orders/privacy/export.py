@@ -35,6 +35,7 @@ from services.contracts.orders import (
 from services.orders.checkout.carts import cart_key, decode_cart, user_carts_prefix
 from services.orders.invoices.buyers import read_buyer
 from services.orders.order.order_store import OrderStore
+from services.orders.records.damage import report_damage
 from services.orders.records.invoices import decode_document, documents_prefix
 from services.orders.records.orders import (
     ADDRESSES,
@@ -59,6 +60,7 @@ from services.shared.store.ids import ID_MAX, Id, Timestamp
 from services.shared.store.owners import Service
 from services.shared.store.personal_data import personal_data
 from services.shared.store.records import body_of, encode, read_values
+from services.shared.store.sealing import DECODE_ERRORS
 
 _ADDRESSES_PER_SCAN: Final = 2000  # addresses per page; roughly fills one store response
 _PAGE_BYTES: Final = 1024 * 1024  # soft limit: the order that exceeds it is still included
@@ -164,15 +166,19 @@ class ExportEndpoints:
         return query.user_id
 
     async def _find_addresses(self, email: str, query: PageQuery) -> Page[kvstore.Record]:
-        """Scan the next page of addresses and return those that match `email`."""
+        """Scan the next page of addresses and return those that match `email`. Report and skip damaged ones."""
         start = ADDRESSES + key_after_cursor(query.starting_after)
         page = await self._store.range(start, kvstore.prefix_end(ADDRESSES), limit=_ADDRESSES_PER_SCAN)
-        contacts = await self._personal.decode_all(ShipTo, [record.value for record in page.records])
         normalised_email = normalise_email(email)
-        pairs = zip(page.records, contacts, strict=True)
-        records = [
-            record for record, contact in pairs if contact.email and normalise_email(contact.email) == normalised_email
-        ]
+        records = []
+        for record in page.records:
+            try:
+                contact = await self._personal.decode(ShipTo, record.value)
+            except DECODE_ERRORS:
+                await report_damage(self._store, record.key)
+                continue
+            if contact.email and normalise_email(contact.email) == normalised_email:
+                records.append(record)
         cursor = encode_cursor(page.records[-1].key.removeprefix(ADDRESSES)) if page.more else None
         return Page(records, page.more, cursor)
 

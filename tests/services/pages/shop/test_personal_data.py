@@ -10,6 +10,7 @@ import pytest
 
 from services.contracts.addresses import AddressInput
 from services.orders.privacy.erasure import FORGET_CUSTOMER_JOB
+from services.orders.records.orders import address_key
 from services.orders.records.texts import FREE_TEXT_FIELDS, decrypt_strings
 from services.shared.api.endpoints import Endpoint
 from services.shared.auth.tokens import Role
@@ -147,6 +148,15 @@ async def test_admin_can_export_and_erase_a_guest(pages: Pages, monkeypatch: pyt
     assert "personal data erased: 1. Still open or awaiting a refund: 1." in admin.text()
     assert (await pages.paid_shop.post(pages.paid_shop.staff, f"/v1{paths[0]}/notes", {"text": MARKER})).status == 409
     assert (await exported_reasons("ada@example.com"), await exported_reasons("bob@example.com")) == ([None], [MARKER])
+
+
+async def test_damaged_address_does_not_block_requests_of_other_guests(pages: Pages) -> None:
+    admin = await pages.staff(Role.ADMIN)
+    await pages.guest_with_paid_order("ada@example.com")
+    await pages.store.put(address_key(1), b"damaged")
+    await (await admin.open("/staff/customers")).submit("export-guest", {"email": "ada@example.com"})
+    await pages.store.delete(address_key(1))
+    assert len(json.loads(admin.html)["orders"]) == 1
 
 
 async def test_proof_of_delivery_survives_erasure_and_shows_its_expiry(pages: Pages) -> None:
