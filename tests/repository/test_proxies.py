@@ -23,6 +23,7 @@ from bench.common import proxy
 from services.contracts.catalogue.imports import FILE_BYTES_MAX
 from services.orders.catalogue.inputs import ProductInput
 from services.pages.visitor.cookie import HEADER_BYTES_MAX
+from services.shared.auth.tokens import TOKEN_TTL_S
 from services.shared.queue.messages import REPORTS_PATH
 from tests.repository.test_deploy import DEPLOY, require_program
 from tests.support.patience import PATIENCE_S
@@ -323,3 +324,8 @@ def test_compose_has_the_same_pool_and_cache() -> None:
         return re.sub(r"#.*|[\d.]+:|/\S+", "", (DEPLOY / directory / "services.conf").read_text()).split()
 
     assert settings("container") == settings("nginx")
+
+
+def test_nginx_waits_for_a_staff_page_as_long_as_its_token_is_valid() -> None:
+    location = (DEPLOY / "nginx/shop.conf").read_text().partition("location ~ ^/(?:staff/")[2].partition("}")[0]
+    assert f"proxy_read_timeout {TOKEN_TTL_S}s;" in location
