@@ -105,6 +105,8 @@ _BAD_BACKUP_DIR: Final = (
     "/home, /root, /tmp, /var/lib, /var/log and /var/tmp"
 )
 _BACKUP_TIMEOUT_S: Final = 120.0  # the store's threshold for reporting a backup as late
+# A restore or a new backup directory needs a full backup first. This is a fifth of its usual speed, for slow disks.
+_BACKUP_BYTES_PER_S_MIN: Final = 4_000_000
 _RESTORE_OPTIONS: Final = [
     param for param in restoring.main.params if param.name not in ("trial", "directory", "store_port", "draft_only")
 ]
@@ -443,7 +445,10 @@ async def _wait_until_backed_up(hint: str) -> None:
     target_time, reason = int(time.time()) + 1, "see `journalctl -u kvstore-backup`"
     try:
         async with kvstore.connect(_STORE.url(ADMIN)) as store:
-            while (waited_s := time.time() - target_time) < _BACKUP_TIMEOUT_S:
+            size_bytes = (await store.report()).statistics["records_bytes"]
+            timeout_s = _BACKUP_TIMEOUT_S + size_bytes / _BACKUP_BYTES_PER_S_MIN
+            click.echo(f"Waiting up to {timeout_s / 60:.0f} minutes for the backups.")
+            while (waited_s := time.time() - target_time) < timeout_s:
                 age_s = (await store.report()).statistics.get("backup_follower_age_seconds", waited_s)
                 if age_s < waited_s and not (await read_backup(store))[0].has_failed:
                     click.echo(time.strftime("The backups include all changes up to %FT%TZ.", time.gmtime(target_time)))

@@ -7,8 +7,10 @@ import os
 import re
 import subprocess
 from collections.abc import Callable
+from contextlib import nullcontext
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import click
 import pytest
@@ -16,6 +18,7 @@ from click.testing import CliRunner
 
 import kvstore
 from demo import run as demo
+from services.admin.own_shop import server
 from services.admin.own_shop.layout import exit_if_installed, lock_shop
 from services.admin.own_shop.server import _prompt_for_settings, build_environments, move_shop
 from tests.repository.test_deploy import SECRETS
@@ -137,3 +140,19 @@ def test_demo_does_not_start_on_a_server(tmp_path: Path, monkeypatch: pytest.Mon
     monkeypatch.setattr("demo.launch.SERVER_DIR", tmp_path)
     with pytest.raises(SystemExit, match="another machine"):
         demo.run([])
+
+
+async def test_wait_for_the_backup_grows_with_the_store(store: kvstore.Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(kvstore, "connect", lambda _: nullcontext(store))
+    monkeypatch.setattr(server, "_STORE", Mock())
+    monkeypatch.setattr(server, "_BACKUP_BYTES_PER_S_MIN", 1000, raising=False)
+
+    async def wait_for_slow_backup() -> None:
+        monkeypatch.setattr(server, "time", Mock(time=Mock(side_effect=[0, 300])))
+        await store.note_backup((await store.put(b"sale", b"")).revision, following=True)
+        await server._wait_until_backed_up("")
+
+    with pytest.raises(click.ClickException, match="no current backup"):
+        await wait_for_slow_backup()
+    await store.put(b"orders", bytes(300_000))
+    await wait_for_slow_backup()
