@@ -17,7 +17,8 @@ from rich.console import Console
 from bench.commands.compare import KEYS, PRICED_SALES, SALES_WITH_DOCUMENTS
 from bench.common.cluster import MeasuredCluster, populate
 from bench.common.exits import exit_code
-from bench.common.results import BenchError, Measurement
+from bench.common.processes import check_imports
+from bench.common.results import Measurement
 from bench.sale import measure, orders
 from bench.sale.shop import OurShop
 from bench.store import load, workloads
@@ -25,18 +26,6 @@ from bench.visit import measure as visit
 
 # The `Run` flags that each sale workload enables.
 _SALE_FLAGS = {"paid sales": (), PRICED_SALES: ("is_priced",), SALES_WITH_DOCUMENTS: ("is_priced", "has_documents")}
-
-
-def check_imports(tree: Path) -> None:
-    """Raise BenchError if a project module was imported from outside `tree`. Child processes inherit the same path."""
-    for name, module in list(sys.modules.items()):
-        package, file = name.partition(".")[0], getattr(module, "__file__", None)
-        if (
-            package in ("kvstore", "services", "demo", "bench", "tests")
-            and file
-            and not Path(file).is_relative_to(tree / package)
-        ):
-            raise BenchError(f"{name} was imported from {file}, outside {tree}. Choose a commit that contains it")
 
 
 def _measure(workload: str, connections: int, warmup_s: float, window_s: float, scratch: Path) -> Measurement:

@@ -7,6 +7,7 @@ ratio, and the median is reported.
 from __future__ import annotations
 
 import argparse
+import shutil
 import sys
 import tempfile
 from collections.abc import Callable, Iterator, Sequence
@@ -151,6 +152,14 @@ def extract(commit: str, tree: Path) -> str:
     # Before 3.0.0 the distribution was named kvstore, and the services do not start without its metadata.
     (tree / "kvstore-0.dist-info").mkdir()
     (tree / "kvstore-0.dist-info/METADATA").write_text("Name: kvstore\nVersion: 0\n")
+    return short_hash
+
+
+def extract_with_our_bench(commit: str, tree: Path) -> str:
+    """Extract a commit as `extract` does, and replace its benchmark code with that of the working tree."""
+    short_hash = extract(commit, tree)
+    # Keep the commit's proxy.py, which depends on its Caddyfile.
+    shutil.copytree(ROOT / "bench", tree / "bench", ignore=shutil.ignore_patterns("proxy.py"), dirs_exist_ok=True)
     return short_hash
 
 

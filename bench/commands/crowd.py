@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import argparse
 import re
-import shutil
 import sys
 import tempfile
 from collections.abc import Callable, Iterator, Sequence
@@ -26,7 +25,6 @@ from bench.crowd.figures import TIMELINE_STEP_S
 from bench.crowd.measure import KINDS, Result, Run, Scenario, measure
 from bench.crowd.shop import PROXIES
 from bench.crowd.visitors import VisitorTiming
-from tests.support.rig.cluster import ROOT
 from tests.support.rig.process import Process, python
 
 _DEFAULT_SCENARIOS = "ample:0.7,ample:2,ample:5,ample:10,scarce:10000people,sign-ins:5,crawler:10"
@@ -111,11 +109,7 @@ def run(options: argparse.Namespace, console: Console) -> int:
         systems = {compare.WORKING_TREE: partial(measure, load)}
         if options.against:
             tree = scratch / "source"
-            systems[compare.extract(options.against, tree)] = partial(_measure_tree, tree)
-            # Run the same benchmark code in both trees, except for proxy.py, which depends on the tree's Caddyfile.
-            shutil.copytree(
-                ROOT / "bench", tree / "bench", ignore=shutil.ignore_patterns("proxy.py"), dirs_exist_ok=True
-            )
+            systems[compare.extract_with_our_bench(options.against, tree)] = partial(_measure_tree, tree)
         for round_index in range(options.rounds):
             for system in reversed(systems) if round_index % 2 else systems:
                 with tempfile.TemporaryDirectory(dir=scratch) as data:

@@ -13,11 +13,11 @@ from statistics import median
 from msgspec.structs import replace
 from rich.console import Console
 
-from bench.commands import compare, report
+from bench.commands import compare, leader, report
 from bench.common import machine, markdown
 from bench.common.arguments import absolute_path, between, subset_of
 from bench.common.markdown import number
-from bench.common.results import Measurement, write_json
+from bench.common.results import BenchError, Measurement, write_json
 from bench.scale_out.curves import CURVES, Curve, Settings
 from bench.scale_out.quota import SHARE_MIN, Quota
 from bench.visit.measure import Run
@@ -58,10 +58,19 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     add("--bare", action="store_true", help="sell without tax, shipping, coupon, invoice or emails")
     add("--scratch", type=absolute_path, help="data directory, on the disk to measure (default: temporary)")
     add("--json", type=Path, help="also write all results to this file")
+    add("--leader", action="store_true", help="instead of the curves, limit the leader and extrapolate its ceiling")
+    add("--against", metavar="COMMIT", help="with --leader, compare with this commit in alternating rounds")
+    add("--no-cache", action="store_true", help="with --leader, disable the page cache")
 
 
 def run(options: argparse.Namespace, console: Console) -> int:
     log, quota = partial(console.out, highlight=False), Quota(options.share)
+    if options.leader:
+        if options.bare:
+            raise BenchError("--leader measures only whole purchases. Omit --bare")
+        return leader.run(options, console)
+    if options.against or options.no_cache:
+        raise BenchError("--against and --no-cache require --leader")
     counts = [count for count in _PROCESS_COUNTS if count <= options.up_to]
     with tempfile.TemporaryDirectory(prefix="kvstore-bench-", dir=options.scratch) as name:
         scratch = Path(name).resolve()

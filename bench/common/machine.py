@@ -35,6 +35,15 @@ def cpu_seconds(pids: Iterable[int]) -> float:
     return ticks / _TICKS_PER_SECOND
 
 
+def precise_cpu_seconds(pid: int) -> float:
+    """Return the CPU time of all threads of a process, without rounding it to the 10 ms ticks of /proc."""
+    clock_id = (~pid << 3) | 2  # the result of clock_getcpuclockid(3), which Python does not expose
+    try:
+        return time.clock_gettime(clock_id)
+    except OSError as error:
+        raise BenchError(f"cannot measure process {pid}, which has probably exited: {error}") from None
+
+
 def tree_cpu_seconds(pid: int) -> float:
     """Return the CPU time of a process and its direct children, including those that have exited."""
     for _ in range(20):  # retry if a child exits while we are reading

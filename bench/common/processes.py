@@ -2,9 +2,23 @@ from __future__ import annotations
 
 import shutil
 import subprocess
+import sys
 from collections.abc import Sequence
+from pathlib import Path
 
 from bench.common.results import BenchError
+
+
+def check_imports(tree: Path) -> None:
+    """Raise BenchError if a project module was imported from outside `tree`. Child processes inherit the same path."""
+    for name, module in list(sys.modules.items()):
+        package, file = name.partition(".")[0], getattr(module, "__file__", None)
+        if (
+            package in ("kvstore", "services", "demo", "bench", "tests")
+            and file
+            and not Path(file).is_relative_to(tree / package)
+        ):
+            raise BenchError(f"{name} was imported from {file}, outside {tree}. Choose a commit that contains it")
 
 
 def require(peer: str, program: str, directories: Sequence[str] = ()) -> str:

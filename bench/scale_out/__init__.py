@@ -1,1 +1,1 @@
-"""`python -m bench scale-out`: throughput with 1, 2 and 4 throttled processes. Start with `curves.py`."""
+"""`python -m bench scale-out`: 1, 2 and 4 throttled processes (`curves.py`), or a throttled leader (`leader.py`)."""

@@ -49,12 +49,20 @@ class Quota:
                 stack.enter_context(self._throttle_process(pid))
             yield
 
+    def throttled_periods(self, pid: int) -> int:
+        """Return the number of periods in which this process has exhausted its quota. Call it within `throttle`."""
+        counters = dict(line.split() for line in (self._group(pid) / "cpu.stat").read_text().splitlines())
+        return int(counters["nr_throttled"])
+
+    def _group(self, pid: int) -> Path:
+        return self._parent / f"kvstore-bench-{pid}"
+
     @contextmanager
     def _throttle_process(self, pid: int) -> Iterator[None]:
         quota_us = round(self.share * PERIOD_US)
         v1 = {"cpu.cfs_period_us": PERIOD_US, "cpu.cfs_quota_us": quota_us}
         settings = v1 if self._is_v1 else {"cpu.max": f"{quota_us} {PERIOD_US}"}
-        group = self._parent / f"kvstore-bench-{pid}"
+        group = self._group(pid)
         with ExitStack() as stack:
             try:
                 group.mkdir()

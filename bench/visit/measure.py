@@ -79,7 +79,9 @@ def measure(run: Run, directory: Path, log: Callable[[str], None]) -> Measuremen
         return measurement
 
 
-async def wait_until_idle(shop: ShopWithStorefront, setup: Setup, provider_port: int) -> None:
+async def wait_until_idle(
+    shop: ShopWithStorefront, setup: Setup, provider_port: int, poll_interval_s: float = _POLL_INTERVAL_S
+) -> None:
     """Wait until the last webhook, invoice and email are done."""
     with closing(ConnectionPool(provider_port, 1)) as control:
         async with shop.backlog() as backlog:
@@ -87,7 +89,7 @@ async def wait_until_idle(shop: ShopWithStorefront, setup: Setup, provider_port:
                 webhooks = await sale.count_webhooks(control, sale.provider_auth(setup))
                 if not (webhooks.waiting or await backlog()):
                     return
-                await asyncio.sleep(_POLL_INTERVAL_S)
+                await asyncio.sleep(poll_interval_s)
 
 
 class Load:
@@ -112,14 +114,14 @@ class Load:
     ) -> Measurement:
         for slot, cookies in enumerate(self._accounts):
             with self._browser(slot, slot, cookies) as browser:
-                await _with_timeout("a sign-in", self._shop.sign_in(browser, customer_email(slot)))
+                await with_timeout("a sign-in", self._shop.sign_in(browser, customer_email(slot)))
         # Warm-up visits have negative numbers, so that the measured sequence does not depend on the shop's speed.
         await self._run_visits(-(10**6) * VISITS_PER_CYCLE, self._run.warmup_s, 0)
-        await _with_timeout("the background work", wait_until_idle())
+        await with_timeout("the background work", wait_until_idle())
         self._latencies.clear()
         cpu_before, busy_before, started_at = cpu_seconds(), machine.busy_seconds(), time.monotonic()
         visits = await self._run_visits(0, self._run.window_s, self._run.visits_min)
-        await _with_timeout("the background work", wait_until_idle())
+        await with_timeout("the background work", wait_until_idle())
         cpu_s = {role: spent - cpu_before[role] for role, spent in cpu_seconds().items()}
         busy_s, seconds = machine.busy_seconds() - busy_before, time.monotonic() - started_at
         by_kind = {kind: sorted(samples) for kind, samples in self._latencies.items()}
@@ -157,7 +159,7 @@ class Load:
                 visit_plan, count = plan_visit(first + count), count + 1
                 cookies = self._accounts[slot] if visit_plan.is_signed_in else {}
                 with self._browser(slot, visit_plan.number, cookies) as browser:
-                    await _with_timeout("a visit", visit(browser, self._shop, self._catalogue, visit_plan))
+                    await with_timeout("a visit", visit(browser, self._shop, self._catalogue, visit_plan))
                 self.sales += visit_plan.buys
 
         try:
@@ -175,7 +177,7 @@ class Load:
             yield Browser(connection, port, address, cookies, self._latencies)
 
 
-async def _with_timeout(description: str, work: Awaitable[None]) -> None:
+async def with_timeout(description: str, work: Awaitable[None]) -> None:
     try:
         await asyncio.wait_for(work, _TIMEOUT_S)
     except TimeoutError:

@@ -58,7 +58,8 @@ class ShopWithStorefront(OurShop):
         async with kvstore.connect(self._url(ADMIN)) as store:
             await load_prices(store)
             await load_products(store, SEED, self._catalogue.count, lambda _: None)
-            await load_images(store, SEED, self._catalogue.count, lambda _: None)
+            if self._catalogue.has_images:
+                await load_images(store, SEED, self._catalogue.count, lambda _: None)
         await self._add_stock(product.sku for product in self._catalogue.bestsellers)
 
     async def _register(self) -> None:

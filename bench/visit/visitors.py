@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import itertools
 import random
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Mapping
 from urllib.parse import quote
 
 from markupsafe import escape
@@ -49,8 +49,9 @@ def plan_visit(number: int) -> Plan:
 class Catalogue:
     """The active products among the first `count` seed products, with popularity following Zipf's law."""
 
-    def __init__(self, count: int) -> None:
+    def __init__(self, count: int, *, has_images: bool = True) -> None:
         self.count = count
+        self.has_images = has_images
         self.products = [
             seed for number in range(1, count + 1) if (seed := generate_product(SEED, number)).product.is_active
         ]
@@ -127,7 +128,9 @@ async def visit(browser: Browser, shop: Storefront, catalogue: Catalogue, plan: 
             check(shop.search_marker % shop.escape(words).encode(), shop.list_marker)
         await browser.open("product", shop.product(seed, plan.has_cart and not has_cart))
         name = shop.escape(seed.product.name).encode()
-        check(b"<h1>%b</h1>" % name, b"<img ")
+        check(b"<h1>%b</h1>" % name)
+        if catalogue.has_images:
+            browser.expect(b"<img ")
         if plan.has_cart and not has_cart:
             await browser.press("add to cart", shop.add_button)
             has_cart = True
@@ -149,10 +152,14 @@ async def _buy(browser: Browser, plan: Plan) -> None:
     await browser.press("checkout", "Go to checkout", {"country": "DE"})
     if b'name="quoted_country" value="DE"' not in browser.page:  # the checkout preselected a saved foreign address
         await browser.press("checkout", "Use this country", {"address": "new", "country": "DE"})
+    has_saved_address = plan.is_signed_in and b'name="address"' in browser.page
+    await order_and_pay(browser, plan.number, {"address": "new"} if has_saved_address else {})
+
+
+async def order_and_pay(browser: Browser, number: int, choices: Mapping[str, str] = {}) -> None:
+    """Submit the checkout form with these additional `choices`, and wait until the order is paid."""
     # Use a new address for each order, because emails are rate-limited per recipient.
-    values = {**_ADDRESS, "email": f"buyer-{plan.number}@example.com"}
-    if plan.is_signed_in and b'name="address"' in browser.page:
-        values["address"] = "new"
+    values = {**_ADDRESS, "email": f"buyer-{number}@example.com", **choices}
     await browser.press("order and pay", "Order and pay", values)
     while _PAID_MARKER not in browser.page:  # `measure.py` times out a visit that hangs
         browser.expect(b'role="alert"', is_shown=False)

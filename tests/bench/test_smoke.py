@@ -94,6 +94,13 @@ def test_throughput_is_measured(results: Results, command: str) -> None:
     assert min(rates, default=0) > 0
 
 
+@needs_cgroups()
+def test_leader_is_measured_under_each_workload(tmp_path: Path) -> None:
+    run_bench(tmp_path, "scale-out --leader --share 0.5 --products 10 --window 0.5 --rounds 1 --json results.json")
+    (samples,) = read_json(tmp_path / "results.json")["rounds"]["working tree"]
+    assert [sample["total"]["leader_s"] > 0 for sample in samples.values()] == [True] * 4
+
+
 @needs("caddy")
 def test_crowd_counts_buyers_and_other_visitors(results: Results) -> None:
     scarce, *mixed_traffic = (result["figures"] for result in read_json(results("crowd"))["results"])

@@ -1,0 +1,129 @@
+"""The browser traffic for `leader.py`: visits and purchases in a closed loop."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import time
+from collections import defaultdict
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
+from enum import StrEnum
+
+from msgspec.structs import replace
+
+from bench.sale.connections import Connection, client_address
+from bench.visit.browser import Browser
+from bench.visit.measure import with_timeout
+from bench.visit.visitors import (
+    OUR_STOREFRONT,
+    PASSWORD,
+    SEED,
+    Catalogue,
+    customer_email,
+    order_and_pay,
+    plan_visit,
+    visit,
+)
+from demo.seed.people import generate_user
+
+BROWSERS = 24  # fewer than the storefront's 32 slots for purchases, so that buyers need not queue
+ACCOUNTS = 200  # enough seed customers to include a German one for each browser
+_RETRY_DELAY_S = 0.5  # an address that sends more than three requests a second loses its priority
+# Each workload has its own range of visit numbers, so that its visits do not depend on the speed of earlier workloads.
+_NUMBERS_PER_WORKLOAD = 10**6
+
+
+class Workload(StrEnum):
+    VISITS = "anonymous visits"
+    GUESTS = "guests' purchases"
+    CUSTOMERS = "customers' purchases"
+    MIXED = "mixed visits"
+
+
+def _choose_accounts() -> list[int]:
+    """Return a seed account for each browser. Their saved addresses are in Germany, like those of the guests."""
+    users = (generate_user(SEED, account + 1, PASSWORD) for account in range(ACCOUNTS))
+    accounts = (account for account, user in enumerate(users) if user.addresses[0].country == "DE")
+    return list(itertools.islice(accounts, BROWSERS))
+
+
+class _PatientBrowser(Browser):
+    """Repeats each request that the shop does not admit, and counts these in `retries`."""
+
+    retries = 0
+
+    async def _request(self, path: str, accept: str, form: bytes | None) -> tuple[int, bytes, bytes]:
+        while True:  # bounded by the caller's timeout
+            status, head, body = await super()._request(path, accept, form)
+            if status not in (429, 503) and b"\r\nshop-queue:" not in head.lower():
+                return status, head, body
+            self.retries += 1
+            await asyncio.sleep(_RETRY_DELAY_S)
+
+
+class Traffic:
+    """Runs browsers that never pause. `sales` and `retries` are running totals. Methods raise BenchError."""
+
+    def __init__(self, catalogue: Catalogue, port: int) -> None:
+        self.sales = 0
+        self.retries = 0
+        self._catalogue = catalogue
+        self._port = port
+        self._sessions: list[dict[bytes, bytes]] = []
+        self._numbers = {
+            workload: itertools.count(index * _NUMBERS_PER_WORKLOAD) for index, workload in enumerate(Workload)
+        }
+
+    async def sign_in(self) -> None:
+        for account in _choose_accounts():
+            cookies: dict[bytes, bytes] = {}
+            with self._browser(account, cookies) as browser:
+                await with_timeout("a sign-in", OUR_STOREFRONT.sign_in(browser, customer_email(account)))
+            self._sessions.append(cookies)
+
+    async def run(self, workload: Workload, seconds: float) -> int:
+        """Start operations for `seconds`, at least one per browser, and return their count once all are complete."""
+        deadline = time.monotonic() + seconds
+        operate = self._visit if workload in (Workload.VISITS, Workload.MIXED) else self._buy
+
+        async def repeat(session: dict[bytes, bytes]) -> int:
+            count = 0
+            while not count or time.monotonic() < deadline:
+                await with_timeout(f"one of the {workload}", operate(workload, session))
+                count += 1
+            return count
+
+        try:
+            async with asyncio.TaskGroup() as group:
+                tasks = [group.create_task(repeat(session)) for session in self._sessions]
+        except ExceptionGroup as failures:
+            raise failures.exceptions[0] from None  # the other browsers were cancelled
+        return sum(task.result() for task in tasks)
+
+    async def _visit(self, workload: Workload, session: dict[bytes, bytes]) -> None:
+        plan = plan_visit(next(self._numbers[workload]))
+        if workload is Workload.VISITS:
+            plan = replace(plan, is_signed_in=False, buys=False)
+        with self._browser(plan.number, session if plan.is_signed_in else {}) as browser:
+            await visit(browser, OUR_STOREFRONT, self._catalogue, plan)
+        self.sales += plan.buys
+
+    async def _buy(self, workload: Workload, session: dict[bytes, bytes]) -> None:
+        number = next(self._numbers[workload])
+        product = self._catalogue.bestsellers[number % len(self._catalogue.bestsellers)]
+        with self._browser(number, session if workload is Workload.CUSTOMERS else {}) as browser:
+            await browser.open("product", OUR_STOREFRONT.product(product, True))
+            await browser.press("cart", "Add to cart")  # 3.1.0 has no "Buy now"
+            await browser.press("checkout", "Go to checkout")
+            await order_and_pay(browser, number)
+            browser.expect(OUR_STOREFRONT.signed_in_marker, is_shown=workload is Workload.CUSTOMERS)
+        self.sales += 1
+
+    @contextmanager
+    def _browser(self, number: int, cookies: dict[bytes, bytes]) -> Iterator[Browser]:
+        address = client_address(number)
+        with closing(Connection(address)) as connection:
+            browser = _PatientBrowser(connection, self._port, address, cookies, defaultdict(list))
+            yield browser
+        self.retries += browser.retries
