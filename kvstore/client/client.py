@@ -48,7 +48,7 @@ from kvstore.client.coordination.watch import Stream, Watch, WatchOptions
 from kvstore.client.queue.jobs import ATTEMPTS_MAX, JOB_BACKOFF_MAX_S, JOB_BACKOFF_MIN_S
 from kvstore.client.queue.typed import QueueLayout, TypedQueue
 from kvstore.client.sizes import RECORDS_MAX, count_sizes
-from kvstore.client.staleness import Freshness
+from kvstore.client.staleness import Freshness, max_staleness
 from kvstore.client.tracing import Traceable, Tracing
 from kvstore.client.transactions.intents import RetryState, find_changed_key
 from kvstore.client.transactions.refusals import find_rejected_key
@@ -1414,9 +1414,11 @@ class Client(Traceable):
         return expect(await self._await_result(call), codec.AdminAnswer).members
 
     async def _transaction_read(self, request: Range, timeout: float | None) -> RangeResult:
-        if request.revision:
-            return await self._read_at(request, timeout)
-        return expect(await self._read(request, codec.ReadLevel.LINEARIZABLE, 0, timeout, Route.ANY), RangeResult)
+        with max_staleness(0):  # the commit compares only revisions, so a diverged replica must not supply values
+            if request.revision:
+                return await self._read_at(request, timeout)
+            result = await self._read_records(request, codec.ReadLevel.LINEARIZABLE, 0, timeout, Route.ANY)
+            return expect(result, RangeResult)
 
     async def _transaction_commit(self, request: Txn, timeout: float | None) -> TxnResult:
         return expect(await self._write(request, timeout), TxnResult)

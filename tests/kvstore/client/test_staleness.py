@@ -53,10 +53,11 @@ async def test_no_page_of_a_read_goes_to_the_leader(cluster: FakeCluster, kv: kv
 async def test_transactions_and_nested_blocks_stay_linearizable(cluster: FakeCluster, kv: kvstore.Client) -> None:
     with max_staleness(1):
         await kv.txn(compare=[kvstore.present(b"a")])
-        await kv.run_transaction(lambda txn: txn.get(b"a"))
+        await kv.run_transaction(lambda txn: txn.get_many([b"a", b"b"]))
         with max_staleness(0):
             await kv.get(b"a")
     assert count_linearizable(cluster) == 3
+    assert [len(node.reads) for node in cluster.nodes] == [4, 0, 0]
 
 
 async def test_task_that_outlives_the_block_is_linearizable(cluster: FakeCluster, kv: kvstore.Client) -> None:
