@@ -14,16 +14,14 @@
 4. A cart records each product's name and currency when the product is added. If either changes, the customer must add
    the product again before ordering.
 
-A request needs only one quorum read, because a later `local` read never returns an older state.
-
-To place an order from a cart, call `read_cart` or `read_expected_cart`. In the order's transaction, compare
-`stored.unchanged` and write `cart_operations(mark_ordered(stored, order_id))`.
+To place an order from a cart, call `read_cart`. In the order's transaction, compare `stored.unchanged` and write
+`cart_operations(mark_ordered(stored, order_id))`.
 """
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Mapping, Sequence
-from functools import partial
+import asyncio
+from collections.abc import Callable, Mapping, Sequence
 from typing import Final
 
 import msgspec
@@ -128,33 +126,14 @@ def mark_ordered(stored: StoredCart, order_id: int) -> Cart:
 
 async def read_cart(reader: kvstore.Client | kvstore.Transaction, user_id: int | None, cart_id: int) -> StoredCart:
     """Return one of the user's carts, or any user's if `user_id` is None (for staff). Raises `Problem` `not_found`."""
-    return await _read_cart(reader.get, user_id, cart_id)
-
-
-async def read_expected_cart(store: kvstore.Client, user_id: int, cart_id: int, version: int) -> StoredCart:
-    """Like `read_cart`, but skip the quorum read if a replica has the cart at `version`, ready to be ordered.
-
-    The result may be stale, so the caller must compare `unchanged`.
-    """
-    record = await store.get(cart_key(cart_id), level="local")
-    if record is not None:
-        cart = decode_cart(record.value)
-        if cart.user_id == user_id and cart.version == version and cart.state is CartState.ACTIVE and cart.lines:
-            return StoredCart(cart, record.mod_revision)
-    return await read_cart(store, user_id, cart_id)
-
-
-async def _read_cart(
-    get: Callable[[bytes], Awaitable[kvstore.Record | None]], user_id: int | None, cart_id: int
-) -> StoredCart:
-    record = await get(cart_key(cart_id))
+    record = await reader.get(cart_key(cart_id))
     cart = decode_cart(record.value) if record is not None else None
     # Do not reveal whether the id belongs to another user's cart.
     if record is None or cart is None or user_id not in (None, cart.user_id):
         raise _cart_not_found()
     if cart.state is CartState.ACTIVE:
         return StoredCart(cart, record.mod_revision)
-    order = await get(order_key(cart.order_id))
+    order = await reader.get(order_key(cart.order_id))
     current = _with_current_state(cart, order)
     return StoredCart(current, record.mod_revision, was_ordered=current is not cart)
 
@@ -210,11 +189,14 @@ class Carts:
 
     async def newest(self, user_id: int) -> StoredCart:
         """Return the user's newest cart. Raises `Problem` `not_found`."""
-        records = (await self._store.range(prefix=user_carts_prefix(user_id), limit=1)).records
-        if not records:
-            raise _cart_not_found()
-        cart_id = ID_MAX - int(records[0].key.rpartition(b"/")[2])
-        return await _read_cart(partial(self._store.get, level="local"), user_id, cart_id)
+
+        async def body(txn: kvstore.Transaction) -> StoredCart:
+            records = (await txn.range(prefix=user_carts_prefix(user_id), limit=1)).records
+            if not records:
+                raise _cart_not_found()
+            return await read_cart(txn, user_id, ID_MAX - int(records[0].key.rpartition(b"/")[2]))
+
+        return await self._store.run_transaction(body)  # only a transaction's first read needs a quorum
 
     async def put_lines(
         self,
@@ -233,12 +215,7 @@ class Carts:
         """
         skus = [sku for sku, quantity in quantities.items() if quantity]
 
-        async def change(cart: Cart) -> Cart:
-            # The products are at least as fresh as the cart. The transaction does not compare them, since a concurrent
-            # edit is no different from a later one.
-            records = await self._store.get_many(map(item_key, skus), level="local")
-            items = [decode_item(record.value) for record in records if record is not None]
-            products = {item.sku: item for item in items}
+        def change(cart: Cart, products: Mapping[str, Item]) -> Cart:
             lines = {line.sku: line for line in cart.lines if quantities.get(line.sku) != 0}
             currency = cart.currency if lines else ""
             for sku in skus:
@@ -253,12 +230,12 @@ class Carts:
                 return cart
             return _next_version(cart, lines=tuple(lines.values()), currency=currency)
 
-        return await self._change(user_id, cart_id, check, change)
+        return await self._change(user_id, cart_id, check, change, skus)
 
     async def delete_line(self, user_id: int, cart_id: int, sku: str, check: Callable[[int], None]) -> StoredCart:
         """Remove a product from the cart. Raises `Problem`: `not_found`, `cart_ordered`, `too_many_carts`."""
 
-        async def change(cart: Cart) -> Cart:
+        def change(cart: Cart, _: Mapping[str, Item]) -> Cart:
             lines = tuple(line for line in cart.lines if line.sku != sku)
             if len(lines) == len(cart.lines):
                 raise Problem("not_found", f"{sku[:100]} is not in this cart")
@@ -283,15 +260,22 @@ class Carts:
         user_id: int,
         cart_id: int,
         check: Callable[[int], None],
-        change: Callable[[Cart], Awaitable[Cart]],
+        change: Callable[[Cart, Mapping[str, Item]], Cart],
+        skus: Sequence[str] = (),
     ) -> StoredCart:
-        """Update the cart in a transaction. `change` returns the new cart, or its argument to skip the write."""
+        """Update the cart in a transaction.
+
+        `change` receives the cart and the products of `skus`. It returns a new cart, or the same one to skip the write.
+        """
 
         async def body(txn: kvstore.Transaction) -> tuple[StoredCart, kvstore.Transaction]:
-            stored = await read_cart(txn, user_id, cart_id)
+            # Products are read outside the transaction, since a concurrent edit is no different from a later one.
+            stored, items = await asyncio.gather(
+                read_cart(txn, user_id, cart_id), read_values(self._store, map(item_key, skus), decode_item)
+            )
             check(stored.revision)
             check_active(stored.cart)
-            cart = await change(stored.cart)
+            cart = change(stored.cart, {item.sku: item for item in items})
             if stored.was_ordered:
                 active_carts = await txn.range(prefix=active_carts_prefix(user_id), keys_only=True)
                 if active_carts.count >= CARTS_MAX:

@@ -7,7 +7,7 @@ The transaction commits only if these conditions hold (its *comparisons*):
 - the customer's email address is not blocked. If it is, the order is placed on hold (`blocked_customers.py`);
 - each SKU's `Item`, the price tables and the coupons are unchanged. These are cached, and if the cache was stale they
   are reloaded and the order is priced again;
-- the cart is unchanged, if the order is placed from one. The first attempt may therefore read it from a replica.
+- the cart is unchanged, if the order is placed from one.
 
 It writes:
 
@@ -53,7 +53,6 @@ from services.orders.checkout.carts import (
     check_active,
     mark_ordered,
     read_cart,
-    read_expected_cart,
 )
 from services.orders.checkout.customer_limit import CustomerLimits
 from services.orders.checkout.unpaid_budget import reservation_for, reservation_limits
@@ -242,16 +241,15 @@ class OrderPlacement:
             if ranges:
                 await self._catalogue.load([stored.item.sku for stored in products])
                 terms = await self._pricing.read(terms.code, user_id)
+            requested = await self._requested_lines(body, user_id)
             may_be_stale = is_first_attempt
             is_first_attempt = False
-            requested = await self._requested_lines(body, user_id, may_be_stale=may_be_stale)
             try:
                 products, order, payment = await self._price(body, requested, user_id, terms, is_verified)
             except Problem as problem:
                 if not may_be_stale:
                     raise
-                # The cart and the cached products and terms may be stale, so reload them and retry.
-                requested = await self._requested_lines(body, user_id, may_be_stale=False)
+                # The cached products and terms may be stale, so reload them and retry.
                 terms = await self._pricing.read(terms.code, user_id)
                 self._catalogue.forget(line.sku for line in requested.lines)
                 if problem.code == "unknown_product" and body.lines is not UNSET:
@@ -306,14 +304,11 @@ class OrderPlacement:
         skus = await self._catalogue.canonical_skus([line.sku for line in lines])
         return tuple(replace(line, sku=sku) for line, sku in zip(lines, skus, strict=True))
 
-    async def _requested_lines(self, body: OrderInput, user_id: int, *, may_be_stale: bool) -> RequestedLines:
+    async def _requested_lines(self, body: OrderInput, user_id: int) -> RequestedLines:
         if body.lines is not UNSET:
             return RequestedLines(body.lines)
         assert body.cart_id is not UNSET
-        if may_be_stale and body.cart_version is not UNSET:
-            stored = await read_expected_cart(self._store, user_id, body.cart_id, body.cart_version)
-        else:
-            stored = await read_cart(self._store, user_id, body.cart_id)
+        stored = await read_cart(self._store, user_id, body.cart_id)
         cart = stored.cart
         check_active(cart)
         # Ordering incremented the version. If that order expired or was cancelled, accept the previous version too.

@@ -32,14 +32,14 @@ GUEST_COSTS = {
     "confirmation": Cost(1, 1, 5),
 }
 CUSTOMER_COSTS = {
-    "add": Cost(3, 3, 6),
+    "add": Cost(3, 4, 6),
     "cart": Cost(1, 1, 3),
     "checkout": Cost(1, 4, 6),
-    "order": Cost(3, 3, 4),
+    "order": Cost(4, 4, 4),
     "confirmation": Cost(1, 1, 4),
 }
 # A first purchase also creates a cart, looks for the country in the saved addresses, and saves the address.
-NEW_CUSTOMER_COSTS = CUSTOMER_COSTS | {"add": Cost(4, 4, 6), "checkout": Cost(2, 4, 6), "order": Cost(4, 5, 7)}
+NEW_CUSTOMER_COSTS = CUSTOMER_COSTS | {"add": Cost(4, 5, 6), "checkout": Cost(2, 4, 6), "order": Cost(5, 6, 7)}
 
 
 async def measure_purchase(pages: Pages, visitor: Visitor, *, is_buy_now: bool = False) -> dict[str, Cost]:

@@ -3,19 +3,20 @@
 from __future__ import annotations
 
 from typing import Any
-from unittest.mock import AsyncMock
+from unittest.mock import AsyncMock, patch
 
 import pytest
 from msgspec.structs import replace
 
 import kvstore
+from kvstore.client.transport.pool import Route
 from kvstore.protocol.codec import ReadLevel
-from services.orders.checkout.carts import Cart, CartLine, cart_operations, read_cart
+from services.orders.checkout.carts import Cart, CartLine, Carts, cart_operations, read_cart
 from services.orders.records.products import decode_item, item_key
 from services.shared.queue.member import QueueMember
 from services.shared.store.records import encode
 from tests.services.orders.checkout.test_carts import create_cart, get_cart, put_line, shop
-from tests.support.shop.shop import Person, Shop, problem
+from tests.support.shop.shop import Person, Shop
 
 __all__ = ["shop"]
 
@@ -71,25 +72,14 @@ async def test_archived_product_cannot_be_added(shop: Shop) -> None:
     assert (await response.json())["code"] == "product_unavailable"
 
 
-@pytest.mark.parametrize("total", [100, 200], ids=["comparison fails", "pricing fails"])
-async def test_outdated_cart_cannot_be_ordered(shop: Shop, total: int) -> None:
+async def test_carts_are_changed_and_ordered_without_a_replica(shop: Shop) -> None:
+    """A replica may be frozen, which would delay the order, or have diverged, which would change its lines."""
     ada = await shop.customer()
-    cart = await cart_changed_elsewhere(shop, ada)
-    body = {"cart_id": cart.id, "cart_version": cart.version - 1, "expected_total": total}
-    await problem(await shop.orders.post("/v1/orders", json=body, headers=ada.command_headers()), 409, "cart_changed")
-
-
-async def test_current_cart_can_be_ordered_only_by_its_owner(shop: Shop) -> None:
-    ada = await shop.customer()
-    bob = await shop.customer()
-    cart = await cart_changed_elsewhere(shop, ada)
-    body = {"cart_id": cart.id, "cart_version": cart.version}
-    await get_cart(shop, ada, "/v1/carts/newest")
-    await problem(await shop.orders.post("/v1/orders", json=body, headers=bob.command_headers()), 404, "not_found")
-
-
-async def test_cart_can_be_ordered_before_the_replica_has_its_version(shop: Shop) -> None:
-    ada = await shop.customer()
-    cart = await cart_changed_elsewhere(shop, ada)
-    body = {"cart_id": cart.id, "cart_version": cart.version, "expected_total": 200}
-    assert (await shop.orders.post("/v1/orders", json=body, headers=ada.command_headers())).status == 201
+    await cart_changed_elsewhere(shop, ada)
+    carts = Carts(shop.orders_store)
+    with patch.object(shop.orders_store, "_read", wraps=shop.orders_store._read) as read:
+        newest = await carts.newest(ada.id)
+        cart = (await carts.put_lines(ada.id, newest.cart.id, {"cup": 3}, lambda _: None)).cart
+        body = {"cart_id": cart.id, "cart_version": cart.version, "expected_total": 300}
+        assert (await shop.orders.post("/v1/orders", json=body, headers=ada.command_headers())).status == 201
+    assert {call.args[4] for call in read.call_args_list} == {Route.ANY}
