@@ -12,6 +12,7 @@ suitable link is ready.
   with retries. All waiting calls wake up when a link becomes ready.
 - Watches and local reads go to one node, the *replica*. The leader is chosen only if no other node is connected, or if
   the previous replica has just failed. The replica changes every `REPLICA_ROTATION_S`, but open watches do not move.
+  Rotation skips nodes that failed as the replica recently, and discovered ones, which may be far away.
 - A failed link backs off before reconnecting. Nodes with a different cluster id or protocol version are not used. If
   that rules out every node, or if a node rejects the access key, waiting calls fail immediately. Later calls try again,
   in case an operator has fixed the problem.
@@ -75,6 +76,9 @@ LEADER_FALLBACK_DURATION_S = 5.0
 # Without rotation, all clients would stay on the node that connected first, or that survived a rolling restart. It is
 # infrequent because moving to a partitioned or frozen node delays reads by a second or two.
 REPLICA_ROTATION_S = 30.0
+# How long rotation skips a failed replica. A node that is partitioned or installing a snapshot stays connected, and
+# each return to it would delay reads by a second. This outlasts most snapshot transfers.
+REPLICA_QUARANTINE_S = 600.0
 
 
 class Route(IntEnum):
@@ -128,6 +132,7 @@ class Link:
         "leaderless_since",
         "name",
         "no_leader_reason",
+        "quarantined_until",
         "rejection",
         "relays",
         "retry_at",
@@ -150,6 +155,7 @@ class Link:
         self.channel: Channel | None = None
         self.deposed = False
         self.retry_at = 0.0
+        self.quarantined_until = 0.0
         self.rejection: KvError | None = None
         self.last_error = ""
         self.no_leader_reason: Reason | None = None
@@ -363,7 +369,7 @@ class Pool:
             if self._replica is not None:
                 now = self.loop.time()
                 if now >= (self._prefer_follower_at if self._replica is leader else self._rotate_replica_at):
-                    self._replica = self._any_follower() or self._replica
+                    self._replica = self._next_replica() or self._replica
                     self._rotate_replica_at = now + REPLICA_ROTATION_S
                 return self._replica
         elif route is Route.ANY:
@@ -419,6 +425,7 @@ class Pool:
         if link is self._replica:
             self._replica = None  # another node may be more up to date or less busy
             self._prefer_follower_at = self.loop.time() + LEADER_FALLBACK_DURATION_S
+            link.quarantined_until = self.loop.time() + REPLICA_QUARANTINE_S
         if link is self._leader and code in ("not_leader", "no_leader", "shutting_down", "storage_failed"):
             self._leader = None
             self._on_leader_lost()  # the hint may be wrong or missing
@@ -626,13 +633,18 @@ class Pool:
     def _any_ready(self) -> Link | None:
         return self._round_robin([link for link in self._links.values() if link.state is LinkState.READY])
 
-    def _any_follower(self) -> Link | None:
-        """Return a ready link other than the leader's, and start opening the configured endpoints for next time."""
-        others, now = [link for link in self._links.values() if link is not self._leader], self.loop.time()
+    def _next_replica(self) -> Link | None:
+        """Return a ready follower to move to, if any, and start opening the configured endpoints for next time."""
+        now = self.loop.time()
+        others = [link for link in self._links.values() if link is not self._leader]
         for link in others:
             if link.is_configured:
                 link.open(now)
-        return self._round_robin([link for link in others if link.state is LinkState.READY])
+        ready = [link for link in others if link.state is LinkState.READY]
+        preferred = [link for link in ready if link.is_configured and now >= link.quarantined_until]
+        if self._replica is self._leader:  # any follower is worth trying, to offload the leader
+            return self._round_robin(preferred or ready)
+        return self._round_robin(preferred)
 
     def _round_robin(self, links: list[Link]) -> Link | None:
         if not links:

@@ -353,6 +353,36 @@ async def test_local_reads_rotate_over_followers(cluster: FakeCluster) -> None:
         assert [len(node.reads) for node in cluster.nodes] == [0, 2, 2]
 
 
+async def read_after_rotations(kv: kvstore.Client) -> None:
+    """Connect to every member, and make a local read after each of four rotations."""
+    pool = kv._loop_state().pool
+    await kv.put(b"a", b"1")
+    await until(lambda: len(pool._links) == 3)
+    await until(
+        lambda: all(link.open(pool.loop.time()) and link.state is LinkState.READY for link in pool._links.values())
+    )
+    for _ in range(4):
+        pool._rotate_replica_at = pool._prefer_follower_at = 0
+        await kv.get(b"a", level="local")
+
+
+async def test_rotation_does_not_return_to_a_lagging_follower(cluster: FakeCluster) -> None:
+    lagging = cluster.nodes[2]
+    async with kvstore.connect(cluster.endpoints) as kv:
+        await read_after_rotations(kv)
+        lagging.always = fail("unavailable")
+        await read_after_rotations(kv)
+        lagging.frames.clear()
+        await read_after_rotations(kv)
+        assert lagging.reads == []
+
+
+async def test_rotation_skips_unlisted_members(cluster: FakeCluster) -> None:
+    async with kvstore.connect(",".join(node.address for node in cluster.nodes[:2])) as kv:
+        await read_after_rotations(kv)
+        assert [len(node.reads) for node in cluster.nodes] == [0, 4, 0]
+
+
 async def test_linearizable_reads_are_served_without_a_reachable_leader(cluster: FakeCluster) -> None:
     async with kvstore.connect(cluster.endpoints) as kv:
         await kv.put(b"a", b"1")
