@@ -184,6 +184,7 @@ def connect(
     *,
     timeout_s: float = defaults.TIMEOUT_S,
     cluster_id: str = "",
+    update_cluster_file: bool = True,
     cluster_file: str = "",
     ca: str = "",
     certificate: str = "",
@@ -202,6 +203,8 @@ def connect(
     - `cluster_id`: accept only this cluster. Calls to any other raise `Refused` with the code `wrong_cluster`. By
       default, the client uses the first cluster that responds. If another cluster replaces it at the same addresses,
       for example after a restore, the client logs a warning and switches to it.
+    - `update_cluster_file`: if false, `cluster_file` is checked but never written. Use this in a tool that shares a
+      server's file, so that running the tool on a restored copy does not pin the server to that copy.
     - `cluster_file`: save the id of the first cluster in this file, and then accept only that cluster and those
       restored or recovered from it. Calls to any other raise `wrong_cluster` until an operator writes its id into the
       file. Recommended for every long-running program.
@@ -226,6 +229,7 @@ def connect(
         timeout_s=timeout_s,
         cluster_id=cluster_id,
         cluster_file=cluster.cluster_file,
+        update_cluster_file=update_cluster_file,
         credentials=cluster.credentials,
         tls=create_client_tls(cluster),
     )
@@ -236,6 +240,7 @@ def connect_sync(
     *,
     timeout_s: float = defaults.TIMEOUT_S,
     cluster_id: str = "",
+    update_cluster_file: bool = True,
     cluster_file: str = "",
     ca: str = "",
     certificate: str = "",
@@ -256,6 +261,7 @@ def connect_sync(
         timeout_s=timeout_s,
         cluster_id=cluster_id,
         cluster_file=cluster_file,
+        update_cluster_file=update_cluster_file,
         ca=ca,
         certificate=certificate,
         key=key,

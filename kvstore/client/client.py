@@ -177,6 +177,7 @@ class Client(Traceable):
         timeout_s: float = defaults.TIMEOUT_S,
         cluster_id: str = "",
         cluster_file: str = "",
+        update_cluster_file: bool = True,
         credentials: Credentials | None = None,
         connector: Connector | None = None,
         tls: ClientTls | None = None,
@@ -190,7 +191,7 @@ class Client(Traceable):
         self._endpoints = tuple(endpoints)
         self._timeout_s = validate_timeout(timeout_s)
         self._cluster_id = cluster_id
-        self._cluster_file = ClusterFile(absolute_path(cluster_file)) if cluster_file else None
+        self._cluster_file = ClusterFile(absolute_path(cluster_file), update_cluster_file) if cluster_file else None
         self._credentials = credentials
         self._connector = connector
         self._tls = tls

@@ -29,7 +29,7 @@ async def provision_access_keys(
     issued to the key's name. Raises `KvError` on failure, including when the store has no access keys yet. It is safe
     to call again after a partial failure.
     """
-    async with kvstore.connect(endpoints) as store:
+    async with kvstore.connect(endpoints, update_cluster_file=False) as store:
         existing_keys = {key.name: key for key in await store.access_list()}
         if not existing_keys:
             raise kvstore.StartupError(

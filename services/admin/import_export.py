@@ -26,6 +26,7 @@ from services.orders.records.prices import TABLES_KEY, decode_tables
 from services.orders.records.products import PRODUCTS, decode_product, image_file_key
 from services.shared.events.sending import Networks
 from services.shared.private_files import make_private_directory, private_opener
+from services.shared.store.connecting import connect_command
 from services.shared.store.ids import now_ms
 
 _PROGRESS_INTERVAL_ROWS: Final = 5000  # rows between progress messages when the output is not a terminal
@@ -48,8 +49,7 @@ async def run_import(
     """
     report, started_ms, console = Report(), now_ms(), Console(stderr=True)
     columns = (TextColumn("rows"), BarColumn(), MofNCompleteColumn(), TimeRemainingColumn())
-    async with kvstore.connect(endpoints) as store, image_sources(images, image_networks) as sources:
-        await MIGRATIONS.check(store)
+    async with connect_command(endpoints, MIGRATIONS) as store, image_sources(images, image_networks) as sources:
         currency = currency.upper() or await _default_currency(store)
         if currency and currency not in MINOR_DIGITS:
             raise ValueError(f"Unknown currency {currency}. Use a three-letter code, such as EUR")
@@ -156,8 +156,7 @@ async def run_export(endpoints: str, path: Path, images: Path | None) -> None:
 
     if images is not None:
         make_private_directory(images)
-    async with kvstore.connect(endpoints) as store:
-        await MIGRATIONS.check(store)
+    async with connect_command(endpoints, MIGRATIONS) as store:
         with _open_private(temp_path) as file:
             async for chunk in export(store, register_image):
                 file.write(chunk)

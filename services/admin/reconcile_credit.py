@@ -37,7 +37,7 @@ async def run_reconciliation(endpoints: str, users_endpoints: str, *, apply: boo
     """Print the corrections, and apply them if `apply` is true. Raises `click.ClickException` or `KvError`."""
     async with (
         connect_service(endpoints, Service.ORDERS, is_command=True) as orders_store,
-        kvstore.connect(users_endpoints or endpoints) as users_store,
+        kvstore.connect(users_endpoints or endpoints, update_cluster_file=False) as users_store,
     ):
         for store, service, option in ((orders_store, Service.ORDERS, ""), (users_store, Service.USERS, "users-")):
             if not (await store.range(prefix=service.prefix, limit=1, keys_only=True)).records:

@@ -25,10 +25,11 @@ _log = logging.getLogger("kvstore")
 class ClusterFile:
     """A cluster id file that processes can share. If missing or empty, it pins the first cluster that responds."""
 
-    def __init__(self, path: str) -> None:
+    def __init__(self, path: str, may_write: bool) -> None:
         self._path = Path(path)
+        self._may_write = may_write
         self._last_content = ""
-        self._pinned_id = ""  # newer than the file if writing it failed
+        self._pinned_id = ""  # newer than the file if that was not written
 
     def rejection_reason(self, cluster_id: str, ancestors: tuple[str, ...] = ()) -> str:
         """Return an actionable error message if this cluster must not be used, or else an empty string."""
@@ -50,10 +51,12 @@ class ClusterFile:
         )
 
     def pin(self, cluster_id: str) -> None:
-        """Save the id durably. If that fails, log a warning and keep it in memory."""
+        """Remember the id, and save it durably if `may_write` is set. If saving fails, log a warning."""
         if cluster_id == self._pinned_id:
             return
         self._pinned_id = cluster_id
+        if not self._may_write:
+            return
         try:
             self._write(cluster_id)
         except OSError as error:

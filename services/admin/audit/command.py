@@ -35,9 +35,10 @@ async def run_audit(
 ) -> int:
     """Print the audit report and return the exit code. `users_endpoints` is empty if the services share a store."""
     try:
+        users_client = kvstore.connect(users_endpoints, update_cluster_file=False) if users_endpoints else None
         async with (
             connect_service(endpoints, Service.ORDERS, is_command=True) as store,
-            kvstore.connect(users_endpoints) if users_endpoints else nullcontext(store) as users_store,
+            users_client or nullcontext(store) as users_store,
             aiohttp.ClientSession(connector=create_connector()) as session,
         ):
             await require_both_services(store, users_store)

@@ -25,12 +25,11 @@ READ_TIMEOUT_S: Final = 60.0
 # About 10 MB. With more keys than this, `SparseRecords` requests every key that it is asked for.
 _LISTED_KEYS_MAX: Final = 100_000
 
-# Leases expire in a copy too, so its history also ages. A command that used the services' cluster file would pin them
-# to the copy. No option raises the limit on log entries.
+# Leases expire in a copy too, so its history also ages. No option raises the limit on log entries.
 EXPIRED_REVISION_ADVICE: Final = (
     "Keep a longer history by restarting every node with a larger --history-age and --history-size (it never exceeds "
     "a million log entries). Or restore a backup to a separate node, start it with --history-age=86400, and run the "
-    "command on that copy with KVSTORE_CLUSTER_FILE=none."
+    "command on that copy."
 )
 
 UNREADABLE: Final = declare("unreadable", "Every record can be decoded as the type that its key implies.")

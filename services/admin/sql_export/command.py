@@ -54,8 +54,10 @@ class Manifest(Struct, frozen=True):
 async def run_export(endpoints: str, users_endpoints: str, directory: Path, included: Set[Sensitive]) -> None:
     async with (
         connect_command(endpoints, ORDER_MIGRATIONS) as orders_store,
-        connect_command(users_endpoints or endpoints, USER_MIGRATIONS) as users_store,
+        # KVSTORE_CLUSTER_FILE names a single file, which cannot match two clusters.
+        kvstore.connect(users_endpoints or endpoints, update_cluster_file=False) as users_store,
     ):
+        await USER_MIGRATIONS.check(users_store)
         manifest = await export_tables({Service.ORDERS: orders_store, Service.USERS: users_store}, directory, included)
     print_result(f"Exported {_format_counts(manifest.rows)} to {directory}.")
 

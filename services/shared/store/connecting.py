@@ -16,13 +16,14 @@ def connect_service(endpoints: str | None, service: str, *, is_command: bool = F
     Pinning stops an empty cluster at the same addresses from passing as a shop with no orders. The cluster id is kept
     in `data/{service}-cluster-id`. Set `KVSTORE_CLUSTER_FILE` to another path, or to `none` to disable pinning.
 
-    Commands may be run from any directory, so with `is_command` the file is used only if it already exists.
+    With `is_command`, the file is used only if it exists, and is never written. Otherwise, running a command on a
+    restored copy would make the services reject their own cluster.
     """
     file = os.environ.get("KVSTORE_CLUSTER_FILE") or f"data/{service}-cluster-id"
     is_in_url = "cluster_file=" in (endpoints or os.environ.get("KVSTORE_URL", ""))
     if file == "none" or is_in_url or (is_command and not os.path.exists(file)):
         file = ""
-    return kvstore.connect(endpoints, cluster_file=file)
+    return kvstore.connect(endpoints, cluster_file=file, update_cluster_file=not is_command)
 
 
 @asynccontextmanager

@@ -35,6 +35,7 @@ async def test_restarted_service_rejects_a_different_cluster(tmp_path: Path, mon
     "command",
     [
         ["audit"],
+        ["export", "products.csv"],
         ["export-tables", "shop-export"],
         ["users", "rotate-master-key"],
         ["orders", "finish-upgrade"],
@@ -61,3 +62,19 @@ async def test_command_does_not_create_a_cluster_file(tmp_path: Path, monkeypatc
     async with FakeCluster(1) as cluster, connect_service(cluster.endpoints, "orders", is_command=True) as store:
         await store.get(b"order")
     assert not (tmp_path / "data").exists()
+
+
+@pytest.mark.parametrize("is_in_url", [False, True])
+async def test_only_a_service_moves_the_pin_to_a_restored_cluster(
+    is_in_url: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    file = tmp_path / "id"
+    file.write_text("ours\n")
+    monkeypatch.setenv("KVSTORE_CLUSTER_FILE", str(file))
+    async with FakeCluster(1, cluster_id="copy") as copy:
+        copy.ancestors = ("ours",)
+        endpoints = f"kvstore://{copy.endpoints}?cluster_file={file}" if is_in_url else copy.endpoints
+        for is_command, expected in ((True, "ours\n"), (False, "copy\n")):
+            async with connect_service(endpoints, "orders", is_command=is_command) as store:
+                await store.get(b"order")
+            assert file.read_text() == expected
