@@ -28,6 +28,7 @@ from services.contracts.addresses import PostalAddress
 from services.contracts.currencies import MINOR_DIGITS
 from services.contracts.invoices import format_document_number
 from services.contracts.orders import is_guest
+from services.orders.privacy.erasure import CLOSED_STATES
 from services.orders.records import invoices, orders, prices, products
 from services.orders.records.invoices import Buyer
 from services.orders.records.orders import Order, ShipTo
@@ -176,7 +177,7 @@ async def write_orders(
     def report_orphan(record: kvstore.Record) -> None:
         view.findings.add(UNREADABLE, record.key, "a valid record", "its order is missing or unreadable")
 
-    # Markers may refer to orders that a restore has lost, and addresses are skipped unless they are exported.
+    # Markers may refer to orders that a restore has lost, and buyers are skipped unless they are exported.
     sparse_scan = partial(GroupedScan, on_orphan=lambda _: None)
     erased_guests = sparse_scan(users, ERASED_ORDERS)
     erased_contacts = sparse_scan(users, ERASED_CONTACTS)
@@ -189,15 +190,20 @@ async def write_orders(
         if order is None:
             continue
         order_id = record.key.rpartition(b"/")[2]
+        address_records = await addresses.take(order_id)
         is_erased = bool(
             order.forget_by_ms
             or order.user_id in erased_accounts
             or await erased_contacts.take(order_id)
             or (is_guest(order.user_id) and await erased_guests.take(order_id))
+            # 1.0.0 erased a guest by deleting the address, and left no marker.
+            or (is_guest(order.user_id) and order.state in CLOSED_STATES and not address_records)
         )
         rows = _OrderRows(files, order, None if is_erased else shop_key)
         if shop_key is not None and not is_erased:
-            for address in await addresses.take(order_id):
+            if not address_records and (order.is_mailed or is_guest(order.user_id)):  # other orders may have none
+                view.findings.add(UNREADABLE, orders.address_key(order.id), "a valid record", "it is missing")
+            for address in address_records:
                 rows.ship_to = view.decode(partial(_unseal, ShipTo, shop_key), address)
             for buyer in await buyers.take(order_id):
                 rows.buyers[buyer.key] = view.decode(partial(_unseal, Buyer, shop_key), buyer)
@@ -235,6 +241,7 @@ class _OrderRows:
             customer_id=None if is_guest(order.user_id) else order.user_id,
             is_erased=is_erased,
             email=self.ship_to.email if self.ship_to and not order.is_email_wrong else None,
+            buyer_name=self.ship_to.buyer_name if self.ship_to else None,
             note=self.ship_to.note if self.ship_to else None,
             cancel_reason=self._decrypt(order.cancel_reason),
             metadata=_json(decrypt_metadata(self._shop_key, order)) if self._shop_key else None,

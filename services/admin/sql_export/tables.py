@@ -196,6 +196,7 @@ ORDERS: Final = Table(
     Column("charged_back", INTEGER, "The amount in open and lost disputes", "disputes.taken"),
     Column("is_erased", BOOLEAN, "The buyer's personal data is erased, or about to be"),
     _personal("email", "The buyer's email address"),
+    _personal("buyer_name", "The buyer's name, if given. The recipient is in order_addresses"),
     _personal("note", "The buyer's note to the shop"),
     _personal("cancel_reason", "Why it was cancelled"),
     _personal("metadata", "A JSON object"),

@@ -52,7 +52,7 @@ FORGET_CUSTOMER_JOB: Final = "forget-customer"
 # At three writes per order or cart, this is well within a transaction's limit of 1,024 operations. The largest orders
 # are about 270 KB, so a batch uses at most 27 MB of memory.
 _BATCH_SIZE: Final = 100
-_CLOSED_STATES: Final = (OrderState.COMPLETED, OrderState.CANCELLED, OrderState.EXPIRED)
+CLOSED_STATES: Final = (OrderState.COMPLETED, OrderState.CANCELLED, OrderState.EXPIRED)
 
 # An attention code; see docs/shop/orders.md.
 ADDRESS_ERASED: Final = "address_erased"
@@ -105,7 +105,7 @@ def forget_guest(draft: Draft) -> None:
     """Erase the contact, addresses and free text of a guest order. Raises `Problem` `order_state`."""
     if not is_guest(draft.order.user_id):
         raise Problem("order_state", "This order belongs to an account: erase the account instead")
-    if draft.order.state not in _CLOSED_STATES:
+    if draft.order.state not in CLOSED_STATES:
         raise Problem("order_state", "The address is still needed: cancel the order, or wait until it is delivered")
     if draft.must_keep_contact_details:
         raise Problem("order_state", "A refund is still due: wait until it has been processed")
@@ -178,7 +178,7 @@ async def _mark_for_erasure(
 
 
 def _is_open(order: Order) -> bool:
-    return order.state not in _CLOSED_STATES or order.owes_refund
+    return order.state not in CLOSED_STATES or order.owes_refund
 
 
 async def _forget_carts(store: kvstore.Client, user_id: int) -> None:

@@ -30,6 +30,7 @@ from services.admin.audit.view import View
 from services.admin.sql_export import files, rows
 from services.admin.sql_export.command import AUDIT_ACTION, ExportFailed, Manifest, export_tables
 from services.admin.sql_export.tables import TABLES, Sensitive
+from services.orders.invoices.buyers import preserve_buyer
 from services.orders.invoices.issuing import issue_all
 from services.orders.records import invoices, orders, products
 from services.shared.store.audit_log import decode_entry, entries_prefix
@@ -231,6 +232,27 @@ async def test_any_erasure_marker_hides_what_the_shop_still_stores(paid_shop: Pa
         assert (manifest.rows["invoices"], manifest.rows["addresses"]) == (2, 0)
         await store.delete(account_marker)
         await shop.accounts_store.delete(guest_marker)
+
+
+async def test_guest_erased_by_1_0_0_stays_erased(paid_shop: PaidShop, target: Path) -> None:
+    store = paid_shop.shop.store
+    path = await place_guest_order(paid_shop, token="tok_ok")
+    order_id = int(path.rpartition("/")[2])
+    await ship_and_deliver(paid_shop, path)
+    await issue_all(store)
+    await preserve_buyer(store, order_id)
+    await store.delete(orders.address_key(order_id))
+    manifest = await export(paid_shop.shop, target, Sensitive.PERSONAL_DATA)
+    assert manifest.rows["order_addresses"] == 0
+    assert read_column(target, "shipments", "tracking") == [""]
+    assert read_column(target, "orders", "is_erased") == ["True"]
+
+
+async def test_lost_address_is_reported(paid_shop: PaidShop, target: Path) -> None:
+    key = orders.address_key(int((await place_guest_order(paid_shop)).rpartition("/")[2]))
+    await paid_shop.shop.store.delete(key)
+    with pytest.raises(ExportFailed, match=f"{key.decode()}.*missing"):
+        await export(paid_shop.shop, target, Sensitive.PERSONAL_DATA)
 
 
 async def test_erasure_during_the_export_is_not_mistaken_for_damage(
