@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import signal
 from collections.abc import Mapping, Set
 from pathlib import Path
 from typing import Final
@@ -58,8 +59,22 @@ async def run_export(endpoints: str, users_endpoints: str, directory: Path, incl
         kvstore.connect(users_endpoints or endpoints, update_cluster_file=False) as users_store,
     ):
         await USER_MIGRATIONS.check(users_store)
-        manifest = await export_tables({Service.ORDERS: orders_store, Service.USERS: users_store}, directory, included)
+        stores = {Service.ORDERS: orders_store, Service.USERS: users_store}
+        manifest = await _export_until_stopped(stores, directory, included)
     print_result(f"Exported {_format_counts(manifest.rows)} to {directory}.")
+
+
+async def _export_until_stopped(stores: Stores, directory: Path, included: Set[Sensitive]) -> Manifest:
+    """Cancel the export on SIGTERM, as on Ctrl-C, so that it deletes the personal data that it has written."""
+    loop = asyncio.get_running_loop()
+    export = asyncio.create_task(export_tables(stores, directory, included))
+    loop.add_signal_handler(signal.SIGTERM, export.cancel)
+    try:
+        return await export
+    except asyncio.CancelledError:
+        raise ExportFailed("export_interrupted", "Interrupted, so nothing was exported. Run it again.") from None
+    finally:
+        loop.remove_signal_handler(signal.SIGTERM)
 
 
 async def export_tables(stores: Stores, directory: Path, included: Set[Sensitive]) -> Manifest:
@@ -68,12 +83,19 @@ async def export_tables(stores: Stores, directory: Path, included: Set[Sensitive
     try:
         with staged_directory(directory) as staging:
             await _record_export(stores, included)
+            started_at = timestamp(now_ms())
+            findings = Findings()
+            views = await _open_views(stores, findings)
+            order_count = await views[Service.ORDERS].count(rows.ORDERS)
             with open_tables(staging, included) as files:
-                progress = asyncio.create_task(_show_progress(files))
+                progress = asyncio.create_task(_show_progress(files, order_count))
                 try:
-                    manifest = await _write_tables(stores, files, included)
+                    await _write_tables(stores, views, files, included)
                 finally:
                     progress.cancel()
+            _require_readable(findings)
+            revisions = {service: view.revision for service, view in views.items()}
+            manifest = Manifest(kvstore.__version__, started_at, revisions, sorted(included), _count_rows(files))
             write_load_scripts(staging)
             replace_file(staging / "manifest.json", msgspec.json.format(encode(manifest)) + b"\n")
     except kvstore.KvError as error:
@@ -114,13 +136,15 @@ async def _record_export(stores: Stores, included: Set[Sensitive]) -> None:
         await store.txn(success=[*entry, use_reserve(service)])
 
 
-async def _write_tables(stores: Stores, files: Files, included: Set[Sensitive]) -> Manifest:
-    started_at = timestamp(now_ms())
-    findings = Findings()
+async def _open_views(stores: Stores, findings: Findings) -> dict[Service, View]:
     views: dict[Service, View] = {}
     for service in (Service.ORDERS, Service.USERS):  # in this order, so that every order's customer is known
         revision = (await stores[service].range(shop_keys_key(service), keys_only=True)).revision
         views[service] = View(stores[service], revision, findings)
+    return views
+
+
+async def _write_tables(stores: Stores, views: Mapping[Service, View], files: Files, included: Set[Sensitive]) -> None:
     erased_accounts: set[int] = set()
     for service, view in views.items():
         erased_accounts |= await rows.read_erased_accounts(view, service)
@@ -136,10 +160,6 @@ async def _write_tables(stores: Stores, files: Files, included: Set[Sensitive]) 
     in_flight = await rows.write_orders(files, views[Service.ORDERS], views[Service.USERS], erased_accounts, shop_key)
     await rows.write_stock(files, views[Service.ORDERS], in_flight)
 
-    _require_readable(findings)
-    revisions = {service: view.revision for service, view in views.items()}
-    return Manifest(kvstore.__version__, started_at, revisions, sorted(included), _count_rows(files))
-
 
 def _require_readable(findings: Findings) -> None:
     if findings.total:
@@ -152,10 +172,12 @@ def _require_readable(findings: Findings) -> None:
         )
 
 
-async def _show_progress(files: Files) -> None:
+async def _show_progress(files: Files, order_count: int) -> None:
     while True:
         await asyncio.sleep(_PROGRESS_INTERVAL_S)
-        click.echo(f"Written so far: {_format_counts(_count_rows(files))}", err=True)
+        row_count = sum(_count_rows(files).values())
+        orders_done = files[tables.ORDERS].row_count
+        click.echo(f"Written so far: {orders_done:,} of {order_count:,} orders, {row_count:,} rows in all", err=True)
 
 
 def _count_rows(files: Files) -> dict[str, int]:

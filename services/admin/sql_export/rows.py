@@ -42,6 +42,7 @@ from services.shared.store.sealing import DECODE_ERRORS, DataKey, R, is_blank, s
 from services.users import credit
 from services.users.records import ERASED_CONTACTS, ERASED_ORDERS, USERS, Address, User, redacted_user
 
+ORDERS: Final = b"orders/order/"
 _CUSTOMER_KEYS_PER_READ: Final = 250  # well within a transaction's limit of 1,024 operations
 
 
@@ -185,7 +186,7 @@ async def write_orders(
     buyers = sparse_scan(view, invoices.BUYERS)
     part_scans = [(GroupedScan(view, prefix, report_orphan), add_part) for prefix, add_part in _PARTS.items()]
     in_flight: Counter[str] = Counter()
-    async for record in view.scan(b"orders/order/"):
+    async for record in view.scan(ORDERS):
         order = view.decode(orders.decode_order, record)
         if order is None:
             continue

@@ -7,6 +7,7 @@ import csv
 import errno
 import os
 import re
+import signal
 import subprocess
 import sys
 import tempfile
@@ -27,7 +28,7 @@ from bench.peers import postgres_server
 from demo.seed.prices import INVOICING
 from services.admin.audit.findings import Findings
 from services.admin.audit.view import View
-from services.admin.sql_export import files, rows
+from services.admin.sql_export import command, files, rows
 from services.admin.sql_export.command import AUDIT_ACTION, ExportFailed, Manifest, export_tables
 from services.admin.sql_export.tables import TABLES, Sensitive
 from services.orders.invoices.buyers import preserve_buyer
@@ -95,9 +96,9 @@ def find_sensitive(directory: Path) -> set[str]:
 
 
 def run_documented_command(script: str, directory: Path, program: str, **variables: str) -> None:
-    [command] = re.findall(rf"```sh\n(.*{script}.*)\n```", PAGE)
+    [line] = re.findall(rf"```sh\n(.*{script}.*)\n```", PAGE)
     environment = os.environ | variables | {"PATH": str(Path(program).parent)}
-    subprocess.run(["/bin/sh", "-c", command], cwd=directory, env=environment, check=True)
+    subprocess.run(["/bin/sh", "-c", line], cwd=directory, env=environment, check=True)
 
 
 @contextmanager
@@ -309,6 +310,27 @@ async def test_expired_revision_leaves_only_the_audit_entries(
     for service in Service:
         entry = decode_entry((await shop.store.range(prefix=entries_prefix(service))).records[0].value)
         assert (entry.action, entry.details) == (AUDIT_ACTION, {"personal_data": "yes", "password_hashes": "no"})
+
+
+async def test_sigterm_leaves_nothing(shop: Shop, target: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def terminate() -> None:
+        assert signal.getsignal(signal.SIGTERM) is not signal.SIG_DFL
+        signal.raise_signal(signal.SIGTERM)
+        await asyncio.Event().wait()
+
+    run_during_export(monkeypatch, terminate)
+    with pytest.raises(ExportFailed, match="export_interrupted"):
+        await command._export_until_stopped(dict.fromkeys(Service, shop.store), target, set())
+    assert not list(target.parent.iterdir())
+
+
+async def test_progress_shows_the_total(
+    paid_shop: PaidShop, target: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    await buy(paid_shop, 1)
+    monkeypatch.setattr(command, "_PROGRESS_INTERVAL_S", 0)
+    await export(paid_shop.shop, target)
+    assert set(re.findall(r"(\d+ of \d+) orders", capsys.readouterr().err)) == {"0 of 1", "1 of 1"}
 
 
 async def test_full_disk_leaves_nothing(shop: Shop, target: Path, monkeypatch: pytest.MonkeyPatch) -> None:
