@@ -47,7 +47,7 @@ class _Estimate(NamedTuple):
 class Clocks:
     """One node's view of the voters' clocks.
 
-    The node keeps `voters` up to date. `now` is always the monotonic time in seconds.
+    `ClockPoller` keeps `voters` up to date. `now` is always the monotonic time in seconds.
     """
 
     def __init__(self, name: str) -> None:

@@ -28,7 +28,7 @@ from kvstore.protocol.alarms import DISK_STALLED, REPLICAS_DIFFER, STATE_DAMAGED
 from kvstore.protocol.errors import InternalError, KvError, Refused, StartupError, Unavailable
 from kvstore.protocol.model import Member, PeerStatus
 from kvstore.raft import guard as actions
-from kvstore.raft.clocks import Bounds, Clocks
+from kvstore.raft.clock_poller import ClockPoller
 from kvstore.raft.divergence import DivergenceDetector
 from kvstore.raft.elections import Elections
 from kvstore.raft.engine import Engine
@@ -96,8 +96,6 @@ APPLY_SLICE_S = 0.01
 APPLY_BATCH_INTERVAL_S = 0.005
 # With this many unapplied entries, a node is catching up, and does not report their cost through `on_entry`.
 _CATCH_UP_THRESHOLD = 16
-# A `ClockReply` with this round id announces that the sender has connected and can now reply.
-_CONNECTED_ROUND = messages.NUMBER_MAX - 1
 
 Done = Callable[[KvError | None], None]
 
@@ -132,6 +130,7 @@ class RaftNode:
         """Called with the time spent applying and responding to each entry, unless the node is catching up."""
         self.on_fatal: Callable[[KvError], None] = lambda _error: None
         self.machine: StateMachine
+        self.clocks: ClockPoller
         self._wal: Wal
         self._sync: LogSync
         self._flusher: StateFlusher
@@ -153,7 +152,6 @@ class RaftNode:
         self._outbox = Outbox(lambda peer, body: self._transport.send(peer, body))
         self._inbox: list[tuple[str, bytes]] = []
         self._proposals = Proposals()
-        self._clocks = Clocks(config.name)
         self._stalls = StallDetector()
         self._check_at = -math.inf  # when to next check for stalls, damage and divergence
         self._stall_tolerance = 1  # the multiple of the acceptable disk delay at which a leader steps down
@@ -243,6 +241,7 @@ class RaftNode:
         if has_damage_marker:
             self._integrity.request()
         self._repair_requests = SnapshotRequester(self._roster, self._transport, self._snapshots.receiver)
+        self.clocks = ClockPoller(self, env.clock, self._roster, self._transport)
         election_s = config.election_min_ms / 1000, config.election_max_ms / 1000
         self._elections = Elections(env.rng, *election_s, env.clock.monotonic())
         self._build_engine()
@@ -299,6 +298,11 @@ class RaftNode:
                 self._log.error("the disk failed while stopping; unacknowledged writes may be lost", error=str(error))
 
     # --- public interface ---------------------------------------------------------------------------------------------
+
+    @property
+    def is_active(self) -> bool:
+        """Whether this node takes part in consensus: it has started, and has neither stopped nor failed."""
+        return self._running and self._failure is None
 
     @property
     def is_leader(self) -> bool:
@@ -441,32 +445,13 @@ class RaftNode:
             self._reads.request(done)
             self._wake()
 
-    def poll_clocks(self) -> None:
-        """Poll the other voters' wall clocks. Call this regularly to keep `real_time` accurate."""
-        if self._unavailable_error() is not None or self._is_sole_voter:
-            return
-        clock = self._env.clock
-        request = ClockRequest(self._engine.term, self._clocks.start_round(clock.monotonic(), clock.wall_ms()))
-        for member in self.members:
-            if member.voter and member.name != self.config.name:
-                self._send_clock(member.name, request)
-
-    def _send_clock(self, peer: str, message: ClockRequest | ClockReply) -> None:
-        if self._unavailable_error() is None:
-            self._transport.send(peer, messages.encode(message))
-
-    def real_time(self) -> Bounds | None:
-        """Return bounds on the real time as confirmed by a majority, or None if unknown."""
-        clock = self._env.clock
-        return self._clocks.bounds(clock.monotonic(), clock.wall_ms())
-
     def compare_digest(self, index: int, digest: bytes) -> None:
         """Send the digest of the state at `index` to all peers, and raise an alarm if any of theirs differs."""
         self._divergence.on_scrubbed(index, digest)
 
     def verify_files(self) -> None:
         """Start reading all files in a thread. Damage raises an alarm, and is repaired if possible."""
-        if self._unavailable_error() is None:
+        if self.is_active:
             self._integrity.request()
 
     def add_learner(self, member: Member, done: Done, *, version: int = 0) -> None:
@@ -510,10 +495,7 @@ class RaftNode:
 
     def peer_up(self, name: str) -> None:
         self._guard.peer_up(name)
-        # Each direction has its own connection. Starting a round on both nodes as each one opens ensures that a node
-        # knows its voters' clocks before they can elect it.
-        self._send_clock(name, ClockReply(self._engine.term, _CONNECTED_ROUND, 0))
-        self.poll_clocks()
+        self.clocks.peer_up(name)
         self._divergence.peer_up(name)
         self._repair_requests.reset_backoff()
         self._replicas.peer_up(name)
@@ -672,13 +654,8 @@ class RaftNode:
                 self._guard.dropped["malformed"] += 1
                 self._limited_log.warning("malformed message", "malformed", sender=peer, error=str(error))
                 continue
-            if type(message) is ClockRequest:
-                self._send_clock(peer, ClockReply(self._engine.term, message.round, self._env.clock.wall_ms()))
-            elif type(message) is ClockReply:
-                if message.round != _CONNECTED_ROUND:
-                    self._clocks.record_reply(peer, message.round, message.wall_ms, now)
-                elif peer in self._roster.voters:
-                    self.poll_clocks()
+            if type(message) is ClockRequest or type(message) is ClockReply:
+                self.clocks.receive(peer, message, now)
             elif peer not in self._roster.voters and not self._roster.may_send(peer, message, self.leader):
                 self._guard.dropped["not_allowed"] += 1
                 # If the peer has been promoted since it connected, its next handshake will prove it.
@@ -909,7 +886,7 @@ class RaftNode:
         self._are_members_stale, self._are_identities_stale = False, True
         self._members = self._reads.members = self._changes.members = members = self._refresh_roster()
         self._guard.set_members(members)
-        self._clocks.voters = members.voters
+        self.clocks.set_members(members)
         self._is_sole_voter = members.voters == {self.config.name}
         self._engine.set_members(members.voters, members.learners)
         self._replicas.set_members(members.voters | members.learners)
@@ -953,17 +930,17 @@ class RaftNode:
         self._fail(StartupError("this node was removed from the cluster", code="removed_from_cluster"))
 
     def _set_peers(self) -> None:
-        if self._running and self._failure is None:
+        if self.is_active:
             self._transport.set_peers(self._roster.addresses(), self._roster.fallback_addresses())
 
     # --- snapshots ----------------------------------------------------------------------------------------------------
 
     def snapshot_offered(self, peer: str, checkpoint: Checkpoint) -> KvError | None:
-        if self._repair_min_index and self._unavailable_error() is None:
+        if self._repair_min_index and self.is_active:
             min_index = max(self._repair_min_index, self._wal.first_index)
             rejection = self._validate_snapshot(peer, checkpoint)
             return rejection or self._repair_requests.check_offer(peer, checkpoint, min_index)
-        if not self._running or self._failure is not None or self._engine.is_leader:
+        if not self.is_active or self._engine.is_leader:
             return Unavailable("this node cannot accept a snapshot now", code="unavailable")
         return self._validate_snapshot(peer, checkpoint)
 
@@ -973,7 +950,7 @@ class RaftNode:
         return messages.check_snapshot_position(checkpoint, self._wal.term, self._env.clock.wall_ms())
 
     def is_snapshot_redundant(self, checkpoint: Checkpoint) -> bool:
-        if self._unavailable_error() or self._engine.is_leader or self._repair_min_index:
+        if not self.is_active or self._engine.is_leader or self._repair_min_index:
             return False
         return self._log_covers(checkpoint)
 
@@ -987,7 +964,7 @@ class RaftNode:
             self._replace_state(peer, checkpoint, path, finish)
             return
         busy = self._sync.running or self._flusher.running or self._snapshots.is_using_machine
-        if not self._running or self._failure is not None or self._engine.is_leader or busy:
+        if not self.is_active or self._engine.is_leader or busy:
             finish(Unavailable("this node cannot accept a snapshot now", code="unavailable"))
             return
         if rejection := self._validate_snapshot(peer, checkpoint):  # the peer may since have been removed

@@ -892,7 +892,7 @@ class ServerNode:
     def _assemble(self) -> None:
         env, raft = self._env, self._raft
         self._log_clock = LogClock(env.clock, self.machine.log_time_ms, self.machine.stamped_index)
-        self._command_clock = self.machine.extension.clock(env.clock.monotonic, raft.real_time)
+        self._command_clock = self.machine.extension.clock(env.clock.monotonic, raft.clocks.real_time)
         self._command_clock.observe(self.machine.command_time)
         self._batcher = Batcher(
             env,

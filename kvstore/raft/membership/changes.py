@@ -13,13 +13,14 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
-from typing import Any, Protocol
+from typing import Any
 
 from msgspec import Struct
 
 from kvstore.protocol.errors import KvError, Refused, StartupError, Unavailable
 from kvstore.protocol.model import Member
 from kvstore.raft.log.wal import Wal
+from kvstore.raft.model.consensus import Consensus
 from kvstore.raft.model.fsm import EntryKind
 from kvstore.raft.model.members import Configuration
 from kvstore.raft.wire.messages import Message, TimeoutNow
@@ -32,21 +33,6 @@ PROMOTION_LAG_MAX = 1000
 RESEND_INTERVAL_S = 0.1
 
 Done = Callable[[KvError | None], None]
-
-
-class Leader(Protocol):
-    """The part of the node that this module uses. `alive` returns the leader and the members in contact with it."""
-
-    @property
-    def accepting(self) -> bool: ...
-    @property
-    def term(self) -> int: ...
-    @property
-    def committed(self) -> int: ...
-    def match_index(self, peer: str) -> int: ...
-    def version_of(self, name: str, node_id: str) -> int: ...
-    def alive(self) -> set[str]: ...
-    def propose_entry(self, entry: bytes, done: Callable[[Any, KvError | None], None]) -> None: ...
 
 
 class _LeadershipTransfer(Struct):
@@ -67,7 +53,7 @@ class MembershipChanges:
     def __init__(
         self,
         name: str,
-        leader: Leader,
+        leader: Consensus,
         wal: Wal,
         send: Callable[[str, Message], None],
         log: Log,

@@ -312,7 +312,7 @@ class Reads:
             if type(request) is model.Range:
                 result = self._machine().read(request)
             elif type(request) is model.RunCommands:
-                now_ms, bounds = 0 if read.at_state_time else self._command_time_ms(), self._raft.real_time()
+                now_ms, bounds = 0 if read.at_state_time else self._command_time_ms(), self._raft.clocks.real_time()
                 latest_ms = bounds and bounds.high_ms
                 result = self._machine().run_commands(request, actor, now_ms, latest_ms, self._cluster_id)
             elif type(request) is model.DescribeLease:

@@ -69,7 +69,7 @@ class Maintenance:
 
     def _tick(self) -> None:
         self._countdown.start(_CHECK_INTERVAL_S, self._tick)
-        self._raft.poll_clocks()
+        self._raft.clocks.poll()
         if self._raft.accepting:
             self._raise_version()
             self._expire_leases()

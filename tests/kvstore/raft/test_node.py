@@ -42,7 +42,7 @@ def test_new_leader_knows_real_time_immediately() -> None:
     cluster.until(lambda: cluster.leader)
     now_ms = cluster.time.wall_ms()
     assert cluster.leader is not None
-    assert cluster.leader.real_time() == (now_ms, now_ms)
+    assert cluster.leader.clocks.real_time() == (now_ms, now_ms)
 
 
 def start_read(cluster: Cluster, leader: ScriptedPeer) -> tuple[Outcome, ReadRequest]:

@@ -152,6 +152,12 @@ class FakeTransport:
         return False
 
 
+class FakeClockPoller:
+    def poll(self) -> None: ...
+
+    def real_time(self) -> None: ...
+
+
 class FakeRaft:
     """A Raft node that commits and confirms reads on demand, or immediately if `auto_complete` is set.
 
@@ -179,6 +185,7 @@ class FakeRaft:
         self.on_applied: Callable[[], None] = lambda: None
         self.on_fatal: Callable[[KvError], None] = lambda error: None
         self.failure: KvError | None = None
+        self.clocks = FakeClockPoller()
         self.apply_times, self.sync_times = Meter(), Meter()
         self.node_id = "a"
         self.running = False
@@ -213,10 +220,6 @@ class FakeRaft:
         self.is_leader = self.accepting = False
         self.leader = to
         self.on_leadership(False)
-
-    def poll_clocks(self) -> None: ...
-
-    def real_time(self) -> None: ...
 
     def read_index(self, done: Callable[[KvError | None], None]) -> None:
         self.barriers.append(done)

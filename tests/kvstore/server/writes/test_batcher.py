@@ -51,7 +51,7 @@ class Setup:
         self.time_shares = time_shares(self.world)
         self.backpressure_changes: list[bool] = []
         slow_requests = SlowRequests(self.env.clock, lambda: Access({}, 0))
-        redis_clock = RedisClock(self.world.monotonic, self.raft.real_time)
+        redis_clock = RedisClock(self.world.monotonic, self.raft.clocks.real_time)
         self.proposed = ProposedEntries()
         self.batcher = Batcher(
             self.env,
