@@ -24,7 +24,7 @@ from contextlib import ExitStack, suppress
 from functools import partial
 from typing import Any
 
-from kvstore.protocol.alarms import DISK_STALLED, REPLICAS_DIFFER, STATE_DAMAGED
+from kvstore.protocol.alarms import REPLICAS_DIFFER, STATE_DAMAGED
 from kvstore.protocol.errors import InternalError, KvError, Refused, StartupError, Unavailable
 from kvstore.protocol.model import Member, PeerStatus
 from kvstore.raft import guard as actions
@@ -59,14 +59,7 @@ from kvstore.raft.snapshot.repair import (
 )
 from kvstore.raft.snapshot.snapshots import Snapshots, StateDirectory
 from kvstore.raft.snapshot.state_directory import DIVERGED_NOTE
-from kvstore.raft.stalls import (
-    FLUSH_STALL_S,
-    SYNC_HANG_S,
-    SYNC_STALL_S,
-    SYNCS_PER_FLUSH,
-    UNSYNCED_ENTRIES_MAX,
-    StallDetector,
-)
+from kvstore.raft.stall_monitor import StallMonitor
 from kvstore.raft.timer import ResettableTimer
 from kvstore.raft.wire import messages
 from kvstore.raft.wire.messages import (
@@ -144,6 +137,7 @@ class RaftNode:
         self._transport: Transport
         self._state_directory: StateDirectory
         self._snapshots: Snapshots
+        self._stalls: StallMonitor
         self._integrity: IntegrityChecker
         self._divergence: DivergenceDetector
         self._repair_requests: SnapshotRequester
@@ -152,9 +146,6 @@ class RaftNode:
         self._outbox = Outbox(lambda peer, body: self._transport.send(peer, body))
         self._inbox: list[tuple[str, bytes]] = []
         self._proposals = Proposals()
-        self._stalls = StallDetector()
-        self._check_at = -math.inf  # when to next check for stalls, damage and divergence
-        self._stall_tolerance = 1  # the multiple of the acceptable disk delay at which a leader steps down
         self._apply_slices = Slices()  # an expensive entry spans several iterations
         self._entry_s = self._paused_at = 0.0  # time spent on the current entry, and when it was suspended
         self._defer_apply_until = -math.inf  # a busy follower applies nothing before this time
@@ -244,6 +235,9 @@ class RaftNode:
         self.clocks = ClockPoller(self, env.clock, self._roster, self._transport)
         election_s = config.election_min_ms / 1000, config.election_max_ms / 1000
         self._elections = Elections(env.rng, *election_s, env.clock.monotonic())
+        self._stalls = StallMonitor(
+            self, config, self._wal, self._sync, self._flusher, self._elections, self._log, self._fail
+        )
         self._build_engine()
 
     def _build_engine(self) -> None:
@@ -396,13 +390,7 @@ class RaftNode:
         )
 
     def _alarms(self) -> tuple[str, ...]:
-        now, sync = self._env.clock.monotonic(), self._sync
-        was_stalled = sync.last_s > SYNC_STALL_S and now - sync.slow_at < SYNC_HANG_S  # expires on an idle node
-        was_stalled |= self._stalls.update_alarm(now, sync.median_s, sync.ended_at)
-        is_stalled = was_stalled or now - sync.started_at > SYNC_STALL_S or self._flush_delay_ratio(now) > 1
-        alarms = []
-        if is_stalled:
-            alarms.append(f"{DISK_STALLED}:{self.config.name}")
+        alarms = self._stalls.alarms(self._env.clock.monotonic())
         directory = self._state_directory
         if directory.has_damaged or directory.has_diverged:
             with suppress(OSError):  # the alarms stay on
@@ -530,10 +518,8 @@ class RaftNode:
             return
         now = self._env.clock.monotonic()
         try:
-            if now >= self._check_at:
-                self._check_damage(now)
-                if not self._check_divergence(now) or not self._check_disks(now):
-                    return
+            if now >= self._stalls.check_at and not self._check_storage(now):
+                return
             if self._inbox:
                 self._receive_all(now)
             if not self._is_leading:
@@ -561,40 +547,15 @@ class RaftNode:
             self._flusher.step(self.machine)
             self._set_timer()
             if self._is_leading and self._sync.median_s > VERY_SLOW_SYNC_S:
-                self._check_disks(now)  # the periodic check is too coarse to time the acknowledgements
+                # The periodic check is too coarse to time the acknowledgements.
+                self._stalls.check(now, self._members, self._replicas)
 
-    def _check_disks(self, now: float) -> bool:
-        """Handle stalled disks and followers, and schedule the next check. Return False if this node has failed."""
-        self._check_at = now + self.config.heartbeat_ms / 2000
-        wal, sync, flush_delay = self._wal, self._sync, self._flush_delay_ratio(now)
-        self._elections.sync_s = sync.recent_min_s
-        self._stalls.update_alarm(now, sync.median_s, sync.ended_at)
-        if now - sync.slow_at > SYNC_HANG_S and now - sync.started_at < SYNC_STALL_S and flush_delay < 1:
-            self._stall_tolerance = 1
-        if now - sync.started_at > SYNC_HANG_S and wal.last_index - wal.durable_index > UNSYNCED_ENTRIES_MAX:
-            self._fail(DiskUnresponsive(now - sync.started_at))
-        elif self._is_leading:
-            match_indexes = {
-                member.name: self.match_index(member.name) for member in self.members if member.name != self.config.name
-            }
-            self._replicas.set_stalled(self._stalls.stalled_followers(now, self.committed, match_indexes))
-            live_voters = (self._members.voters & self.alive()) - {self.config.name}
-            match_indexes = {peer: self.match_index(peer) for peer in live_voters}
-            log_delay, faster_peer = self._stalls.leader_delay(
-                now, wal.last_index, wal.durable_index, match_indexes, sync.median_s
-            )
-            if (faster_peer or max(log_delay, flush_delay) > self._stall_tolerance) and live_voters and self.accepting:
-                self._log.error("giving up leadership because the disk is stalled", alarm=DISK_STALLED)
-                self.transfer(faster_peer, self._on_stall_transfer_done)
+    def _check_storage(self, now: float) -> bool:
+        """Check for damage, divergence and stalls. Return False if this node has left consensus as a result."""
+        self._check_damage(now)
+        if self._check_divergence(now):
+            self._stalls.check(now, self._members, self._replicas)
         return self._failure is None
-
-    def _on_stall_transfer_done(self, error: KvError | None) -> None:
-        if error is None:  # otherwise the next check tries again
-            self._stall_tolerance *= 2
-
-    def _flush_delay_ratio(self, now: float) -> float:
-        """Return the running flush's duration as a multiple of the acceptable duration."""
-        return (now - self._flusher.started_at) / (FLUSH_STALL_S + SYNCS_PER_FLUSH * self._sync.last_s)
 
     def _check_divergence(self, now: float) -> bool:
         """Compare the state with the peers'. Return False if this node was outvoted, and has stopped for a repair."""
@@ -741,7 +702,7 @@ class RaftNode:
     def _on_role_change(self, now: float) -> None:
         self._log.info("became leader" if self._is_leading else "became follower", term=self._engine.term)
         self._guard.lag = LagTracker()
-        self._stalls.role_changed()
+        self._stalls.role_changed(is_leading=self._is_leading)
         if not self._is_leading:
             self._elections.reset_deadline(now)
             self._proposals.fail_all("leadership was lost before the outcome was known")

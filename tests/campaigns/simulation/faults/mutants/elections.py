@@ -9,6 +9,7 @@ from kvstore.raft.membership.changes import MembershipChanges
 from kvstore.raft.membership.roster import Roster
 from kvstore.raft.model.members import Configuration
 from kvstore.raft.node import RaftNode
+from kvstore.raft.stall_monitor import StallMonitor
 from tests.campaigns.simulation.faults.mutants.mutant import Catalogue, Patches
 
 catalogue = Catalogue()
@@ -149,4 +150,6 @@ def no_removal_notification(patches: Patches) -> None:
 @mutant("G14a", aim="stalled disks")
 def no_step_down_on_disk_stall(patches: Patches) -> None:
     """A leader whose disk hangs keeps sending heartbeats, and does not hand leadership to a faster voter."""
-    patches.rewrite(RaftNode, "_check_disks", ("self.transfer(faster_peer, self._on_stall_transfer_done)", "pass"))
+    patches.rewrite(
+        StallMonitor, "_step_down_if_stalled", ("node.transfer(faster_peer, self._on_transfer_done)", "pass")
+    )
