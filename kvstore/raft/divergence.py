@@ -110,6 +110,7 @@ class DivergenceDetector:
         self._checksums.append(checksum)
 
     def on_scrubbed(self, index: int, digest: bytes) -> None:
+        """Record the digest of the state at `index`, which the next step compares and sends to all peers."""
         self._scrub = StateDigest(0, index, digest)
         self._send_at = -math.inf
 

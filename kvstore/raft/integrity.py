@@ -3,7 +3,7 @@
 Verification runs on every scrub, and after a read of the state has failed. It bypasses caches.
 
 - If the state is intact, the failure was transient, and the alarm is cleared.
-- If the state is damaged, `needs_replacement` is set, and the node requests a snapshot (`snapshot/repair.py`).
+- If the state is damaged, `needs_replacement` is set, and the node requests a snapshot (`health.py`).
 - If the log or a metadata file is damaged, it is rewritten from memory.
 """
 

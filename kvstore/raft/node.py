@@ -11,7 +11,7 @@ performs these steps:
 6. Apply committed entries and respond. This comes last so that it does not delay acknowledgements.
 
 A node never acknowledges unsynced data. If the disk fails, the node disconnects from its peers and serves only
-local reads until the server reopens the log and the state. Damaged files alone do not stop it (see `integrity.py`).
+local reads until the server reopens the log and the state. Damaged files alone do not stop it (see `health.py`).
 
 Callers bound the queues: the batcher allows four proposals in flight, and the listeners limit reads.
 """
@@ -20,21 +20,19 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack
 from functools import partial
 from typing import Any
 
-from kvstore.protocol.alarms import REPLICAS_DIFFER, STATE_DAMAGED
 from kvstore.protocol.errors import InternalError, KvError, Refused, StartupError, Unavailable
 from kvstore.protocol.model import Member, PeerStatus
 from kvstore.raft import guard as actions
 from kvstore.raft.clock_poller import ClockPoller
-from kvstore.raft.divergence import DivergenceDetector
 from kvstore.raft.elections import Elections
 from kvstore.raft.engine import Engine
 from kvstore.raft.flush import StateFlusher, background_remover
 from kvstore.raft.guard import Guard
-from kvstore.raft.integrity import IntegrityChecker
+from kvstore.raft.health import StateHealth, check_not_outvoted
 from kvstore.raft.lag import LagTracker
 from kvstore.raft.log.storage_failure import DiskUnresponsive, StateDamaged, StorageFailure
 from kvstore.raft.log.sync import VERY_SLOW_SYNC_S, LogSync
@@ -50,15 +48,7 @@ from kvstore.raft.preflight import open_checked
 from kvstore.raft.proposals import ProposalCallback, Proposals
 from kvstore.raft.reads import ReadIndex
 from kvstore.raft.replicas import Replicas
-from kvstore.raft.snapshot.repair import (
-    REPAIRS_MAX,
-    REQUEST_TIMEOUT_MIN_S,
-    RETAINED_LOG_BYTES,
-    SnapshotRequester,
-    recurrence_advice,
-)
 from kvstore.raft.snapshot.snapshots import Snapshots, StateDirectory
-from kvstore.raft.snapshot.state_directory import DIVERGED_NOTE
 from kvstore.raft.stall_monitor import StallMonitor
 from kvstore.raft.timer import ResettableTimer
 from kvstore.raft.wire import messages
@@ -69,7 +59,6 @@ from kvstore.raft.wire.messages import (
     Message,
     PreVoteReply,
     ReadAck,
-    StateDigest,
     TermNotice,
     VoteReply,
 )
@@ -124,6 +113,7 @@ class RaftNode:
         self.on_fatal: Callable[[KvError], None] = lambda _error: None
         self.machine: StateMachine
         self.clocks: ClockPoller
+        self.health: StateHealth
         self._wal: Wal
         self._sync: LogSync
         self._flusher: StateFlusher
@@ -138,11 +128,6 @@ class RaftNode:
         self._state_directory: StateDirectory
         self._snapshots: Snapshots
         self._stalls: StallMonitor
-        self._integrity: IntegrityChecker
-        self._divergence: DivergenceDetector
-        self._repair_requests: SnapshotRequester
-        self._request_repair_at = -math.inf
-        self._repair_min_index = 0  # minimum index of a replacement snapshot, or 0 if none is needed
         self._outbox = Outbox(lambda peer, body: self._transport.send(peer, body))
         self._inbox: list[tuple[str, bytes]] = []
         self._proposals = Proposals()
@@ -203,10 +188,7 @@ class RaftNode:
         self._state_directory = StateDirectory(files, f"{self._data_dir}/state")
         has_damage_marker = files.exists(f"{self._data_dir}/state/DAMAGED")  # written by version 3.0.0
         self._state_directory.sweep()
-        if reason := self._state_directory.read_note(DIVERGED_NOTE):
-            if config.repairs_divergence:
-                raise StartupError(reason.decode(errors="replace"), code="state_damaged")  # the server starts a repair
-            files.remove(f"{self._state_directory.current()}/{DIVERGED_NOTE}")  # the operator has accepted this state
+        check_not_outvoted(config, files, self._state_directory)
         self._saved_members = saved = SavedMembers(files, self._data_dir)
         self.machine = self._open_machine(self._state_directory.current())
         on_error.callback(self.machine.close)
@@ -219,19 +201,23 @@ class RaftNode:
         self._transport = Transport(env, identity, config.listen_address, self, self._log)
         self._transport.identity_for, self._transport.on_refused = self._identity_for, self._on_refused
         self._snapshots = Snapshots(env, self.machine, self._state_directory, self._transport, self, self._log)
-        self._integrity = IntegrityChecker(
+        self.health = StateHealth(
+            self,
+            config,
             env,
             self._data_dir,
             self._wal,
             self.machine,
+            self._state_directory,
             self._flusher,
             self._snapshots,
-            self._state_directory,
+            self._roster,
+            self._transport,
             self._log,
+            self._fail,
         )
         if has_damage_marker:
-            self._integrity.request()
-        self._repair_requests = SnapshotRequester(self._roster, self._transport, self._snapshots.receiver)
+            self.health.integrity.request()
         self.clocks = ClockPoller(self, env.clock, self._roster, self._transport)
         election_s = config.election_min_ms / 1000, config.election_max_ms / 1000
         self._elections = Elections(env.rng, *election_s, env.clock.monotonic())
@@ -265,9 +251,7 @@ class RaftNode:
         self._replicas = Replicas(
             engine, env, self._transport, self._snapshots, send, wake, self._log, heartbeat_s=heartbeat_s
         )
-        self._divergence = DivergenceDetector(
-            self.machine, self._state_directory, self._flusher, self._roster, self._transport, self._log
-        )
+        self.health.on_state_loaded()
         self._last_term, self._is_leading = engine.term, False
         self._are_members_stale = True
         self._flusher.is_requested |= self.machine.members != self._saved_members.applied.members
@@ -390,18 +374,7 @@ class RaftNode:
         )
 
     def _alarms(self) -> tuple[str, ...]:
-        alarms = self._stalls.alarms(self._env.clock.monotonic())
-        directory = self._state_directory
-        if directory.has_damaged or directory.has_diverged:
-            with suppress(OSError):  # the alarms stay on
-                directory.quarantined()  # an operator clears them by deleting the quarantined files
-        suspects = self._divergence.suspects
-        if directory.has_diverged:
-            suspects.add(self.config.name)
-        alarms += [f"{REPLICAS_DIFFER}:{name}" for name in sorted(suspects)]
-        if self.machine.damage or self._wal.damage or directory.has_damaged:
-            alarms.append(f"{STATE_DAMAGED}:{self.config.name}")
-        return (*alarms, *self._replicas.alarms)
+        return (*self._stalls.alarms(self._env.clock.monotonic()), *self.health.alarms(), *self._replicas.alarms)
 
     def _role(self) -> str:
         if self._failure is not None:
@@ -432,15 +405,6 @@ class RaftNode:
         else:
             self._reads.request(done)
             self._wake()
-
-    def compare_digest(self, index: int, digest: bytes) -> None:
-        """Send the digest of the state at `index` to all peers, and raise an alarm if any of theirs differs."""
-        self._divergence.on_scrubbed(index, digest)
-
-    def verify_files(self) -> None:
-        """Start reading all files in a thread. Damage raises an alarm, and is repaired if possible."""
-        if self.is_active:
-            self._integrity.request()
 
     def add_learner(self, member: Member, done: Done, *, version: int = 0) -> None:
         self._changes.add_learner(member, done, version)
@@ -484,8 +448,7 @@ class RaftNode:
     def peer_up(self, name: str) -> None:
         self._guard.peer_up(name)
         self.clocks.peer_up(name)
-        self._divergence.peer_up(name)
-        self._repair_requests.reset_backoff()
+        self.health.peer_up(name)
         self._replicas.peer_up(name)
         self._wake()
 
@@ -552,53 +515,14 @@ class RaftNode:
 
     def _check_storage(self, now: float) -> bool:
         """Check for damage, divergence and stalls. Return False if this node has left consensus as a result."""
-        self._check_damage(now)
-        if self._check_divergence(now):
+        self.health.check(now, self._members, self._replicas, is_syncing=self._sync.running)
+        if self._failure is None:
             self._stalls.check(now, self._members, self._replicas)
         return self._failure is None
 
-    def _check_divergence(self, now: float) -> bool:
-        """Compare the state with the peers'. Return False if this node was outvoted, and has stopped for a repair."""
-        self._divergence.step(now, self._members)
-        if (reason := self._divergence.outvoted_reason) and self.config.repairs_divergence:
-            self.machine.flush()  # after the note is written, no restart replays the log into this state
-            self._state_directory.write_note(DIVERGED_NOTE, reason.encode())
-            self._fail(StateDamaged(reason))
-        return self._failure is None
-
-    def _check_damage(self, now: float) -> None:
-        self._integrity.step(now, is_syncing=self._sync.running)
-        if not self._integrity.needs_replacement:
-            self._repair_min_index = 0
-        elif now >= self._request_repair_at:
-            self._request_repair(now)
-
-    def _request_repair(self, now: float) -> None:
-        """Request a snapshot to replace the damaged state, and transfer leadership to an intact voter if possible."""
-        self._request_repair_at = now + REQUEST_TIMEOUT_MIN_S
-        may_repair = self._state_directory.completed_repairs() < REPAIRS_MAX
-        if not may_repair:
-            advice = recurrence_advice(self._state_directory)
-            self._limited_log.warning(f"the damage recurs after {REPAIRS_MAX} repairs", "repair", advice=advice)
-        elif not self._is_sole_voter:
-            self._repair_min_index = max(self._repair_min_index or self.machine.applied_index, self._wal.first_index)
-        self._repair_requests.send(now, self._repair_min_index, wants_snapshot=may_repair)
-        for peer in sorted(self._members.voters & self.alive() - {self.config.name}):
-            is_intact = f"{STATE_DAMAGED}:{peer}" not in self._replicas.alarms
-            if self.accepting and is_intact and self.match_index(peer) >= self.committed:
-                self.transfer(peer, lambda _error: None)  # the next round tries again
-
-    def _on_snapshot_request(self, peer: str, min_index: int, now: float) -> None:
-        if peer not in self._divergence.suspects:  # an outvoted peer has intact files, and another alarm
-            self._replicas.report_damage(peer, now)
-        is_intact = not self.machine.damage and not self._divergence.outvoted_reason
-        if is_intact and self.machine.applied_index >= min_index:
-            self._replicas.repair(peer, now)
-
     def _lowest_needed(self, flushed_index: int) -> int:
-        needed = self._replicas.lowest_needed(flushed_index)
-        is_retained = self._repair_min_index and self._wal.size_bytes < RETAINED_LOG_BYTES
-        return min(needed, self._repair_min_index) if is_retained else needed
+        """Return the lowest log index that a peer or a repair still needs after a flush at `flushed_index`."""
+        return self.health.lowest_needed(self._replicas.lowest_needed(flushed_index))
 
     def _extend_peer_timeouts(self, blocked_at: float) -> None:
         """Restart the peers' timeouts, because this node could not receive messages while a sync blocked the loop."""
@@ -648,10 +572,7 @@ class RaftNode:
                     self._engine.mark_alive(action.peer)
                 self._reads.receive(action.peer, action.message)
             elif isinstance(action, actions.HandleRepair):
-                if isinstance(action.message, StateDigest):
-                    self._divergence.on_report(action.peer, action.message)
-                else:
-                    self._on_snapshot_request(action.peer, action.message.min_index, now)
+                self.health.receive(action.peer, action.message, now, self._replicas)
             elif isinstance(action, actions.ForgetAcks):
                 self._replicas.on_entries_lost(action.peer)
             else:
@@ -815,7 +736,7 @@ class RaftNode:
                 return
             if not slices.is_paused:
                 applied = index
-                self._divergence.on_applied(machine.checksum)
+                self.health.divergence.on_applied(machine.checksum)
                 self._proposals.on_applied(index, term, result)
             step_started_at, now = now, self._env.clock.monotonic()
             self._entry_s += now - step_started_at if now - step_started_at < STEP_S_MAX else STEP_S_MAX
@@ -897,10 +818,9 @@ class RaftNode:
     # --- snapshots ----------------------------------------------------------------------------------------------------
 
     def snapshot_offered(self, peer: str, checkpoint: Checkpoint) -> KvError | None:
-        if self._repair_min_index and self.is_active:
-            min_index = max(self._repair_min_index, self._wal.first_index)
+        if self.health.awaits_replacement and self.is_active:
             rejection = self._validate_snapshot(peer, checkpoint)
-            return rejection or self._repair_requests.check_offer(peer, checkpoint, min_index)
+            return rejection or self.health.check_replacement(peer, checkpoint)
         if not self.is_active or self._engine.is_leader:
             return Unavailable("this node cannot accept a snapshot now", code="unavailable")
         return self._validate_snapshot(peer, checkpoint)
@@ -911,7 +831,7 @@ class RaftNode:
         return messages.check_snapshot_position(checkpoint, self._wal.term, self._env.clock.wall_ms())
 
     def is_snapshot_redundant(self, checkpoint: Checkpoint) -> bool:
-        if not self.is_active or self._engine.is_leader or self._repair_min_index:
+        if not self.is_active or self._engine.is_leader or self.health.awaits_replacement:
             return False
         return self._log_covers(checkpoint)
 
@@ -921,8 +841,11 @@ class RaftNode:
         The state is switched before the log is reset. A crash in between leaves the state ahead of the log, which
         `reconcile` repairs.
         """
-        if self._repair_min_index:
-            self._replace_state(peer, checkpoint, path, finish)
+        if self.health.awaits_replacement:
+            if rejection := self.snapshot_offered(peer, checkpoint):
+                finish(rejection)
+            else:
+                self.health.replace_state(path, finish)
             return
         busy = self._sync.running or self._flusher.running or self._snapshots.is_using_machine
         if not self.is_active or self._engine.is_leader or busy:
@@ -935,7 +858,7 @@ class RaftNode:
             self._log.info("installing a snapshot", index=checkpoint.index, term=checkpoint.term, sender=peer)
             self._apply_slices.cancel()
             try:
-                self._keep_disputed_state(peer)
+                self.health.keep_disputed_state(peer)
                 self.machine.restore(path)
                 self._state_directory.switch(path)
                 self._wal.reset(checkpoint.index, checkpoint.term)
@@ -962,22 +885,6 @@ class RaftNode:
         finish(None)
         self._outbox.add(peer, AppendReply(self._engine.term, checkpoint.index + 1, True), self._wal.position)
         self._wake()
-
-    def _keep_disputed_state(self, sender: str) -> None:
-        """Prevent a snapshot from discarding a state that differs from a peer's, and the alarm with it."""
-        is_disputed = bool({self.config.name, sender} & self._divergence.suspects)
-        if is_disputed and self._state_directory.completed_repairs() < REPAIRS_MAX:
-            reason = f"the state of {self.config.name} differed from another replica's when {sender} sent a snapshot"
-            self._state_directory.write_note(DIVERGED_NOTE, reason.encode())
-
-    def _replace_state(self, peer: str, checkpoint: Checkpoint, path: str, finish: Done) -> None:
-        """Stop, so that the server reopens this node with the snapshot, which may be older than the damaged state."""
-        if rejection := self.snapshot_offered(peer, checkpoint):
-            finish(rejection)
-            return
-        self._state_directory.retain(path)
-        finish(None)
-        self._fail(StateDamaged(self.machine.damage, replacement=path))
 
     def _log_covers(self, checkpoint: Checkpoint) -> bool:
         """Return whether the log already covers the checkpoint, so that installing it could lose entries (fault 15)."""

@@ -40,7 +40,7 @@ class Scrub:
                 records, has_more = scan.records.page(PAGE_RECORDS)
             except OSError as error:  # the storage layer has already recorded any damage
                 self._log.error("scrub failed", error=str(error))
-                self._raft.verify_files()
+                self._raft.health.integrity.request()
         if scan is None or has_more is None:
             self._machine.scrub = None
             self.start()
@@ -52,10 +52,10 @@ class Scrub:
             return
         scan.records.close()
         self._machine.scrub = None
-        self._raft.compare_digest(scan.index, hasher.digest() + scan.access_digest)
+        self._raft.health.divergence.on_scrubbed(scan.index, hasher.digest() + scan.access_digest)
         self._log.info("scrub has hashed all records", index=scan.index, records=hasher.count)
         self._countdown.start(self._env.rng.random() * _STAGGER_FRACTION * self._machine.scrub_ms / 1000, self._verify)
 
     def _verify(self) -> None:
-        self._raft.verify_files()
+        self._raft.health.integrity.request()
         self.start()

@@ -10,7 +10,6 @@ import pytest
 
 from kvstore.protocol.errors import KvError
 from kvstore.raft.model.fsm import Checkpoint
-from kvstore.raft.node import RaftNode
 from kvstore.raft.snapshot.repair import Repair
 from kvstore.raft.wire import messages
 from tests.campaigns.simulation.checks.progress import CATCH_UP_TIMEOUT_S, WRITE_TIMEOUT_S
@@ -158,7 +157,7 @@ def test_digest_mismatch_is_a_false_alarm(simulate: Simulate) -> None:
         for machine in machines:
             assert machine.node is not None
             assert machine.process is not None
-            machine.process.run(RaftNode.compare_digest, machine.node.raft, 1, machine.name.encode())
+            machine.process.run(machine.node.raft.health.divergence.on_scrubbed, 1, machine.name.encode())
 
     outcome = simulate(script, 1.0)
     assert outcome.rule == "false alarm"

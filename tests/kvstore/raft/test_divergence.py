@@ -165,7 +165,7 @@ def test_later_majority_clears_the_correct_side() -> None:
 def test_node_that_the_scrub_suspects_cannot_outvote_another() -> None:
     cluster = start_cluster()
     for name, node in cluster.nodes.items():
-        node.compare_digest(2, b"wrong" if name == "a" else b"right")
+        node.health.divergence.on_scrubbed(2, b"wrong" if name == "a" else b"right")
     cluster.time.advance(DETECTION_S)
     restart_from_snapshot(cluster, "b")
     diverge(cluster, a=1, b=1)
@@ -185,7 +185,7 @@ def test_alarm_survives_restart_of_all_nodes(found_by: str) -> None:
     cluster = start_cluster(repairs=False)
     if found_by == "scrub":
         for name, node in cluster.nodes.items():
-            node.compare_digest(2, b"wrong" if name == "c" else b"right")
+            node.health.divergence.on_scrubbed(2, b"wrong" if name == "c" else b"right")
     diverge(cluster, c=found_by == "checksum")
     crash_after_flush(cluster, "abc")
     for name in "abc":
@@ -198,7 +198,7 @@ def test_scrub_difference_stops_no_node_and_clears_at_the_next_agreement() -> No
     cluster = start_cluster()
     for index, digest, expected in ((2, b"wrong", "c"), (3, b"right", "")):
         for name, node in cluster.nodes.items():
-            node.compare_digest(index, digest if name == "c" else b"right")
+            node.health.divergence.on_scrubbed(index, digest if name == "c" else b"right")
         cluster.time.advance(DETECTION_S)
         assert (suspects(cluster), stopped(cluster)) == (expected, "")
 

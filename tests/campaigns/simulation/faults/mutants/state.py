@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from kvstore.raft.flush import StateFlusher
+from kvstore.raft.health import StateHealth
 from kvstore.raft.membership.roster import Roster
 from kvstore.raft.node import RaftNode
 from kvstore.raft.snapshot.receiver import SnapshotReceiver
@@ -57,13 +58,13 @@ def skip_snapshot_record_scan(patches: Patches) -> None:
 @mutant("D32b", aim="latent damage")
 def ignore_state_damage(patches: Patches) -> None:
     """A node that has found damage in its state keeps serving, and never repairs it."""
-    patches.rewrite(RaftNode, "_check_damage", ("self._request_repair(now)", "pass"))
+    patches.rewrite(StateHealth, "check", ("self._request_repair(now, members, replicas)", "pass"))
 
 
 @mutant("D32c", aim="latent damage")
 def scrub_skips_file_verification(patches: Patches) -> None:
     """A scrub does not verify files, so damage goes undetected until a read hits it."""
-    patches.rewrite(Scrub, "_verify", ("self._raft.verify_files()", "pass"))
+    patches.rewrite(Scrub, "_verify", ("self._raft.health.integrity.request()", "pass"))
 
 
 @mutant("D33a", aim="latent damage")
@@ -84,7 +85,7 @@ def repair_wipes_log(patches: Patches) -> None:
 @mutant("D33g", aim="stopped repairs")
 def cleanup_deletes_replacement_state(patches: Patches) -> None:
     """A running node deletes the replacement for its damaged state as a leftover before swapping it in."""
-    patches.rewrite(RaftNode, "_replace_state", ("self._state_directory.retain(path)", "pass"))
+    patches.rewrite(StateHealth, "replace_state", ("self._directory.retain(path)", "pass"))
 
 
 @mutant("D10a", aim="removed segments")
