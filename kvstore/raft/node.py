@@ -513,22 +513,25 @@ class RaftNode:
                 # The periodic check is too coarse to time the acknowledgements.
                 self._stalls.check(now, self._members, self._replicas)
 
-    def _check_storage(self, now: float) -> bool:
-        """Check for damage, divergence and stalls. Return False if this node has left consensus as a result."""
-        self.health.check(now, self._members, self._replicas, is_syncing=self._sync.running)
-        if self._failure is None:
-            self._stalls.check(now, self._members, self._replicas)
-        return self._failure is None
+    def _step_components(self, now: float) -> None:
+        if not self._reads.is_idle:
+            commit = self.committed
+            self._reads.step(now, commit, self._wal.term_at(commit), self._transport.connected)
+        if self._is_leading:
+            self._changes.step(now)
+            self._replicas.step(now)
 
-    def _lowest_needed(self, flushed_index: int) -> int:
-        """Return the lowest log index that a peer or a repair still needs after a flush at `flushed_index`."""
-        return self.health.lowest_needed(self._replicas.lowest_needed(flushed_index))
+    def _set_timer(self) -> None:
+        is_leader = self._is_leading
+        due = self._engine.next_heartbeat if is_leader else self._elections.deadline
+        if self._must_wait_for_sync():
+            due = math.inf  # the end of the sync wakes the node
+        for deadline in (self._reads.due, self._changes.due, self._replicas.due) if is_leader else (self._reads.due,):
+            if deadline is not None and deadline < due:
+                due = deadline
+        self._timer.set(due)
 
-    def _extend_peer_timeouts(self, blocked_at: float) -> None:
-        """Restart the peers' timeouts, because this node could not receive messages while a sync blocked the loop."""
-        self._elections.reset_deadline(self._env.clock.monotonic())
-        for peer in self._guard.heard_since(blocked_at - self.config.election_max_ms / 1000):
-            self._engine.mark_alive(peer)
+    # --- receiving messages -------------------------------------------------------------------------------------------
 
     def _receive_all(self, now: float) -> None:
         inbox, self._inbox = self._inbox, []
@@ -579,32 +582,7 @@ class RaftNode:
                 assert isinstance(action, actions.Removed)
                 self._on_removed()
 
-    def _propose_and_tick(self, now: float) -> None:
-        queued = self._proposals.queued
-        if not queued or self._must_wait_for_sync():
-            self._tick(now)
-            return
-        if self._engine.is_leader:
-            for entry, _ in queued:
-                self._engine.queue_proposal(entry)
-        old_last_index = self._wal.last_index
-        try:
-            self._tick(now)
-        finally:  # a tick that fails may have appended and sent some of them
-            self._engine.drop_proposals()
-            self._proposals.on_appended(self._wal.entries[old_last_index + 1 - self._wal.first_index :])
-
-    def _tick(self, now: float) -> None:
-        """Tick the engine, unless this is a sole voter with unsynced entries, which it would commit (fault 16)."""
-        if not self._must_wait_for_sync():
-            self._engine.tick()
-            self._after_engine(now)
-
-    def _is_disk_busy(self) -> bool:
-        return self._flusher.running or self._snapshots.is_active or self.machine.is_compacting()
-
-    def _must_wait_for_sync(self) -> bool:
-        return self._is_sole_voter and self._wal.last_index > self._wal.durable_index
+    # --- terms and roles ----------------------------------------------------------------------------------------------
 
     def _after_engine(self, now: float) -> None:
         """Handle any change of membership, term or role caused by a call into the engine."""
@@ -634,6 +612,38 @@ class RaftNode:
             self._replicas.update_connected(member.name)
         self.on_leadership(self._is_leading)
 
+    def _extend_peer_timeouts(self, blocked_at: float) -> None:
+        """Restart the peers' timeouts, because this node could not receive messages while a sync blocked the loop."""
+        self._elections.reset_deadline(self._env.clock.monotonic())
+        for peer in self._guard.heard_since(blocked_at - self.config.election_max_ms / 1000):
+            self._engine.mark_alive(peer)
+
+    # --- appending, committing and applying ---------------------------------------------------------------------------
+
+    def _propose_and_tick(self, now: float) -> None:
+        queued = self._proposals.queued
+        if not queued or self._must_wait_for_sync():
+            self._tick(now)
+            return
+        if self._engine.is_leader:
+            for entry, _ in queued:
+                self._engine.queue_proposal(entry)
+        old_last_index = self._wal.last_index
+        try:
+            self._tick(now)
+        finally:  # a tick that fails may have appended and sent some of them
+            self._engine.drop_proposals()
+            self._proposals.on_appended(self._wal.entries[old_last_index + 1 - self._wal.first_index :])
+
+    def _tick(self, now: float) -> None:
+        """Tick the engine, unless this is a sole voter with unsynced entries, which it would commit (fault 16)."""
+        if not self._must_wait_for_sync():
+            self._engine.tick()
+            self._after_engine(now)
+
+    def _must_wait_for_sync(self) -> bool:
+        return self._is_sole_voter and self._wal.last_index > self._wal.durable_index
+
     def _after_sync(self, now: float) -> None:
         if self._is_sole_voter:
             # Tick without proposals, so that the engine commits exactly what is durable.
@@ -645,63 +655,6 @@ class RaftNode:
         if acks:
             self._run_actions(acks, now)
             self._tick(now)
-
-    def _step_components(self, now: float) -> None:
-        if not self._reads.is_idle:
-            commit = self.committed
-            self._reads.step(now, commit, self._wal.term_at(commit), self._transport.connected)
-        if self._is_leading:
-            self._changes.step(now)
-            self._replicas.step(now)
-
-    def _send(self) -> None:
-        if not len(self._outbox):
-            return
-        self._transport.suppress_auto_flush()
-        for peer, first_unsent in self._outbox.send_ready(self._wal.synced_position).items():
-            self._replicas.on_append_dropped(peer, first_unsent)
-        self._transport.flush()
-
-    def _send_when_durable(self, peer: str, message: Message) -> None:
-        """Send the message once the state that it depends on is durable."""
-        wal = self._wal
-        if isinstance(message, (ReadAck, PreVoteReply, TermNotice)):
-            self._outbox.add(peer, message, wal.term_position)  # these depend only on the term
-            return
-        if self._sync.running and isinstance(message, AppendReply) and message.success:
-            # The disk is slow, so acknowledge the durable prefix now, which also shows that this node is alive.
-            durable = AppendReply(message.term, min(message.next_index - 1, wal.durable_index) + 1, True)
-            self._outbox.add(peer, durable, wal.term_position)
-        self._outbox.add(peer, message, wal.position)
-
-    def _send_now(self, peer: str, message: Message) -> None:
-        self._outbox.add(peer, message, 0)
-
-    def _emit(self, peer: str, raw: dict[str, Any]) -> None:
-        """Convert and queue a message from the engine. Its acknowledgements and snapshots are replaced by our own."""
-        kind = raw["type"]
-        position = self._wal.position
-        message: Message
-        if kind == "append_entries":
-            if "prevLogIdx" not in raw:
-                self._replicas.schedule_snapshot(peer)
-                return
-            entries = raw["entries"]
-            raw["entries"] = self._wal.load_payloads(self._wal.loadable_prefix(entries))
-            if len(raw["entries"]) < len(entries):
-                self._engine.set_next_index(peer, raw["entries"][-1][1] + 1)
-                self._replicas.pause(peer)
-            if not self._outbox.add_append(peer, raw, position if self._is_sole_voter else 0):
-                self._replicas.pause(peer)
-        elif kind == "request_vote":
-            is_transfer = self._elections.transfer_term == raw["term"]
-            message = messages.RequestVote(raw["term"], raw["last_log_index"], raw["last_log_term"], is_transfer)
-            self._outbox.add(peer, message, position)
-        elif kind == "response_vote":
-            self._elections.reset_deadline(self._env.clock.monotonic())
-            self._outbox.add(peer, VoteReply(raw["term"]), position)
-        else:
-            assert kind in ("next_node_idx", "apply_command"), kind
 
     def _apply(self, now: float) -> None:
         machine, wal, slices = self.machine, self._wal, self._apply_slices
@@ -758,6 +711,57 @@ class RaftNode:
         self._reads.on_applied(applied)
         self.apply_times.observe(now - started_at)
         self.on_applied()
+
+    # --- sending messages ---------------------------------------------------------------------------------------------
+
+    def _emit(self, peer: str, raw: dict[str, Any]) -> None:
+        """Convert and queue a message from the engine. Its acknowledgements and snapshots are replaced by our own."""
+        kind = raw["type"]
+        position = self._wal.position
+        message: Message
+        if kind == "append_entries":
+            if "prevLogIdx" not in raw:
+                self._replicas.schedule_snapshot(peer)
+                return
+            entries = raw["entries"]
+            raw["entries"] = self._wal.load_payloads(self._wal.loadable_prefix(entries))
+            if len(raw["entries"]) < len(entries):
+                self._engine.set_next_index(peer, raw["entries"][-1][1] + 1)
+                self._replicas.pause(peer)
+            if not self._outbox.add_append(peer, raw, position if self._is_sole_voter else 0):
+                self._replicas.pause(peer)
+        elif kind == "request_vote":
+            is_transfer = self._elections.transfer_term == raw["term"]
+            message = messages.RequestVote(raw["term"], raw["last_log_index"], raw["last_log_term"], is_transfer)
+            self._outbox.add(peer, message, position)
+        elif kind == "response_vote":
+            self._elections.reset_deadline(self._env.clock.monotonic())
+            self._outbox.add(peer, VoteReply(raw["term"]), position)
+        else:
+            assert kind in ("next_node_idx", "apply_command"), kind
+
+    def _send_when_durable(self, peer: str, message: Message) -> None:
+        """Send the message once the state that it depends on is durable."""
+        wal = self._wal
+        if isinstance(message, (ReadAck, PreVoteReply, TermNotice)):
+            self._outbox.add(peer, message, wal.term_position)  # these depend only on the term
+            return
+        if self._sync.running and isinstance(message, AppendReply) and message.success:
+            # The disk is slow, so acknowledge the durable prefix now, which also shows that this node is alive.
+            durable = AppendReply(message.term, min(message.next_index - 1, wal.durable_index) + 1, True)
+            self._outbox.add(peer, durable, wal.term_position)
+        self._outbox.add(peer, message, wal.position)
+
+    def _send_now(self, peer: str, message: Message) -> None:
+        self._outbox.add(peer, message, 0)
+
+    def _send(self) -> None:
+        if not len(self._outbox):
+            return
+        self._transport.suppress_auto_flush()
+        for peer, first_unsent in self._outbox.send_ready(self._wal.synced_position).items():
+            self._replicas.on_append_dropped(peer, first_unsent)
+        self._transport.flush()
 
     # --- members ------------------------------------------------------------------------------------------------------
 
@@ -890,17 +894,21 @@ class RaftNode:
         """Return whether the log already covers the checkpoint, so that installing it could lose entries (fault 15)."""
         return self.committed >= checkpoint.index or self._wal.term_at(checkpoint.index) == checkpoint.term
 
-    def _set_timer(self) -> None:
-        is_leader = self._is_leading
-        due = self._engine.next_heartbeat if is_leader else self._elections.deadline
-        if self._must_wait_for_sync():
-            due = math.inf  # the end of the sync wakes the node
-        for deadline in (self._reads.due, self._changes.due, self._replicas.due) if is_leader else (self._reads.due,):
-            if deadline is not None and deadline < due:
-                due = deadline
-        self._timer.set(due)
+    # --- storage and failures -----------------------------------------------------------------------------------------
 
-    # --- failures -----------------------------------------------------------------------------------------------------
+    def _check_storage(self, now: float) -> bool:
+        """Check for damage, divergence and stalls. Return False if this node has left consensus as a result."""
+        self.health.check(now, self._members, self._replicas, is_syncing=self._sync.running)
+        if self._failure is None:
+            self._stalls.check(now, self._members, self._replicas)
+        return self._failure is None
+
+    def _lowest_needed(self, flushed_index: int) -> int:
+        """Return the lowest log index that a peer or a repair still needs after a flush at `flushed_index`."""
+        return self.health.lowest_needed(self._replicas.lowest_needed(flushed_index))
+
+    def _is_disk_busy(self) -> bool:
+        return self._flusher.running or self._snapshots.is_active or self.machine.is_compacting()
 
     def _unavailable_error(self) -> KvError | None:
         if self._failure is not None:
