@@ -1,5 +1,26 @@
 """`RaftNode`, the interface through which the rest of kvstore uses consensus.
 
+The *engine* (`engine.py`) holds the term, the role and the commit index. The *guard* (`guard.py`) checks each received
+message, and returns actions for `_run_actions`. The engine's own messages leave through `_emit`. The *outbox* holds
+each outgoing message until the log is synced up to a given position, where 0 means that it need not wait.
+
+An election:
+
+1. When a voter's election timeout expires, `Guard.tick` requests pre-votes, without raising the term. A peer grants one
+   if it has not recently heard from a leader, and the requester's log is at least as up to date as its own.
+2. A majority of pre-votes yields the action `Campaign`. The engine raises its term, votes for itself and requests
+   votes. Peers apply the same conditions, and vote once per term. Requests and votes are sent only after a sync.
+3. With a majority of votes, the engine becomes leader and appends a no-op entry. `_after_engine` notices the new role.
+   A leader steps down when it learns of a higher term, or has not heard from a majority for an election timeout.
+
+A commit:
+
+1. `propose` queues an entry. `_propose_and_tick` passes it to the engine, which appends it and emits it to the peers.
+2. A follower appends it (`Deliver`), and acknowledges it after syncing (`_send_when_durable`).
+3. The leader counts the acknowledgement (`DeliverAck`), but only as far as it has synced its own log (`_after_sync`).
+4. Once a majority of the voters have an entry of the current term, `_tick` commits it and all earlier entries.
+5. `_apply` applies it and calls the proposer back. Followers learn of the commit from the next append or heartbeat.
+
 A node runs on one event loop. Any message, request, timer or completed sync schedules a call to `_iterate`, which
 performs these steps:
 
@@ -11,7 +32,10 @@ performs these steps:
 6. Apply committed entries and respond. This comes last so that it does not delay acknowledgements.
 
 A node never acknowledges unsynced data. If the disk fails, the node disconnects from its peers and serves only
-local reads until the server reopens the log and the state. Damaged files alone do not stop it (see `health.py`).
+local reads until the server reopens the log and the state.
+
+Three components work alongside consensus: `stall_monitor.py` handles slow disks, `health.py` handles damaged and
+diverged states, and `clock_poller.py` tracks the real time.
 
 Callers bound the queues: the batcher allows four proposals in flight, and the listeners limit reads.
 """
@@ -89,7 +113,7 @@ class RaftNode:
     required if `open_machine` can modify existing files.
 
     Assign to the `on_*` attributes to receive events. `on_applied` is called after each iteration that applied entries,
-    and after a snapshot is installed.
+    and after a snapshot is installed. `machine`, `clocks` and `health` are created by `start`.
     """
 
     def __init__(
@@ -486,11 +510,11 @@ class RaftNode:
             if self._inbox:
                 self._receive_all(now)
             if not self._is_leading:
-                self._run_actions(self._guard.tick(now), now)
+                self._run_actions(self._guard.tick(now), now)  # may start an election
             self._propose_and_tick(now)
             self._step_components(now)
             self._send()
-            if self._sync.run():
+            if self._sync.run():  # true if the sync blocked the loop for a long time
                 self._extend_peer_timeouts(now)
             if self._is_sole_voter or self._wal.synced_position != self._acks_replayed_position:
                 self._after_sync(now)
@@ -514,6 +538,7 @@ class RaftNode:
                 self._stalls.check(now, self._members, self._replicas)
 
     def _step_components(self, now: float) -> None:
+        """Advance linearizable reads and, on a leader, any leadership transfer and outgoing snapshots."""
         if not self._reads.is_idle:
             commit = self.committed
             self._reads.step(now, commit, self._wal.term_at(commit), self._transport.connected)
@@ -556,6 +581,7 @@ class RaftNode:
                 self._run_actions(self._guard.receive(peer, message, now), now)
 
     def _run_actions(self, pending: list[actions.Action], now: float) -> None:
+        """Carry out the guard's decisions, in order."""
         for action in pending:
             if isinstance(action, actions.DeliverAck):
                 self._engine.deliver_ack(action.peer, action.next_index, action.success, action.is_fresh)
@@ -621,6 +647,7 @@ class RaftNode:
     # --- appending, committing and applying ---------------------------------------------------------------------------
 
     def _propose_and_tick(self, now: float) -> None:
+        """Tick the engine, which on a leader advances the commit index, and appends and emits the queued proposals."""
         queued = self._proposals.queued
         if not queued or self._must_wait_for_sync():
             self._tick(now)
@@ -645,6 +672,7 @@ class RaftNode:
         return self._is_sole_voter and self._wal.last_index > self._wal.durable_index
 
     def _after_sync(self, now: float) -> None:
+        """Commit the entries that were waiting only for this leader's own sync."""
         if self._is_sole_voter:
             # Tick without proposals, so that the engine commits exactly what is durable.
             if self._engine.is_leader and self._engine.commit_index < self._wal.durable_index:
@@ -657,6 +685,7 @@ class RaftNode:
             self._tick(now)
 
     def _apply(self, now: float) -> None:
+        """Apply committed entries in order, for about `APPLY_SLICE_S` at most, and respond to their proposers."""
         machine, wal, slices = self.machine, self._wal, self._apply_slices
         applied, limit = machine.applied_index, self.committed
         if applied >= limit:
@@ -756,6 +785,7 @@ class RaftNode:
         self._outbox.add(peer, message, 0)
 
     def _send(self) -> None:
+        """Send the queued messages that are not waiting for a sync."""
         if not len(self._outbox):
             return
         self._transport.suppress_auto_flush()
