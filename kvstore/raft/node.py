@@ -171,6 +171,7 @@ class RaftNode:
         self._is_leading = False  # the engine's role after the last call into it
         self._last_term = 0
         self._timer = ResettableTimer(env, self._wake)
+        self._check_storage_at = -math.inf
         self._is_scheduled = False
         self._running = False
         self._failure: KvError | None = None
@@ -246,7 +247,7 @@ class RaftNode:
         election_s = config.election_min_ms / 1000, config.election_max_ms / 1000
         self._elections = Elections(env.rng, *election_s, env.clock.monotonic())
         self._stalls = StallMonitor(
-            self, config, self._wal, self._sync, self._flusher, self._elections, self._log, self._fail
+            self, config.name, self._wal, self._sync, self._flusher, self._elections, self._log, self._fail
         )
         self._build_engine()
 
@@ -505,7 +506,7 @@ class RaftNode:
             return
         now = self._env.clock.monotonic()
         try:
-            if now >= self._stalls.check_at and not self._check_storage(now):
+            if now >= self._check_storage_at and not self._check_storage(now):
                 return
             if self._inbox:
                 self._receive_all(now)
@@ -928,6 +929,7 @@ class RaftNode:
 
     def _check_storage(self, now: float) -> bool:
         """Check for damage, divergence and stalls. Return False if this node has left consensus as a result."""
+        self._check_storage_at = now + self.config.heartbeat_ms / 2000
         self.health.check(now, self._members, self._replicas, is_syncing=self._sync.running)
         if self._failure is None:
             self._stalls.check(now, self._members, self._replicas)

@@ -8,7 +8,6 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Callable
 
 from kvstore.protocol.alarms import DISK_STALLED
@@ -18,7 +17,6 @@ from kvstore.raft.flush import StateFlusher
 from kvstore.raft.log.storage_failure import DiskUnresponsive
 from kvstore.raft.log.sync import LogSync
 from kvstore.raft.log.wal import Wal
-from kvstore.raft.model.config import RaftConfig
 from kvstore.raft.model.consensus import Consensus
 from kvstore.raft.model.members import Configuration
 from kvstore.raft.replicas import Replicas
@@ -39,7 +37,7 @@ class StallMonitor:
     def __init__(
         self,
         node: Consensus,
-        config: RaftConfig,
+        name: str,
         wal: Wal,
         sync: LogSync,
         flusher: StateFlusher,
@@ -48,8 +46,7 @@ class StallMonitor:
         on_failure: Callable[[KvError], None],
     ) -> None:
         self._node = node
-        self._name = config.name
-        self._interval_s = config.heartbeat_ms / 2000
+        self._name = name
         self._wal = wal
         self._sync = sync
         self._flusher = flusher
@@ -59,15 +56,13 @@ class StallMonitor:
         self._detector = StallDetector()
         self._is_leading = False
         self._tolerance = 1  # the multiple of the acceptable disk delay at which a leader steps down
-        self.check_at = -math.inf  # when `check` is next due, in monotonic seconds
 
     def role_changed(self, *, is_leading: bool) -> None:
         self._is_leading = is_leading
         self._detector.role_changed()
 
     def check(self, now: float, members: Configuration, replicas: Replicas) -> None:
-        """Handle a stalled disk, report stalled followers to `replicas`, and advance `check_at`."""
-        self.check_at = now + self._interval_s
+        """Handle a stalled disk, and report stalled followers to `replicas`."""
         wal = self._wal
         sync = self._sync
         flush_delay = self._flush_delay_ratio(now)

@@ -104,6 +104,16 @@ def test_node_is_outvoted_while_the_applied_indexes_keep_moving(monkeypatch: pyt
     assert (suspects(cluster), stopped(cluster)) == ("c", "c")
 
 
+def test_busy_leader_with_a_slow_disk_still_compares_checksums(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("kvstore.raft.node.VERY_SLOW_SYNC_S", -1)  # checks for a stall after every iteration
+    cluster = start_cluster()
+    cluster.machine("a")._image.checksum ^= 1
+    for number in range(300):
+        cluster.propose(cluster.nodes["a"], number)
+        cluster.time.advance(DETECTION_S / 300)
+    assert stopped(cluster) == "a"
+
+
 def test_idle_cluster_writes_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
     cluster = start_cluster()
     monkeypatch.delattr(StateDirectory, "write_note")
