@@ -3,9 +3,9 @@
 #     docker compose --file deploy/container/compose.yaml up --build --detach
 #     curl --insecure https://orders.localhost:8443/v1/products
 #
-# For testing and evaluation only, because three replicas on one machine can fail together. See docs/operate/deploy.md
-# for a three-machine deployment. Each container mounts only the subdirectories of the `certs` volume that hold its own
-# key and secrets.
+# For testing and evaluation only, because three replicas on one machine can fail together. See
+# docs/operate/deploy-systemd.md for a three-machine deployment. Each container mounts only the subdirectories of the
+# `certs` volume that hold its own key and secrets.
 name: shop
 
 # Defaults for all store and shop processes.

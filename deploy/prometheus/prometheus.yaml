@@ -1,4 +1,4 @@
-# Scrapes the three machines in docs/operate/deploy.md. Install as /etc/prometheus/prometheus.yml, or merge it in.
+# Scrapes the three machines in docs/operate/deploy-systemd.md. Install as /etc/prometheus/prometheus.yml, or merge it in.
 global:
   scrape_interval: 15s
   evaluation_interval: 15s

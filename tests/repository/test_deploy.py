@@ -44,7 +44,7 @@ from tests.support.rig.cluster import free_ports, run_command, until
 DEPLOY = ROOT / "deploy"
 UNITS = DEPLOY / "systemd"
 ALERTS = DEPLOY / "prometheus" / "alerts.yaml"
-PAGE = ROOT / "docs/operate/deploy.md"
+PAGES = sorted(ROOT.glob("docs/operate/deploy*.md"))
 MANIFESTS = sorted(DEPLOY.glob("kubernetes/**/*.yaml"))
 COMPOSE = DEPLOY / "container" / "compose.yaml"
 # The exact set of secrets that each program receives.
@@ -122,7 +122,7 @@ def option_names(command: click.Command) -> set[str]:
 
 def command_sources() -> Iterator[tuple[str, str]]:
     """Yield the name and text of each file that contains commands, rewriting options in .env files as commands."""
-    for path in (*UNITS.glob("*.service"), *DEPLOY.glob("container/*"), *MANIFESTS, PAGE):
+    for path in (*UNITS.glob("*.service"), *DEPLOY.glob("container/*"), *MANIFESTS, *PAGES):
         yield path.name, path.read_text()
     settings = {path.stem: path.read_text() for path in UNITS.glob("*.env")}
     for name, program in (

@@ -1,4 +1,4 @@
-"""Runs the Compose and Kubernetes commands of docs/operate/deploy.md: `make verify NAME=containers`.
+"""Runs the Compose and Kubernetes commands of docs/operate/deploy-*.md: `make verify NAME=containers`.
 
 Docker and a five-node Kubernetes cluster run on this machine, each host in its own namespaces, so the machine's network
 and kernel settings never change. It needs root, cgroup v1, two cores, and access to the packages of Debian, PyPI and

@@ -9,7 +9,7 @@ from typing import Final
 
 from tests.campaigns.containers.hosts import Terminal, docker, kubernetes
 from tests.campaigns.containers.visitors import PASSWORD, Visitors
-from tests.campaigns.drill.servers import DEPLOY_GUIDE, code_blocks
+from tests.campaigns.drill.servers import DEPLOY_GUIDES, code_blocks
 
 SERVICES: Final = ("users", "orders", "worker", "pages")
 _INCREMENT_COMMAND: Final = (
@@ -34,7 +34,7 @@ def open_shop(terminal: Terminal, create_admin: str, visitors: Visitors, users_e
 
 
 def start_with_compose(terminal: Terminal) -> Visitors:
-    start, create_admin, _ = code_blocks("Containers")
+    start, create_admin, _ = code_blocks("Docker Compose")
     output = terminal.run(start)
     assert not re.search(r"Pulling|pull access denied", output), output
     assert set(terminal.run("docker inspect --format '{{.RestartCount}}' $(dc ps --all --quiet)").split()) == {"0"}
@@ -56,7 +56,7 @@ def start_on_kubernetes(terminal: Terminal) -> Visitors:
 
 
 def run_compose(terminal: Terminal) -> None:
-    _, _, add_redis_key = code_blocks("Containers")
+    _, _, add_redis_key = code_blocks("Docker Compose")
 
     def start_times(exclude: str = "") -> set[str]:
         lines = terminal.run("docker inspect --format '{{.Name}} {{.State.StartedAt}}' $(dc ps --quiet)").splitlines()
@@ -103,7 +103,7 @@ def run_kubernetes(terminal: Terminal) -> None:
     assert all(pod["spec"]["securityContext"]["runAsNonRoot"] for pod in pods)
     requests = [pod["spec"]["containers"][0]["resources"]["requests"]["cpu"] for pod in pods]
     cpus = sum(int(request[:-1]) if request.endswith("m") else 1000 * int(request) for request in requests) / 1000
-    assert f"{cpus} CPUs" in DEPLOY_GUIDE.read_text()
+    assert f"{cpus} CPUs" in DEPLOY_GUIDES
     log(f"Kubernetes started {len(pods)} pods requesting {cpus} CPUs; none crashed")
 
     increment = f"SECRET={secret}; k exec deployment/console -- {_INCREMENT_COMMAND.format('redis')}"

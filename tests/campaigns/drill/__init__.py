@@ -1,4 +1,4 @@
-"""Operates the shop as docs/operate/deploy.md describes, while customers buy: `make verify NAME=deploy-drill`.
+"""Operates the shop as deploy-systemd.md describes, while customers buy: `make verify NAME=deploy-drill`.
 
 Each service has its own cluster on simulated machines, two of which also run the shop. Every port uses TLS, every
 client has an access key, and nothing runs with `--insecure`. The drill checks that:

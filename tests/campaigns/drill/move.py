@@ -1,4 +1,4 @@
-"""Moves a shop from one machine to three using the commands in docs/operate/deploy.md, then injects failures."""
+"""Moves a shop from one machine to three using the commands in deploy-one-machine.md, then injects failures."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from services.shared.serving.app import OUTAGE_GRACE_S
 from tests.campaigns.drill.buyers import Buyers, Customer
 from tests.campaigns.drill.leaks import LeakScanner
 from tests.campaigns.drill.machines import Machine, Program
-from tests.campaigns.drill.servers import DEPLOY_GUIDE, Server, code_blocks, shell
+from tests.campaigns.drill.servers import DEPLOY_GUIDES, Server, code_blocks, shell
 from tests.support.imports import ROOT
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import until
@@ -46,7 +46,7 @@ class Move:
         self._workstation = path / "office"
         self._workstation.mkdir()
         self._export_command = ""  # the command that sets KVSTORE_URL on the workstation
-        (self._health_path,) = re.findall(r"load balancer request `(.*?)`", DEPLOY_GUIDE.read_text())
+        (self._health_path,) = re.findall(r"load balancer request `(.*?)`", DEPLOY_GUIDES)
 
     async def execute(self) -> None:
         hosts = ",".join(server.address for server in self._servers)

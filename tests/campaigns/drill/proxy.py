@@ -3,7 +3,7 @@
     python -m tests.campaigns.drill.proxy ADDRESS PORT/HEALTH=HOST,HOST …
 
 Each connection is forwarded to the same port on a ready host, where TLS terminates. The proxy polls each host's HEALTH
-port every second, as docs/operate/deploy.md recommends. If a host does not respond at all, its open connections are
+port every second, as deploy-systemd.md recommends. If a host does not respond at all, its open connections are
 aborted so that clients retry. HEALTH_SCHEME=http disables TLS for health checks. Without /HEALTH, every host counts as
 ready.
 """

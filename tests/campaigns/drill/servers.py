@@ -1,4 +1,4 @@
-"""Machines that run the commands in docs/operate/deploy.md and the units in deploy/systemd.
+"""Machines that run the commands in docs/operate/deploy*.md and the units in deploy/systemd.
 
 Paths are rewritten into each server's directory, and addresses into the drill's network. `systemctl`, `journalctl`,
 `ssh` and `scp` are faked. Everything runs as one user, so file ownership and unit hardening are not tested.
@@ -23,7 +23,7 @@ from tests.support.imports import ROOT
 from tests.support.patience import PATIENCE_S, until
 from tests.support.rig.process import Process
 
-DEPLOY_GUIDE: Final = ROOT / "docs/operate/deploy.md"
+DEPLOY_GUIDES: Final = "\n".join(page.read_text() for page in sorted(ROOT.glob("docs/operate/deploy*.md")))
 _UNITS: Final = ROOT / "deploy/systemd"
 # The documented 10.0.0.1 becomes 10.77.0.31, and so on.
 _DOC_PREFIX, _REAL_PREFIX, _HOST_OFFSET = "10.0.0.", "10.77.0.3", 30
@@ -38,8 +38,8 @@ export -f chgrp
 
 
 def code_blocks(title: str) -> list[str]:
-    """Return the code blocks in a section of deploy.md."""
-    section = re.split(r"(?m)^##+ ", DEPLOY_GUIDE.read_text().partition(f"# {title}\n")[2])[0]
+    """Return the code blocks under a heading, which must occur exactly once in the deployment guides."""
+    (section,) = (section for section in re.split(r"(?m)^#+ ", DEPLOY_GUIDES) if section.startswith(f"{title}\n"))
     return re.findall(r"(?ms)^```\n(.*?)^```$", section)
 
 

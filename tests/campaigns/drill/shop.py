@@ -1,4 +1,4 @@
-"""The drill's deployment, and the operational procedures from docs/operate/deploy.md.
+"""The drill's deployment, and the operational procedures from docs/operate/deploy-systemd.md.
 
 The order cluster runs on n1, n2 and n3. The user cluster is the single node u1, with its own CA. n1 and n2 also run
 both services, behind one proxy. The worker shares a machine with the sandbox payment provider, which does not support

@@ -1,6 +1,6 @@
 """A shop with two replicas of each program, any of which can run another release.
 
-Each of two nginx processes serves one replica of every service, as on the machines of docs/operate/deploy.md. Every
+Each of two nginx processes serves one replica of every service, as on the machines of deploy-systemd.md. Every
 request from outside goes to a random one whose replica is ready. Internal calls go through TCP balancers which, like
 Kubernetes Services, leave the open connections of a draining replica alone.
 """

@@ -1,4 +1,4 @@
-# The standby gateway, behind the `redis-standby` Service. See docs/operate/deploy.md for how to fail over.
+# The standby gateway, behind the `redis-standby` Service. See docs/operate/deploy-kubernetes.md for how to fail over.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 resources: [../active]
