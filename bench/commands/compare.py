@@ -58,7 +58,7 @@ _Measure = Callable[[Path], Measurement]
 class Comparison(Struct, frozen=True, kw_only=True):
     machine: Machine
     command: str
-    switched_on: str = ""  # the features enabled in our first shop, as shown in the README's table
+    switched_on: str = ""  # the features enabled in our first shop, as shown in performance.md
     measurements: list[Measurement]
 
 

@@ -28,7 +28,7 @@ from bench.store.workloads import Kind
 from tests.support.rig.cluster import ROOT, free_ports
 from tests.support.rig.process import Process, python, wait_until
 
-# The kvstore points that every round measures, including those in the README's table.
+# The kvstore points that every round measures, including those in the published tables.
 _MAIN_POINTS = (
     Point(kind=Kind.PUT, connections=1),
     Point(kind=Kind.PUT, connections=256),

@@ -14,7 +14,6 @@ from bench.common import markdown
 from bench.common.arguments import absolute_path, between, subset_of
 from bench.common.markdown import number
 from bench.common.results import ROUNDS_MIN, merge_rounds, write_json
-from tests.support.rig.cluster import ROOT
 
 _PEERS = ("etcd", "fastapi", "oscar")
 
@@ -38,7 +37,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     add("--scratch", type=absolute_path, help="data directory, on the disk to measure (default: temporary)")
     add("--out", type=Path, default=Path("build/bench"), help="directory for the report (default: %(default)s)")
     add("--from-json", type=Path, metavar="DIRECTORY", help="build the report from existing JSON files")
-    add("--docs", action="store_true", help="also update the tables in README.md")
+    add("--docs", action="store_true", help="also update the tables in README.md and docs/store/performance.md")
 
 
 def run(options: argparse.Namespace, console: Console) -> int:
@@ -50,8 +49,7 @@ def run(options: argparse.Namespace, console: Console) -> int:
     page.write_text("\n\n".join(_paragraphs(summary, options.out)) + "\n", encoding="utf-8")
     console.out(f"\n{tables.overview(summary)}\n\nopen {page}", highlight=False)
     if options.docs:
-        file = ROOT / "README.md"
-        for name, table in tables.readme_tables(summary):
+        for file, name, table in tables.published_tables(summary):
             file.write_text(tables.with_table(file.read_text(encoding="utf-8"), name, table), encoding="utf-8")
             console.print(f"updated the '{name}' table in {file.name}", highlight=False)
     return 0

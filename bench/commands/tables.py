@@ -1,4 +1,4 @@
-"""Generates the README's tables from the benchmarks' JSON files."""
+"""Generates the tables of the README and of docs/store/performance.md from the benchmarks' JSON files."""
 
 from __future__ import annotations
 
@@ -19,7 +19,10 @@ from bench.common.results import ROUNDS_MIN, BenchError, Measurement, Report, me
 from bench.crowd.figures import DRAIN_GOODPUT, FAIRNESS, GOODPUT, LONGEST_WAIT, UNCONFIRMED_CHARGES
 from bench.crowd.measure import AMPLE, Result
 from bench.peers import etcd
+from tests.support.imports import ROOT
 
+README = ROOT / "README.md"
+PERFORMANCE_PAGE = ROOT / "docs/store/performance.md"
 _T = TypeVar("_T")
 
 
@@ -40,11 +43,11 @@ class _Row(Struct, frozen=True):
 
 # File name -> row title, in table order. These rows follow the store's.
 SHOPS = {"sale-whole": "whole sales", "sale-real": "real orders", "sale-bare": "bare sales", "visit": "visits"}
-_STORE_ROWS = (
-    _Row("linearizable get, 64 connections", "get", 64),
-    _Row("put, 256 connections", "put", 256),
-    _Row("put, 1 connection, p50", "put", 1, is_latency=True),
-)
+_READS = _Row("linearizable get, 64 connections", "get", 64)
+_WRITES = _Row("put, 256 connections", "put", 256)
+_STORE_ROWS = (_READS, _WRITES, _Row("put, 1 connection, p50", "put", 1, is_latency=True))
+# File name -> row title in the README, which shows only the first variant of each run.
+_README_SHOPS = {"sale-bare": "sales without tax, invoices or emails", "visit": "storefront visits"}
 
 
 def read(directory: Path) -> Summary:
@@ -66,11 +69,12 @@ def read(directory: Path) -> Summary:
     )
 
 
-def readme_tables(summary: Summary) -> Iterator[tuple[str, str]]:
-    """Yield the name and text of each README table whose figures were measured."""
-    yield "figures", overview(summary, ROUNDS_MIN)
+def published_tables(summary: Summary) -> Iterator[tuple[Path, str, str]]:
+    """Yield the page, name and text of each table whose figures were measured."""
+    yield PERFORMANCE_PAGE, "figures", overview(summary, ROUNDS_MIN)
+    yield README, "figures", _format_highlights(summary)
     if summary.crowds is not None:
-        yield "crowd", _format_crowd(summary.crowds)
+        yield PERFORMANCE_PAGE, "crowd", _format_crowd(summary.crowds)
 
 
 def with_table(page: str, name: str, table: str) -> str:
@@ -94,14 +98,31 @@ def overview(summary: Summary, rounds_min: int = 1) -> str:
     )
     rows = []
     for row in _STORE_ROWS:
-        ours, theirs = (
-            select_rounds(summary.store.measurements, system, row.workload, row.connections)
-            for system in (report.OURS, etcd.SYSTEM)
-        )
+        ours, theirs = _store_rounds(summary.store, row)
         if ours:
             rows.append(_cells(f"store alone: {row.name}", ours, theirs, rounds_min, row.is_latency))
     rows += [row for title, run in runs.items() for row in _shop_rows(title, run, rounds_min)]
     return f"{_wrap(caption)}\n\n{markdown.table(('', 'kvstore', 'peer', 'kvstore is'), rows)}"
+
+
+def _format_highlights(summary: Summary) -> str:
+    """Format a few median rates for the README."""
+    comparisons = {
+        "linearizable reads": _store_rounds(summary.store, _READS),
+        "writes": _store_rounds(summary.store, _WRITES),
+    }
+    for name, title in _README_SHOPS.items():
+        if name in summary.shops:
+            _, ours, theirs = next(_shop_rounds(summary.shops[name]))
+            comparisons[title] = (ours, theirs)
+    rows = [
+        (title, number(_median_rate(ours)), f"{theirs[0].system}: {number(_median_rate(theirs))}" if theirs else "")
+        for title, (ours, theirs) in comparisons.items()
+        if ours
+    ]
+    machine = summary.store.machine
+    caption = _wrap(f"Three nodes with fsync share {machine.cores} cores ({machine.cpu}) with many concurrent clients.")
+    return f"{caption}\n\n{markdown.table(('per second', 'kvstore', 'compared with'), rows)}"
 
 
 def _format_crowd(run: crowd.CrowdReport) -> str:
@@ -122,8 +143,8 @@ def _format_crowd(run: crowd.CrowdReport) -> str:
     return f"{caption}\n\n{markdown.table(('buyers, as a multiple of capacity', *columns), rows)}"
 
 
-def _rate(measurement: Measurement) -> float:
-    return measurement.per_second
+def _median_rate(rounds: Sequence[Measurement]) -> float:
+    return median(measurement.per_second for measurement in rounds)
 
 
 def _leader_cpu_us(measurement: Measurement) -> float:
@@ -134,8 +155,20 @@ def _for_system(measurements: Sequence[Measurement], system: str) -> list[Measur
     return [measurement for measurement in measurements if measurement.system == system]
 
 
+def _store_rounds(store: Report, row: _Row) -> tuple[list[Measurement], list[Measurement]]:
+    """Return our rounds and etcd's."""
+    ours = select_rounds(store.measurements, report.OURS, row.workload, row.connections)
+    theirs = select_rounds(store.measurements, etcd.SYSTEM, row.workload, row.connections)
+    return ours, theirs
+
+
 def _shop_rows(name: str, run: Comparison, rounds_min: int) -> Iterator[tuple[str, str, str, str]]:
-    """Yield a row for each of our shops, compared with the fastest peer of the same variant, such as ", cache off".
+    for variant, ours, theirs in _shop_rounds(run):
+        yield _cells(f"**{name}{variant}**: {run.switched_on}", ours, theirs, rounds_min)
+
+
+def _shop_rounds(run: Comparison) -> Iterator[tuple[str, list[Measurement], list[Measurement]]]:
+    """Yield each variant of our shop, such as ", cache off", with its rounds and those of its fastest peer.
 
     Peers are recognised by the absence of a leader process.
     """
@@ -146,8 +179,7 @@ def _shop_rows(name: str, run: Comparison, rounds_min: int) -> Iterator[tuple[st
             peers = [
                 rounds for other, rounds in shops.items() if other.endswith(variant) and not _leader_cpu_us(rounds[0])
             ]
-            fastest = max(peers, key=lambda rounds: median(map(_rate, rounds)), default=[])
-            yield _cells(f"**{name}{variant}**: {run.switched_on}", ours, fastest, rounds_min)
+            yield variant, ours, max(peers, key=_median_rate, default=[])
 
 
 def _cells(

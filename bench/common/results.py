@@ -14,7 +14,7 @@ import msgspec
 from msgspec import Struct
 from rich.console import Console
 
-ROUNDS_MIN = 5  # for ratios in the README, because etcd's throughput varies by 50 % between runs
+ROUNDS_MIN = 5  # for published ratios, because etcd's throughput varies by 50 % between runs
 
 
 class BenchError(Exception):

@@ -6,15 +6,15 @@ from unittest.mock import Mock
 
 import pytest
 
-from bench.commands import tables
+from bench.commands import report, sale, tables
 from bench.commands.compare import WORKING_TREE, Comparison
 from bench.commands.crowd import CrowdReport
 from bench.common.results import ROUNDS_MIN, BenchError, Measurement
 from bench.crowd.figures import GOODPUT, UNCONFIRMED_CHARGES
 from bench.crowd.measure import Result
+from bench.peers import etcd
 from bench.sale.shop import check_counts
 from services.admin.audit.run import Report
-from tests.support.imports import ROOT
 
 pytestmark = pytest.mark.slow
 
@@ -52,8 +52,26 @@ def test_published_ratio_needs_five_rounds_and_shows_its_range() -> None:
         ratios(4)
 
 
-def test_readme_shows_crowd_medians_unless_an_audit_failed() -> None:
-    def render_readme(*, is_clean: bool) -> str:
+def test_readme_shows_median_rates_and_the_fastest_peer() -> None:
+    def rounds(system: str, *rates: int) -> list[Measurement]:
+        return [
+            Measurement(
+                system=system, workload="put", connections=256, seconds=1, operations=1, per_second=rate,
+                cpu_us_per_op={"leader": 1} if system == sale.OURS else {},
+            )
+            for rate in rates
+        ]  # fmt: skip
+
+    store = Mock(measurements=rounds(report.OURS, 100, 200, 900) + rounds(etcd.SYSTEM, 300))
+    sales = Mock(measurements=rounds(sale.OURS, 400) + rounds("slow", 500) + rounds("fast", 600))
+    table = tables._format_highlights(tables.Summary(store=store, shops={"sale-bare": sales}))
+    page = " ".join(tables.with_table(tables.README.read_text(encoding="utf-8"), "figures", table).split())
+    assert f"| writes | 200 | {etcd.SYSTEM}: 300 |" in page
+    assert "emails | 400 | fast: 600 |" in page
+
+
+def test_performance_page_shows_crowd_medians_unless_an_audit_failed() -> None:
+    def render_page(*, is_clean: bool) -> str:
         runs = [(WORKING_TREE, "ample:2", value) for value in (50, 61, 90)] + [
             ("old", "ample:2", 1),
             (WORKING_TREE, "scarce:10", 1),
@@ -66,8 +84,8 @@ def test_readme_shows_crowd_medians_unless_an_audit_failed() -> None:
             for system, scenario, goodput in runs
         ]  # fmt: skip
         table = tables._format_crowd(CrowdReport(machine=Mock(), command="", results=results))
-        return tables.with_table((ROOT / "README.md").read_text(encoding="utf-8"), "crowd", table)
+        return tables.with_table(tables.PERFORMANCE_PAGE.read_text(encoding="utf-8"), "crowd", table)
 
-    assert f"| {GOODPUT} | 61 | |" in " ".join(render_readme(is_clean=True).split())
+    assert f"| {GOODPUT} | 61 | |" in " ".join(render_page(is_clean=True).split())
     with pytest.raises(BenchError, match="failed an audit"):
-        render_readme(is_clean=False)
+        render_page(is_clean=False)
