@@ -55,12 +55,12 @@ def main() -> int:
     summary.add_arguments(commands.add_parser("report", help="run core, visit and sale, and write a report with plots"))
     commands.add_parser("micro", help="run the micro-benchmarks; other arguments are passed to pytest")
     options, extra_arguments = parser.parse_known_args()
-    if options.command == "micro":
-        return micro.run(extra_arguments)
-    if extra_arguments:
-        parser.error(f"unrecognized arguments: {' '.join(extra_arguments)}")
     # Use a wide console when the output is redirected, so that tables are not wrapped.
     console = Console() if sys.stdout.isatty() else Console(width=180)
+    if options.command == "micro":
+        return exit_code(lambda: micro.run(extra_arguments), console)
+    if extra_arguments:
+        parser.error(f"unrecognized arguments: {' '.join(extra_arguments)}")
     handlers = {
         "redis": redis_gateway.run,
         "sale": sale.run,

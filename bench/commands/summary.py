@@ -41,6 +41,8 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def run(options: argparse.Namespace, console: Console) -> int:
+    import matplotlib  # noqa: F401  # if it is missing, fail before the measurements rather than after them
+
     options.out.mkdir(parents=True, exist_ok=True)
     if options.from_json is None:
         _measure(options, console)

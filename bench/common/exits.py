@@ -20,6 +20,10 @@ def exit_code(measure: Callable[[], int], console: Console) -> int:
     except (BenchError, KvError, ProcessError) as error:
         console.print(f"[red]bench:[/red] {error}", highlight=False, soft_wrap=True)
         return 2
+    except ModuleNotFoundError as error:
+        advice = "Install the benchmarks' Python packages with `make .venv/installed-to-test`"
+        console.print(f"[red]bench:[/red] {error}. {advice}", highlight=False, soft_wrap=True)
+        return 2
     except KeyboardInterrupt:
         return 130
 

@@ -13,6 +13,8 @@ from pathlib import Path
 
 def run(arguments: Sequence[str]) -> int:
     """Run the micro-benchmarks with extra pytest `arguments`, such as `-k wal`, and return pytest's exit code."""
+    import pytest_benchmark  # noqa: F401  # if it is missing, the caller says how to install it
+
     columns = "--benchmark-columns=min,median,mean,stddev,ops,rounds"
     # Use a subprocess, because pytest rejects plugins that the other benchmarks have already imported.
     command = [sys.executable, "-m", "pytest", str(Path(__file__).parent), "--benchmark-enable", columns, *arguments]

@@ -13,7 +13,7 @@ import aiohttp
 from bench.common import machine
 from bench.common.results import BenchError
 from bench.peers.postgres_server import PostgresServer
-from bench.peers.web import fastapi, orders, sales, worker
+from bench.peers.web import fastapi
 from bench.sale.orders import STOCK
 from bench.sale.system import Setup
 from demo.sandbox.adapter import SandboxProvider
@@ -74,6 +74,8 @@ class FastApiSale:
         self._setup: Setup
 
     def start(self, setup: Setup) -> None:
+        from bench.peers.web import orders, sales, worker  # these need packages that `make run` does not install
+
         self._setup, directory = setup, setup.directory
         self._database.start(directory)
         products = [(product.sku, product.name, product.price) for product in setup.products]
