@@ -15,11 +15,12 @@ permissions:
 
 jobs:
   test:
-    name: ${{ matrix.campaign || 'make test' }}
+    name: ${{ matrix.campaign || 'make test' }} (Python ${{ matrix.python }})
     runs-on: ubuntu-latest
     timeout-minutes: 120
     container:
-      image: debian:12
+      # All images are Debian 12, whose own Python is the oldest that we support.
+      image: ${{ matrix.python == '3.11' && 'debian:12' || format('python:{0}-slim-bookworm', matrix.python) }}
       # Tests kill processes, whose orphans must be reaped, and keep their temporary files in /dev/shm.
       # With --shm-size, Docker would mount it noexec, and the tests would use the disk instead.
       options: --init --tmpfs /dev/shm:exec,size=6g,mode=1777
@@ -30,7 +31,15 @@ jobs:
         campaign: >-
           ${{ fromJSON(github.event_name == 'push' && github.ref == 'refs/heads/main' && '["", "test-long"]'
           || (github.event_name == 'push' || github.event_name == 'pull_request') && '[""]'
-          || '["sim", "chaos", "costs", "security", "quotes", "chaos-shop", "fuzz", "test-long"]') }}
+          || '["sim", "chaos", "costs", "security", "quotes", "chaos-shop", "fuzz", "damage", "audit", "test-long"]') }}
+        # `make test` runs on every supported version, and the campaigns only on the oldest.
+        python: >-
+          ${{ fromJSON((github.event_name == 'push' || github.event_name == 'pull_request')
+          && '["3.11", "3.12", "3.13", "3.14"]' || '["3.11"]') }}
+        exclude:
+          - {campaign: test-long, python: "3.12"}
+          - {campaign: test-long, python: "3.13"}
+          - {campaign: test-long, python: "3.14"}
     steps:
       - name: Install Debian packages
         run: |
