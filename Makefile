@@ -13,7 +13,7 @@ BIN := $(VENV)/bin
 .DEFAULT_GOAL := help
 # Many container images set this, which would force hundreds of test subprocesses to recompile the project.
 unexport PYTHONDONTWRITEBYTECODE
-.PHONY: help run shop check test lint docs verify sim chaos bench browser-deps bench-deps clean _clusters _compile-tests
+.PHONY: help run shop check test coverage lint docs verify sim chaos bench browser-deps bench-deps clean _clusters _compile-tests
 
 help:
 	@echo "Common tasks"
@@ -29,6 +29,7 @@ help:
 	@echo "More ways to run and test"
 	@echo "  make run STORES=2     like make run, with a cluster of three nodes for each service"
 	@echo "  make lint             run ruff and mypy"
+	@echo "  make coverage         measure the branch coverage of the tests into build/coverage (fastest with PYTHON=python3.14)"
 	@echo "  make verify NAME=shop run a group of long campaigns with random seeds: store, shop, deploy or redis (default: all)"
 	@echo "  make verify NAME=fuzz run one campaign (options: SIZE=5 SEED=7 OPTIONS='--who staff'; NAME=--help lists them all)"
 	@echo "  make sim              simulate clusters under faults (SEEDS=1000 runs that many; SEED=123 replays one and prints its events)"
@@ -123,6 +124,26 @@ _clusters:
 # Compile the tests once, instead of in every pytest worker.
 _compile-tests:
 	@$(BIN)/python -m pytest --collect-only -qq $(SELECTED) > $(VENV)/collect.log 2>&1 || { cat $(VENV)/collect.log; exit 1; }
+
+# Every process of this virtual environment is measured while the hook exists: see tests/support/process_coverage.py.
+# Python reads .pth files in alphabetical order, and the hook must follow the one that adds this checkout to the path.
+# The report is written even if tests fail. TESTS=tests/kvstore/raft selects tests.
+COVERAGE := build/coverage
+COVERAGE_PYTHON := $(COVERAGE)/venv/bin/python
+COVERAGE_HOOK := "$$(echo $(COVERAGE)/venv/lib/python3*/site-packages)/zz_coverage.pth"
+coverage:
+	@rm -rf $(COVERAGE_HOOK) $(COVERAGE)/data $(COVERAGE)/html $(COVERAGE)/report.txt
+	@$(MAKE) --no-print-directory VENV=$(COVERAGE)/venv $(COVERAGE)/venv/installed-to-test
+	@mkdir $(COVERAGE)/data
+	@echo 'import tests.support.process_coverage as hook; hook.start()' > $(COVERAGE_HOOK)
+	@echo "pytest (4 workers), with coverage"
+	@$(COVERAGE_PYTHON) -m pytest -n 4 $(SHARED) $(TESTS); status=$$?; \
+	    rm $(COVERAGE_HOOK) \
+	    && $(COVERAGE_PYTHON) -m coverage combine --quiet \
+	    && $(COVERAGE_PYTHON) -m coverage report > $(COVERAGE)/report.txt \
+	    && tail -n 1 $(COVERAGE)/report.txt \
+	    && $(COVERAGE_PYTHON) -m coverage html --directory $(COVERAGE)/html \
+	    && exit $$status
 
 docs: $(VENV)/installed-to-test
 	@echo "sphinx-build"

@@ -20,6 +20,7 @@ from pathlib import Path
 from signal import SIGKILL, SIGTERM
 from typing import Any, Self, TypeVar
 
+from tests.support import process_coverage
 from tests.support.environment import working_directory
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.forks import Fork, can_fork
@@ -113,6 +114,8 @@ class Process:
 
     def signal(self, number: int) -> None:
         assert self.process is not None, f"{self.name} was not started"
+        if number in (SIGKILL, SIGTERM):
+            process_coverage.save(self.process)
         self.process.send_signal(number)
 
     def reap(self, within_s: float = PATIENCE_S) -> int | None:
@@ -137,6 +140,7 @@ class Process:
         process = self.process
         if process is None:
             return None
+        process_coverage.save(process)
         process.send_signal(number)
         try:
             return self.reap()
