@@ -99,7 +99,8 @@ lint: $(VENV)/installed-to-test
 	@echo "ruff format --check"
 	@$(BIN)/ruff format --check .
 	@echo "mypy --strict"
-	@$(BIN)/mypy kvstore services demo bench examples tests/kvstore/client/collection_types.py
+	@$(BIN)/mypy kvstore services demo bench examples tests/kvstore/client/collection_types.py \
+		tests/services/orders/rules/draft_types.py
 
 # NEAR='--since HEAD~3 --seconds 300' selects more tests. See `python -m tests.affected --help`.
 check: lint

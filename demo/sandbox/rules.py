@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Final
+from typing import Any, Final
 
 from msgspec import structs
 
@@ -129,7 +129,7 @@ def _check_amount(amount: int, available: int, action: str) -> None:
         raise Refusal(409, "amount_too_large", f"Only {available} left to {action}")
 
 
-def _next_version(charge: Charge, **changes: object) -> Charge:
+def _next_version(charge: Charge, **changes: Any) -> Charge:
     return structs.replace(charge, version=charge.version + 1, **changes)
 
 

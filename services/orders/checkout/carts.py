@@ -288,8 +288,8 @@ class Carts:
         return StoredCart(stored.cart, txn.result.revision if txn.result is not None else stored.revision)
 
 
-def _next_version(cart: Cart, **fields: object) -> Cart:
-    return msgspec.structs.replace(cart, version=cart.version + 1, updated_ms=now_ms(), **fields)
+def _next_version(cart: Cart, *, lines: tuple[CartLine, ...], currency: str) -> Cart:
+    return msgspec.structs.replace(cart, version=cart.version + 1, updated_ms=now_ms(), lines=lines, currency=currency)
 
 
 def _cart_not_found() -> Problem:

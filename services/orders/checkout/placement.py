@@ -253,8 +253,9 @@ class OrderPlacement:
                 terms = await self._pricing.read(terms.code, user_id)
                 self._catalogue.forget(line.sku for line in requested.lines)
                 if problem.code == "unknown_product" and body.lines is not UNSET:
-                    requested = RequestedLines(await self._with_canonical_skus(body.lines))
-                    body = replace(body, lines=requested.lines)
+                    lines = await self._with_canonical_skus(body.lines)
+                    requested = RequestedLines(lines)
+                    body = replace(body, lines=lines)
                 products, order, payment = await self._price(body, requested, user_id, terms, is_verified)
             conditions: list[kvstore.Compare] = []
             if caller is not None and caller.is_staff and (order.quote.coupon or not order.total):

@@ -247,7 +247,7 @@ class Draft:
         self.before = before
         self.now_ms = now_ms
         self._actor = actor
-        self.order = before.order
+        self.order: Order = before.order
         self.payments = dict(before.payments)
         self.grants = dict(before.grants)
         self.refunds = dict(before.refunds)
@@ -278,6 +278,11 @@ class Draft:
         return self.order.is_in_progress or (self.has_address and self.order.owes_refund)
 
     def set(self, **changes: Any) -> None:
+        """Update fields of the order.
+
+        Despite the `Any`, mypy checks each name and value against the record's fields, here and in `put`,
+        `transition_part` and `replace` (`tests/support/mypy_plugin.py`).
+        """
         if self._shop_key is not None:
             changes |= self._seal_fields(changes, self._shop_key)
         self.order = replace(self.order, **changes)

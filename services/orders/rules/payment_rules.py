@@ -20,7 +20,7 @@ needed is *voided*, and captured money is *refunded* (`refund_rules.py`).
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any, Final, Literal
+from typing import Final, Literal, TypedDict
 
 from msgspec.structs import replace
 
@@ -90,7 +90,17 @@ HOLD_LOST: Final = "hold_lost"
 PAY_AGAIN_WINDOW_MS: Final = 3 * 24 * 3600 * 1000
 
 IfSoldOut = Literal["reject", "refund", "wait"]
-_EMPTY_ACTION_FIELDS: Final = {"action_url": "", "action_qr": "", "instructions": ""}
+
+
+class _ActionFields(TypedDict):
+    """The fields of a payment that tell the customer how to complete it."""
+
+    action_url: str
+    action_qr: str
+    instructions: str
+
+
+_EMPTY_ACTION_FIELDS: Final = _ActionFields(action_url="", action_qr="", instructions="")
 
 
 # --- customer and staff commands --------------------------------------------------------------------------------------
@@ -227,7 +237,10 @@ def capture(draft: Draft, attempt: int) -> Payment:
         raise Problem("order_state", "The payment was partially captured at the provider: cancel the unpaid items")
     number = payment.captures + 1
     key = request_key(order.id, attempt, Operation.CAPTURE, number)
-    return _send(draft, payment, state=state, captures=number, capture_amount=amount, request_key=key)
+    payment = replace(
+        payment, state=state, captures=number, capture_amount=amount, request_key=key, requested_ms=draft.now_ms
+    )
+    return _send(draft, payment)
 
 
 def mark_paid(
@@ -307,18 +320,18 @@ def abandon(draft: Draft, payment: Payment) -> None:
     if payment.state is PaymentState.CREATED:
         draft.transition_part(payment, PaymentEvent.WITHDRAW, failure=WITHDRAWN)
     elif payment.state in (PaymentState.REQUIRES_ACTION, PaymentState.AUTHORISED):
-        _void(draft, payment, is_unwanted=True)
+        _void(draft, replace(payment, is_unwanted=True))
     elif payment.state in IN_FLIGHT_STATES:
         if payment.state is PaymentState.AUTHORISING:
             draft.unschedule(PAYMENT_JOB, job_subject(payment.order_id, payment.attempt), payment.created_ms)
-        _send(draft, payment, is_unwanted=True)
+        _send(draft, replace(payment, is_unwanted=True))
     else:
         grant_cancelled(draft, grant_totals(draft).all_remaining(is_cancelled=True), payment.captured)
 
 
 def void_pending(draft: Draft, attempt: int, charge: str) -> None:
     """Void an unwanted payment without waiting for the provider's pending result."""
-    _void(draft, draft.find(Payment, attempt), charge=charge)
+    _void(draft, replace(draft.find(Payment, attempt), charge=charge))
 
 
 def on_void_rejected(draft: Draft, attempt: int) -> None:
@@ -588,14 +601,13 @@ def on_voided(draft: Draft, attempt: int, charge: str = "") -> None:
     settle(draft)
 
 
-def _void(draft: Draft, payment: Payment, **changes: Any) -> None:
+def _void(draft: Draft, payment: Payment) -> None:
     key = request_key(payment.order_id, payment.attempt, Operation.VOID)
-    _send(draft, payment, state=PAYMENT.next(payment.state, PaymentEvent.VOID), request_key=key, **changes)
+    state = PAYMENT.next(payment.state, PaymentEvent.VOID)
+    _send(draft, replace(payment, state=state, request_key=key, requested_ms=draft.now_ms))
 
 
-def _send(draft: Draft, payment: Payment, **changes: Any) -> Payment:
-    """Update a payment and schedule the job that sends its next request."""
+def _send(draft: Draft, payment: Payment) -> Payment:
+    """Store a payment and schedule the job that sends its next request."""
     draft.schedule(PAYMENT_JOB, job_subject(payment.order_id, payment.attempt))
-    if "request_key" in changes:
-        changes["requested_ms"] = draft.now_ms
-    return draft.put(payment, **changes)
+    return draft.put(payment)

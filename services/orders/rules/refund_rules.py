@@ -20,12 +20,21 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Sequence
-from typing import Any, Final
+from typing import Final
 
 from msgspec.structs import replace
 
 from services.contracts.currencies import format_amount
-from services.contracts.orders import LINES_MAX, SOLD_OUT, GrantOrigin, HoldReason, Payout, RefundLine, is_guest
+from services.contracts.orders import (
+    LINES_MAX,
+    SOLD_OUT,
+    GrantOrigin,
+    HoldReason,
+    Payout,
+    RefundLine,
+    RefundOrigin,
+    is_guest,
+)
 from services.contracts.states import GRANT, REFUND, GrantEvent, GrantState, OrderState, RefundEvent, RefundState
 from services.orders.providers.provider import DeclineCode, Operation, request_key
 from services.orders.records.orders import Grant, Order, Refund
@@ -192,7 +201,17 @@ def grant_cancelled(draft: Draft, purpose: Purpose, amount: int) -> None:
         rebalance(draft)
 
 
-def add_grant(draft: Draft, origin: GrantOrigin, amount: int, reason: str, purpose: Purpose, **fields: Any) -> Grant:
+def add_grant(
+    draft: Draft,
+    origin: GrantOrigin,
+    amount: int,
+    reason: str,
+    purpose: Purpose,
+    *,
+    return_number: int = 0,
+    paid_out: int = 0,
+    set_off: int = 0,
+) -> Grant:
     """Record that the shop owes `amount`, allocated to `purpose`. Any remainder is goodwill.
 
     The caller must validate the amount first and call `rebalance` afterwards.
@@ -203,7 +222,16 @@ def add_grant(draft: Draft, origin: GrantOrigin, amount: int, reason: str, purpo
     draft.set(grants=order.grants + 1)
     state = GRANT.next(None, GrantEvent.APPROVE)
     grant = Grant(order.id, order.grants + 1, state, origin, amount, order.currency, reason, now_ms, now_ms)
-    return _update_grant(draft, draft.put(grant, lines=purpose.lines, shipping=shipping, by_rate=by_rate, **fields))
+    grant = draft.put(
+        grant,
+        lines=purpose.lines,
+        shipping=shipping,
+        by_rate=by_rate,
+        return_number=return_number,
+        paid_out=paid_out,
+        set_off=set_off,
+    )
+    return _update_grant(draft, grant)
 
 
 def withdraw_grant(draft: Draft, number: int, note: str) -> Grant:
@@ -222,8 +250,16 @@ def withdraw_grant(draft: Draft, number: int, note: str) -> Grant:
         for payout in [payout for payout in draft.refunds.values() if payout.grant == number]:
             draft.put(payout, grant=draft.order.grants + 1)
         purpose = replace(Purpose.from_grant(grant), lines=tuple(replace(line, quantity=0) for line in grant.lines))
-        carried_over = {"paid_out": grant.paid_out, "set_off": grant.set_off, "return_number": grant.return_number}
-        add_grant(draft, grant.origin, settled, grant.reason, purpose, **carried_over)
+        add_grant(
+            draft,
+            grant.origin,
+            settled,
+            grant.reason,
+            purpose,
+            return_number=grant.return_number,
+            paid_out=grant.paid_out,
+            set_off=grant.set_off,
+        )
     flag_if_underpaid(draft)
     rebalance(draft)
     settle(draft)
@@ -261,7 +297,7 @@ def apply_offsets(draft: Draft) -> None:
     surplus = unassigned_amount(draft.order, grants)
     for grant in grants if surplus > 0 else reversed(grants):
         if change := max(-grant.set_off, min(surplus, grant.outstanding)):
-            _update_grant(draft, grant, set_off=grant.set_off + change)
+            _update_grant(draft, grant, set_off_delta=change)
             surplus -= change
     from_dashboard = max(0, surplus - draft.order.disputes.lost)
     if from_dashboard < sum(grant.amount for grant in _provisional_grants(draft)):
@@ -284,9 +320,10 @@ def _find_outstanding(draft: Draft, number: int) -> Grant:
     return grant
 
 
-def _update_grant(draft: Draft, before: Grant, **changes: int) -> Grant:
+def _update_grant(draft: Draft, before: Grant, *, paid_out_delta: int = 0, set_off_delta: int = 0) -> Grant:
     """Update a grant's settled amounts, and its state to match."""
-    after, event = replace(before, **changes), None
+    after = replace(before, paid_out=before.paid_out + paid_out_delta, set_off=before.set_off + set_off_delta)
+    event = None
     if after.outstanding > before.outstanding:
         event = GrantEvent.OPEN
         draft.flag_for_review(REFUND_FAILED)
@@ -324,16 +361,28 @@ def pay_out(draft: Draft, number: int, via: Payout, note: str = "") -> Refund:
     return payout
 
 
-def _pay(draft: Draft, grant: Grant, event: RefundEvent, **fields: Any) -> Refund:
-    payout = add_refund(draft, event, grant.outstanding, grant.reason, grant=grant.number, **fields)
+def _pay(draft: Draft, grant: Grant, event: RefundEvent, *, note: str = "", to_credit: bool = False) -> Refund:
+    payout = add_refund(
+        draft, event, grant.outstanding, grant.reason, grant=grant.number, note=note, to_credit=to_credit
+    )
     if payout.state is RefundState.PENDING:
         draft.set(refunds_pending=draft.order.refunds_pending + payout.amount)
         draft.schedule(REFUND_JOB, job_subject(payout.order_id, payout.number))
-    _update_grant(draft, grant, paid_out=grant.paid_out + payout.amount)
+    _update_grant(draft, grant, paid_out_delta=payout.amount)
     return payout
 
 
-def add_refund(draft: Draft, event: RefundEvent, amount: int, reason: str, **fields: Any) -> Refund:
+def add_refund(
+    draft: Draft,
+    event: RefundEvent,
+    amount: int,
+    reason: str,
+    *,
+    grant: int = 0,
+    note: str = "",
+    origin: RefundOrigin = RefundOrigin.SHOP,
+    to_credit: bool = False,
+) -> Refund:
     """Add a refund to the live payment, the only one that can hold captured money. `event` sets the initial state."""
     order, now_ms = draft.order, draft.now_ms
     number, attempt, state = order.refunds + 1, order.live_payment, REFUND.next(None, event)
@@ -341,7 +390,7 @@ def add_refund(draft: Draft, event: RefundEvent, amount: int, reason: str, **fie
     adjust_refunded(draft, attempt, amount)
     key = request_key(order.id, attempt, Operation.REFUND, number)
     payout = Refund(order.id, number, attempt, state, amount, order.currency, reason, key, now_ms, now_ms)
-    return draft.put(payout, **fields)
+    return draft.put(payout, grant=grant, note=note, origin=origin, to_credit=to_credit)
 
 
 def adjust_refunded(draft: Draft, attempt: int, amount: int) -> None:
@@ -368,7 +417,7 @@ def refund_failed(draft: Draft, number: int, code: str) -> None:
     if before.state is RefundState.PENDING:
         draft.set(refunds_pending=draft.order.refunds_pending - before.amount)
     grant = draft.grants[before.grant]
-    _update_grant(draft, grant, paid_out=grant.paid_out - before.amount)
+    _update_grant(draft, grant, paid_out_delta=-before.amount)
     rebalance(draft)
     reconcile_soon(draft, before.attempt)
     settle(draft)

@@ -13,7 +13,7 @@ refunded. A return is approved for the other, which is refunded on arrival along
 
 from __future__ import annotations
 
-from typing import Any, Final
+from typing import Final
 
 from msgspec.structs import replace
 
@@ -119,10 +119,20 @@ def _check_limit(draft: Draft, source: WithdrawalSource) -> None:
 
 
 def _add(
-    draft: Draft, source: WithdrawalSource, received_ms: int, name: str, reason: str = "", **fields: Any
+    draft: Draft,
+    source: WithdrawalSource,
+    received_ms: int,
+    name: str,
+    reason: str = "",
+    *,
+    email: str = "",
+    items: str = "",
+    quantities: tuple[int, ...] = (),
 ) -> Withdrawal:
     number = len(draft.order.withdrawals) + 1
-    withdrawal = Withdrawal(number, WithdrawalState.UNCONFIRMED, source, received_ms, draft.seal(name), **fields)
+    withdrawal = Withdrawal(
+        number, WithdrawalState.UNCONFIRMED, source, received_ms, draft.seal(name), email, items, quantities
+    )
     draft.set(withdrawals=(*draft.order.withdrawals, withdrawal))
     draft.add_event("order.withdrawal_received", **({"reason": reason} if reason else {}))
     return withdrawal

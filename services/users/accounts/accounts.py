@@ -9,7 +9,7 @@ Passwords are hashed outside transactions. The transaction then checks that the 
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Final
+from typing import Any, Final
 
 import msgspec
 import structlog
@@ -243,7 +243,7 @@ class Accounts:
         language: str | None = None,
     ) -> StoredUser:
         """Update the fields that are not None. `check_revision` receives the revision to be replaced, and may raise."""
-        fields = {"name": name, "age": age, "chosen_language": language}
+        fields: dict[str, Any] = {"name": name, "age": age, "chosen_language": language}
         changes = {field: value for field, value in fields.items() if value is not None}
 
         async def body(txn: kvstore.Transaction) -> tuple[User, kvstore.Transaction]:

@@ -25,7 +25,7 @@ import tempfile
 import zlib
 from collections.abc import AsyncIterator
 from contextlib import aclosing, closing
-from typing import BinaryIO, Final
+from typing import Any, BinaryIO, Final
 
 import msgspec
 from msgspec import Struct
@@ -281,7 +281,7 @@ class _Run:
         async for record in self._store.scan(prefix, kvstore.prefix_end(prefix)):
             await asyncio.to_thread(content.write, zlib.decompress(record.value))
 
-    async def _save_progress(self, **progress: object) -> None:
+    async def _save_progress(self, **progress: Any) -> None:
         """Save progress and refresh the heartbeat, provided that the session is still valid. Raises `_Stopped`."""
         async with self._write_lock:
             if not self._import.is_running:
