@@ -62,6 +62,7 @@ from services.orders.prices.pricing import Code, MethodId, Pricing, Shopper
 from services.orders.prices.tables_and_coupons import Terms, coupon_exhausted
 from services.orders.providers.methods import PaymentMethods
 from services.orders.records.orders import (
+    PLACED_SEQ,
     TOTAL_MAX,
     Order,
     OrderLine,
@@ -418,7 +419,7 @@ class OrderPlacement:
             expires_ms=now + self._pay_within_ms,
             updated_ms=now,
             stock=StockHeld.RESERVED if total else StockHeld.ALLOCATED,
-            events=1,
+            events=PLACED_SEQ,
             cart_id=0 if cart is None else cart.cart.id,
             trace=trace,
             quote=priced.quote,

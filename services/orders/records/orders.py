@@ -75,6 +75,9 @@ TOTAL_MAX: Final = 2**53 - 1  # JavaScript's largest safe integer
 MIGRATED_TO_GRANT: Final = "now_a_grant"  # the `failure` of a 2.0.0 refund that was awaiting staff action
 PAID_WITHOUT_STOCK: Final = "paid_without_stock"  # an attention code
 _HOLD_REASONS: Final = frozenset(HoldReason)
+# The sequence numbers of a new order's events (`first_events`). `Order.events` is the number of the latest event.
+PLACED_SEQ: Final = 1
+INITIAL_PAYMENT_SEQ: Final = 2  # only if the order was placed with a payment
 
 
 class StockHeld(StrEnum):
@@ -301,7 +304,7 @@ class Order(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
 
         It cannot expire in this state, so its expiry job is deferred. Most orders never need one.
         """
-        return self.with_payment and self.events == 2
+        return self.with_payment and self.events == INITIAL_PAYMENT_SEQ
 
     @property
     def is_in_flight(self) -> bool:
@@ -650,16 +653,20 @@ class EventRecord(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1)
 def paid_events(order_id: int, at_ms: int) -> list[EventRecord]:
     """Return the events for a successful initial payment, which conclude a typical sale."""
     return [
-        EventRecord(order_id, 3, "payment.captured", at_ms, {"attempt": 1}),
-        EventRecord(order_id, 4, "order.confirmed", at_ms),
+        EventRecord(order_id, INITIAL_PAYMENT_SEQ + 1, "payment.captured", at_ms, {"attempt": 1}),
+        EventRecord(order_id, INITIAL_PAYMENT_SEQ + 2, "order.confirmed", at_ms),
     ]
 
 
 def first_events(order: Order) -> list[EventRecord]:
     """Return the placement and initial payment events, which are derived from the order rather than stored."""
-    events = [EventRecord(order.id, 1, f"order.{order.first_state}", order.created_ms)]
+    events = [EventRecord(order.id, PLACED_SEQ, f"order.{order.first_state}", order.created_ms)]
     if order.with_payment:
-        events.append(EventRecord(order.id, 2, "payment.authorising", order.created_ms, {"attempt": 1}, order.user_id))
+        events.append(
+            EventRecord(
+                order.id, INITIAL_PAYMENT_SEQ, "payment.authorising", order.created_ms, {"attempt": 1}, order.user_id
+            )
+        )
     if order.paid_ms:
         events += paid_events(order.id, order.paid_ms)
     return events[: order.events]

@@ -57,6 +57,7 @@ from services.orders.records.invoices import PENDING_DOCUMENTS, REISSUES_MAX, bu
 from services.orders.records.movements import record_movement
 from services.orders.records.orders import (
     DECODERS,
+    INITIAL_PAYMENT_SEQ,
     EventRecord,
     Grant,
     Order,
@@ -743,7 +744,7 @@ def new_order_writes(
     This bypasses `Draft`, which would make placing an order 20% slower.
     """
     if payment is not None:
-        order = replace(order, with_payment=True, payments=1, live_payment=1, events=2)
+        order = replace(order, with_payment=True, payments=1, live_payment=1, events=INITIAL_PAYMENT_SEQ)
     stored, in_flight = encode(order), units_in_flight(order)
     # With a payment, the provider has to act next, so nobody is notified yet.
     snapshot = FullOrder(order, 0, {}, {}, {}, {}, bool(ship_to)) if payment is None else None
