@@ -15,7 +15,7 @@ from services.contracts.states import OrderState
 from services.orders.order.order_store import OrderStore
 from services.orders.payments import old_refunds
 from services.orders.records.damage import report_damage
-from services.orders.records.orders import EVENTS, Reservation, decode_event, decode_order, order_key
+from services.orders.records.orders import EVENTS, Attention, Reservation, decode_event, decode_order, order_key
 from services.orders.records.products import (
     STOCK,
     adjustments_prefix,
@@ -140,7 +140,7 @@ async def _review_refunds(store: kvstore.Client, record: kvstore.Record) -> Conv
     is_open = order.state in (OrderState.PENDING_PAYMENT, OrderState.CONFIRMED, OrderState.CANCELLING)
     if is_open or order.owes_refund or any(line.returning for line in order.lines):
         refund_rules.flag_if_underpaid(draft)
-    elif totals.is_underpaid and refund_rules.REFUND_INCOMPLETE not in order.attention_codes:
+    elif totals.is_underpaid and Attention.REFUND_INCOMPLETE not in order.attention:
         log.warning("a closed order may not be fully refunded", order=order.number)
         refund_rules.deduct(draft, totals.unpaid())
     if is_open and stored.has_lost_goods and any(line.open and totals.needs_decision(line) for line in order.lines):

@@ -22,7 +22,7 @@ from services.orders.jobs import DEAD_LETTER_REASONS
 from services.orders.payments import payment_jobs
 from services.orders.providers.loading import load_providers
 from services.orders.providers.provider import Provider
-from services.orders.rules.draft import ATTENTION_CODES_MAX
+from services.orders.records.orders import ATTENTION_CODES_MAX, Attention
 from services.shared.auth.tokens import Role
 from services.shared.emails import mailers
 from services.shared.work.worker import Worker
@@ -98,7 +98,7 @@ def test_order_can_hold_every_attention_code() -> None:
 
 
 def _reason_codes() -> Iterator[str]:
-    calls = ("Again", "Park", "again", "flag_for_review")
+    calls = ("Again", "Park", "again")
     for path in (ROOT / "services").rglob("*.py"):
         source = path.read_text(encoding="utf-8")
         if not any(f"{name}(" in source for name in calls):  # parsing all files takes several seconds
@@ -126,6 +126,7 @@ def _reason_codes() -> Iterator[str]:
         Worker.STORE_REFUSED,
         Worker.UNKNOWN_KIND,
         Worker.UNREADABLE,
+        *Attention,
         *HoldReason,
     )
 

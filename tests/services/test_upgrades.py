@@ -247,7 +247,7 @@ async def test_orders_are_converted_when_placed_or_changed(
     await finish(MIGRATIONS, store)
     placed = (await paid_shop.place_order({"cup": 1}))["id"]
     await paid_shop.post_ok(paid_shop.buyer, f"/v1/orders/{cancelled}/cancel", {})
-    await OrderStore(store).apply(flagged, lambda draft: draft.flag_for_review("internal"), known=snapshot)
+    await OrderStore(store).apply(flagged, lambda draft: draft.add_attention_code("internal"), known=snapshot)
     assert await converted_ids() == {cancelled, flagged, placed}
     step = migration.as_step()
     conversions = [await step.convert(store, record) async for record in store.scan(prefix=step.prefix)]

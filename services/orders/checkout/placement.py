@@ -64,6 +64,7 @@ from services.orders.providers.methods import PaymentMethods
 from services.orders.records.orders import (
     PLACED_SEQ,
     TOTAL_MAX,
+    Attention,
     Order,
     OrderLine,
     Payment,
@@ -82,7 +83,6 @@ from services.orders.records.unpaid_counts import ReservationLimitExceeded
 from services.orders.rules.bodies import placed_body
 from services.orders.rules.draft import new_order_writes
 from services.orders.rules.payment_rules import new_payment
-from services.orders.rules.staff_permissions import OWN_ORDER
 from services.shared.auth.tokens import Caller
 from services.shared.http.bodies import MULTILINE, Name, RequestBody
 from services.shared.language import shop_language_tag
@@ -260,9 +260,9 @@ class OrderPlacement:
                 products, order, payment = await self._price(body, requested, user_id, terms, is_verified)
             conditions: list[kvstore.Compare] = []
             if caller is not None and caller.is_staff and (order.quote.coupon or not order.total):
-                order = replace(order, needs_attention=OWN_ORDER)  # staff can create coupons and set prices
+                order = order.with_attention_code(Attention.OWN_ORDER)  # staff can create coupons and set prices
             if ranges and any(await self._store.get_many(block_marker_keys)):
-                order = replace(order, needs_attention=f"{order.needs_attention} {HoldReason.CUSTOMER_BLOCKED}".strip())
+                order = order.with_attention_code(HoldReason.CUSTOMER_BLOCKED)
             else:
                 conditions += map(kvstore.absent, block_marker_keys)
             if sku_limits := {

@@ -23,9 +23,8 @@ from services.orders.emails.template_values import OWNER_SUMMARY, format_money
 from services.orders.order.order_store import OrderStore
 from services.orders.records.alerts import recent_alerts, recent_store_alerts
 from services.orders.records.damage import report_damage
-from services.orders.records.orders import order_key
+from services.orders.records.orders import Attention, order_key
 from services.orders.rules.notifications import CANCELLED, WITHDRAWAL, new_shop_notices
-from services.orders.rules.refund_rules import REFUND_BY_HAND, REFUND_FAILED
 from services.shared.store.ids import now_ms
 from services.shared.store.owners import Service
 from services.shared.store.sealing import DECODE_ERRORS
@@ -107,7 +106,8 @@ async def flush_digest(
 
 
 def _heading(notice: str) -> str:
-    if notice in (REFUND_BY_HAND, REFUND_FAILED):  # avoid listing the same refund under two headings
+    # Avoid listing the same refund under two headings.
+    if notice in (Attention.REFUND_BY_HAND, Attention.REFUND_FAILED):
         return Step.SEND_REFUND
     return (
         notice if notice in _KIND_BY_HEADING else _HELD_HEADING if notice in tuple(HoldReason) else _ATTENTION_HEADING

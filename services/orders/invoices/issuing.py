@@ -46,7 +46,7 @@ from services.orders.records.invoices import (
     issue_job,
     summary_key,
 )
-from services.orders.records.orders import decode_grant, decode_order, decode_shipment, order_key, part_key
+from services.orders.records.orders import Attention, decode_grant, decode_order, decode_shipment, order_key, part_key
 from services.shared.store.ids import now_ms
 from services.shared.store.owners import Service
 from services.shared.store.records import encode, read_ranges, read_values, record_of, revision_of
@@ -54,7 +54,7 @@ from services.shared.time_zone import shop_zone
 from services.shared.work import jobs
 
 FAILED_JOB: Final = "failed-documents"  # the subject is an order id, or 0 for unreadable causes
-DOCUMENT_FAILED: Final = "document_failed"  # used as the order's attention code and as the job's retry reason
+DOCUMENT_FAILED: Final = Attention.DOCUMENT_FAILED.value  # the job's retry reason
 FORGET_BUYER: Final = "forget-buyer"  # the subject is an order id
 
 # Each document takes three of a transaction's 1,024 operations. The largest orders are about 270 KB, so a batch uses at
@@ -166,9 +166,9 @@ async def retry_failed_documents(store: kvstore.Client, orders: OrderStore, run:
             raise Again("contended")
     except Again as error:
         if error.code == DOCUMENT_FAILED:
-            await orders.apply(order_id, lambda draft: draft.flag_for_review(DOCUMENT_FAILED))
+            await orders.apply(order_id, lambda draft: draft.flag_for_review(Attention.DOCUMENT_FAILED))
         raise
-    await orders.finish(run, order_id, lambda draft: draft.clear_flags(DOCUMENT_FAILED))
+    await orders.finish(run, order_id, lambda draft: draft.clear_flags(Attention.DOCUMENT_FAILED))
 
 
 async def read_summaries(

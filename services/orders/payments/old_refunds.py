@@ -21,6 +21,7 @@ from services.contracts.states import GrantEvent, GrantState, OrderState, Refund
 from services.orders.records.orders import (
     DECODERS,
     MIGRATED_TO_GRANT,
+    Attention,
     Grant,
     Order,
     Refund,
@@ -37,7 +38,6 @@ from services.shared.store.ids import now_ms
 from services.shared.store.migrations import Conversion
 from services.shared.store.records import encode
 
-REFUND_UNCLEAR: Final = "refund_unclear"  # an attention code
 _SOLD_STATES: Final = (OrderState.CONFIRMED, OrderState.COMPLETED)
 _CANCELLED_OR_RETURNED: Final = re.compile(rb'"(cancelled|returned)":|"state":"(cancelling|cancelled|expired)"')
 
@@ -107,7 +107,7 @@ async def record_debts(store: kvstore.Client, record: kvstore.Record) -> Convers
     withheld = dict(msgspec.json.decode(record.value, type=_OldOrder).withheld)
     draft.set_lines(replace(line, deducted=withheld.get(index, 0)) for index, line in enumerate(order.lines))
     draft.set(shipping_deducted=withheld.get(-1, 0))
-    is_attended = order.state in _SOLD_STATES and refund_rules.REFUND_FAILED not in order.attention_codes
+    is_attended = order.state in _SOLD_STATES and Attention.REFUND_FAILED not in order.attention
     _chargebacks_to_disputes(draft)
     for refund in refunds:
         if refund.state is RefundState.PENDING:
@@ -142,7 +142,7 @@ def _migrate_pending(draft: Draft, pending: Refund) -> None:
         refund_rules.adjust_refunded(draft, pending.attempt, -pending.amount)
         draft.set(refunds_pending=draft.order.refunds_pending - pending.amount)
         draft.put(grant, state=GrantState.OPEN)
-        draft.flag_for_review(refund_rules.REFUND_BY_HAND)
+        draft.flag_for_review(Attention.REFUND_BY_HAND)
     else:
         draft.put(grant, state=GrantState.APPROVED, paid_out=grant.amount)
 
@@ -162,13 +162,13 @@ def _migrate_failed(draft: Draft, failed: _OldRefund, refunds: list[_OldRefund],
     is_lost = any(shipment.missing or shipment.reason for shipment in draft.shipments.values())
     grant, totals = draft.grants[failed.number], refund_rules.grant_totals(draft)
     if is_attended or may_be_covered or is_lost or failed.amount > totals.ungranted:
-        draft.flag_for_review(REFUND_UNCLEAR)
+        draft.flag_for_review(Attention.REFUND_UNCLEAR)
     else:
         shipping, by_rate = totals.split(grant.amount, Purpose.from_grant(grant))
         draft.put(grant, state=GrantState.OPEN, shipping=shipping, by_rate=by_rate)
-        draft.flag_for_review(refund_rules.REFUND_FAILED)
+        draft.flag_for_review(Attention.REFUND_FAILED)
         if draft.order.disputes.taken or any(refund.origin is not RefundOrigin.SHOP for refund in refunds):
-            draft.flag_for_review(REFUND_UNCLEAR)  # 2.0.0 offset such amounts differently
+            draft.flag_for_review(Attention.REFUND_UNCLEAR)  # 2.0.0 offset such amounts differently
 
 
 def _may_cover_same_items(later: _OldRefund, failed: _OldRefund) -> bool:
@@ -201,9 +201,9 @@ def _grant_unpaid(draft: Draft) -> None:
             refund_rules.flag_if_underpaid(draft)  # `rebalance` clears the flag if nothing is under-refunded
         amount = min(amount, purpose.amount, external_amount + order.disputes.won - order.outstanding)
         if amount > 0:
-            draft.flag_for_review(REFUND_UNCLEAR)
+            draft.flag_for_review(Attention.REFUND_UNCLEAR)
     if amount > 0:
         grant = refund_rules.add_grant(draft, GrantOrigin.CANCELLATION, amount, refund_rules.REASON_CANCELLED, purpose)
         if not is_paused:
             draft.transition_part(grant, GrantEvent.OPEN)
-            draft.flag_for_review(refund_rules.REFUND_BY_HAND)
+            draft.flag_for_review(Attention.REFUND_BY_HAND)

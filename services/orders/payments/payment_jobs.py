@@ -135,7 +135,7 @@ class PaymentJobs:
         if full_order is None:
             return [], []
         draft = Draft(full_order, now_ms())
-        draft.flag_for_review(code)
+        draft.add_attention_code(code)
         return [draft.unchanged], draft.operations()
 
     async def handle_expiry(self, run: JobRun) -> None:

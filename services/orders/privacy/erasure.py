@@ -34,7 +34,7 @@ from services.orders.checkout.carts import active_carts_prefix, cart_key, user_c
 from services.orders.invoices.buyers import preserve_buyer
 from services.orders.invoices.issuing import FORGET_BUYER, read_summaries
 from services.orders.order.order_store import OrderStore
-from services.orders.records.orders import Order, address_key, decode_order, order_key, user_orders_prefix
+from services.orders.records.orders import Attention, Order, address_key, decode_order, order_key, user_orders_prefix
 from services.orders.records.public_events import EVENT_LOG
 from services.orders.rules.draft import FORGET_ORDER_JOB, Draft
 from services.orders.staff.notes import forget_notes
@@ -53,9 +53,6 @@ FORGET_CUSTOMER_JOB: Final = "forget-customer"
 # are about 270 KB, so a batch uses at most 27 MB of memory.
 _BATCH_SIZE: Final = 100
 CLOSED_STATES: Final = (OrderState.COMPLETED, OrderState.CANCELLED, OrderState.EXPIRED)
-
-# An attention code; see docs/shop/orders.md.
-ADDRESS_ERASED: Final = "address_erased"
 
 
 async def forget_customer(store: kvstore.Client, orders: OrderStore, run: JobRun) -> None:
@@ -96,7 +93,7 @@ def forget(draft: Draft, by_ms: int, *, deadline_passed: bool) -> None:
     if not 0 < draft.order.forget_by_ms <= by_ms:
         draft.set(forget_by_ms=by_ms)
     if deadline_passed and draft.must_keep_contact_details and draft.has_address:
-        draft.flag_for_review(ADDRESS_ERASED)
+        draft.flag_for_review(Attention.ADDRESS_ERASED)
     if deadline_passed or not draft.must_keep_contact_details:
         draft.forget_contact()
 

@@ -39,6 +39,7 @@ from typing import Any, ClassVar, Final, TypeVar
 
 import msgspec
 from msgspec import Struct
+from msgspec.structs import replace
 
 from services.contracts.addresses import PostalAddress
 from services.contracts.orders import (
@@ -73,11 +74,44 @@ from services.shared.store.sealing import Personal
 
 TOTAL_MAX: Final = 2**53 - 1  # JavaScript's largest safe integer
 MIGRATED_TO_GRANT: Final = "now_a_grant"  # the `failure` of a 2.0.0 refund that was awaiting staff action
-PAID_WITHOUT_STOCK: Final = "paid_without_stock"  # an attention code
-_HOLD_REASONS: Final = frozenset(HoldReason)
+# Guards against unbounded growth if a bug derives codes from data. Fewer than half this many codes exist
+# (docs/shop/orders.md), so none is dropped in practice.
+ATTENTION_CODES_MAX: Final = 100
 # The sequence numbers of a new order's events (`first_events`). `Order.events` is the number of the latest event.
 PLACED_SEQ: Final = 1
 INITIAL_PAYMENT_SEQ: Final = 2  # only if the order was placed with a payment
+
+
+class Attention(StrEnum):
+    """A reason for staff to review an order. Unlike a `HoldReason`, it does not put the order on hold.
+
+    docs/shop/orders.md explains each reason.
+    """
+
+    LATE_CAPTURE = "late_capture"
+    CAPTURE_REFUSED = "capture_refused"
+    PARTLY_PAID = "partly_paid"
+    PAID_TWICE = "paid_twice"
+    PAID_WITHOUT_STOCK = "paid_without_stock"
+    HOLD_LOST = "hold_lost"
+    REFUND_FAILED = "refund_failed"  # cleared once no grant is open
+    REFUND_BY_HAND = "refund_by_hand"  # cleared once no grant is open
+    REFUND_INCOMPLETE = "refund_incomplete"  # see rule 5 in `refund_rules.py`
+    REFUND_UNCLEAR = "refund_unclear"
+    MONEY_CAME_BACK = "money_came_back"
+    DISPUTE_WON = "dispute_won"
+    DISPUTE_LOST = "dispute_lost"
+    PENDING_WITHDRAWAL = "withdrawal"  # also a heading in the owner's digest
+    PICKUP_WITHDRAWN = "pickup_withdrawn"
+    REPLACEMENT_FAILED = "replacement_failed"
+    ADDRESS_ERASED = "address_erased"
+    EMAIL_CORRECTION_LOST = "email_correction_lost"
+    DOCUMENT_FAILED = "document_failed"
+    OWN_ORDER = "own_order"
+
+
+_ATTENTION_BY_CODE: Final = {reason.value: reason for reason in Attention}
+_HOLD_BY_CODE: Final = {reason.value: reason for reason in HoldReason}
 
 
 class StockHeld(StrEnum):
@@ -207,7 +241,7 @@ class Order(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
     - `is_handed_over`: the warehouse was instructed to ship the open units, so they may already have left.
     - `is_handover_unknown`: it was open during a restore or the upgrade from 3.0.0, so a handover may be unrecorded.
     - `is_exported`: whether the handed-over parcel has been in a shipping export, or None if that was not recorded.
-    - `needs_attention`: space-separated attention codes, oldest first, including hold reasons.
+    - `needs_attention`: the stored form of `attention_codes`, separated by spaces. Rules test `attention` and `holds`.
     - `was_released`: staff released a hold, so a new address or payment puts the order on hold again.
     - `is_cancelled_by_shop`: cancelled by the shop rather than the customer. Not recorded by 1.0.0.
 
@@ -323,7 +357,7 @@ class Order(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
     @property
     def waits_for_stock(self) -> bool:
         """Whether a transfer arrived after the goods sold out and staff chose to wait. Such an order cannot expire."""
-        return self.state is OrderState.PENDING_PAYMENT and PAID_WITHOUT_STOCK in self.attention_codes
+        return self.state is OrderState.PENDING_PAYMENT and Attention.PAID_WITHOUT_STOCK in self.attention
 
     @property
     def units(self) -> dict[str, int]:
@@ -376,13 +410,36 @@ class Order(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
         return OrderState.PENDING_PAYMENT if self.total else OrderState.CONFIRMED
 
     @property
-    def attention_codes(self) -> tuple[str, ...]:
-        """The distinct reasons for which staff must review the order, oldest first."""
-        return tuple(self.needs_attention.split())
+    def attention(self) -> frozenset[Attention]:
+        """The reasons for which the shop's rules flagged the order, other than its `holds`."""
+        if not self.needs_attention:
+            return frozenset()
+        return frozenset(_ATTENTION_BY_CODE[code] for code in self.attention_codes if code in _ATTENTION_BY_CODE)
 
     @property
-    def holds(self) -> tuple[str, ...]:
-        return tuple(code for code in self.attention_codes if code in _HOLD_REASONS)
+    def holds(self) -> frozenset[HoldReason]:
+        if not self.needs_attention:
+            return frozenset()
+        return frozenset(_HOLD_BY_CODE[code] for code in self.attention_codes if code in _HOLD_BY_CODE)
+
+    @property
+    def attention_codes(self) -> tuple[str, ...]:
+        """All codes as the API lists them, oldest first.
+
+        In addition to `attention` and `holds`, they include the errors of dead-lettered jobs and any codes that only
+        another release knows. Every update must preserve those.
+        """
+        return tuple(self.needs_attention.split())
+
+    def with_attention_code(self, code: str) -> Order:
+        """Return the order with `code` as its latest attention code, or unchanged if it already has the code."""
+        assert len(code.split()) == 1, code
+        if code in self.attention_codes:
+            return self
+        return replace(self, needs_attention=" ".join([*self.attention_codes, code][-ATTENTION_CODES_MAX:]))
+
+    def without_attention_codes(self, *codes: str) -> Order:
+        return replace(self, needs_attention=" ".join(code for code in self.attention_codes if code not in codes))
 
     @property
     def owed(self) -> int:

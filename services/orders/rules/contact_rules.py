@@ -5,11 +5,11 @@ from __future__ import annotations
 from typing import Final
 
 from services.contracts.orders import HoldReason, is_guest
+from services.orders.records.orders import Attention
 from services.orders.rules.draft import Draft
 from services.shared.problems import Problem
 
 CHECK_CORRECTION_JOB: Final = "check-email-correction"
-EMAIL_CORRECTION_LOST: Final = "email_correction_lost"  # an attention code
 
 
 def revoke_link(draft: Draft) -> None:
@@ -27,7 +27,7 @@ def correct_email(draft: Draft, ship_to: bytes, *, is_blocked: bool) -> None:
     revoke_link(draft)
     draft.change_address(ship_to, "order.email_changed")
     draft.set(is_proved=False, is_email_wrong=False, email_changed_ms=draft.order.withdrawn_links)
-    draft.clear_flags(EMAIL_CORRECTION_LOST)
+    draft.clear_flags(Attention.EMAIL_CORRECTION_LOST)
     if is_blocked and draft.order.is_in_progress:
         draft.hold(HoldReason.CUSTOMER_BLOCKED)
 
@@ -37,4 +37,4 @@ def check_correction(draft: Draft, corrected_ms: int) -> None:
     if draft.order.email_changed_ms < corrected_ms and draft.has_address and not draft.order.is_email_wrong:
         revoke_link(draft)
         draft.set(is_email_wrong=True)
-        draft.flag_for_review(EMAIL_CORRECTION_LOST)
+        draft.flag_for_review(Attention.EMAIL_CORRECTION_LOST)

@@ -58,6 +58,7 @@ from services.orders.records.movements import record_movement
 from services.orders.records.orders import (
     DECODERS,
     INITIAL_PAYMENT_SEQ,
+    Attention,
     EventRecord,
     Grant,
     Order,
@@ -128,9 +129,6 @@ EXPIRY_JOB: Final = "expire"
 FORGET_ORDER_JOB: Final = "forget-guest"  # see `erasure.py`; stored jobs use this name, so it cannot change
 WITHDRAWN: Final = "withdrawn"  # the `failure` of a payment that was never sent
 
-# Guards against unbounded growth if a bug derives codes from data. Fewer than half this many codes exist
-# (docs/shop/orders.md), so none is dropped in practice.
-ATTENTION_CODES_MAX: Final = 100
 # The first payment's job embeds a snapshot of the order up to this size (about 35 lines). A larger snapshot would cost
 # the store more than the read that it saves.
 _SNAPSHOT_BYTES_MAX: Final = 4096
@@ -412,12 +410,13 @@ class Draft:
         self.set(events=seq)
         self._events.append(EventRecord(self.order.id, seq, type_, self.now_ms, data, self._actor))
 
-    def flag_for_review(self, code: str) -> None:
-        """Add an attention code, unless it is already set. Customers see the event but not the code."""
-        assert len(code.split()) == 1, code
-        open_codes = self.order.attention_codes
-        if code not in open_codes:
-            self.set(needs_attention=" ".join([*open_codes, code][-ATTENTION_CODES_MAX:]))
+    def flag_for_review(self, reason: Attention) -> None:
+        self.add_attention_code(reason)
+
+    def add_attention_code(self, code: str) -> None:
+        """Add any code, such as a job's error, unless it is already set. Customers see the event but not the code."""
+        if code not in self.order.attention_codes:
+            self.order = self.order.with_attention_code(code)
             self.add_event("order.needs_attention")
 
     def hold(self, reason: HoldReason) -> None:
@@ -425,7 +424,7 @@ class Draft:
 
         Call this only once per fraud signal, because a call after the release puts the order on hold again.
         """
-        self.flag_for_review(reason.value)
+        self.add_attention_code(reason)
 
     def _hold_if_released(self) -> None:
         """Put a released order back on hold, because staff approved only the address and payment that they saw."""
@@ -433,9 +432,8 @@ class Draft:
             self.hold(HoldReason.CHANGED_AFTER_RELEASE)
 
     def clear_flags(self, *codes: str) -> None:
-        remaining = [code for code in self.order.attention_codes if code not in codes]
-        if len(remaining) < len(self.order.attention_codes):
-            self.set(needs_attention=" ".join(remaining))
+        if not set(codes).isdisjoint(self.order.attention_codes):
+            self.order = self.order.without_attention_codes(*codes)
             self.add_event("order.attended")
 
     def check_contact(self, ship_to: bytes) -> None:
@@ -748,7 +746,7 @@ def new_order_writes(
     stored, in_flight = encode(order), units_in_flight(order)
     # With a payment, the provider has to act next, so nobody is notified yet.
     snapshot = FullOrder(order, 0, {}, {}, {}, {}, bool(ship_to)) if payment is None else None
-    notices = new_shop_notices(None, snapshot) if snapshot else order.needs_attention.split()
+    notices = new_shop_notices(None, snapshot) if snapshot else list(order.attention_codes)
     customer_notices = new_customer_notices(None, snapshot) if snapshot and order.is_mailed else ()
     emails = [due_email(order, notice) for notice in customer_notices]
     writes: list[kvstore.Operation] = [

@@ -19,7 +19,7 @@ from services.contracts.states import (
     ShipmentEvent,
     ShipmentState,
 )
-from services.orders.records.orders import OrderLine, Return, Shipment, StockHeld
+from services.orders.records.orders import Attention, OrderLine, Return, Shipment, StockHeld
 from services.orders.rules import replacements
 from services.orders.rules.draft import Draft, settle
 from services.orders.rules.refund_rules import (
@@ -41,8 +41,6 @@ OPEN_RETURNS_MAX: Final = 5
 # Total size of the shipments that receiving a return may mark as delivered (about 700 typical lines). Each is written
 # twice, and the largest return leaves only 90 KB free in its transaction.
 _DELIVERED_BYTES_MAX: Final = 32 * 1024
-PICKUP_WITHDRAWN: Final = "pickup_withdrawn"  # an attention code
-_REPLACEMENT_FAILED: Final = "replacement_failed"  # an attention code
 
 
 def resolve_lines(
@@ -113,7 +111,7 @@ def ship(draft: Draft, items: tuple[LineItem, ...], carrier: str, tracking: str,
 
 def _check_dispatch(draft: Draft, *, has_left: bool = False) -> None:
     order = draft.order
-    withdrawn_after_handover = order.may_have_left and order.holds == (HoldReason.WITHDRAWN,)
+    withdrawn_after_handover = order.may_have_left and order.holds == {HoldReason.WITHDRAWN}
     if order.is_unreserved or (order.holds and not (has_left or withdrawn_after_handover)):
         # Omit the hold reasons, because an API key may be allowed to ship orders but not to read them.
         raise Problem("order_held", "The order is on hold: review and release it first")
@@ -292,7 +290,7 @@ def _fail_shipment(draft: Draft, shipment: Shipment, event: ShipmentEvent) -> Sh
         detail = "This shipment was already delivered: refund missing items, or use a return for items sent back"
         raise Problem("order_state", detail)
     if shipment.replacements and shipment.state is ShipmentState.SHIPPED:  # staff get no other reminder
-        draft.flag_for_review(_REPLACEMENT_FAILED)
+        draft.flag_for_review(Attention.REPLACEMENT_FAILED)
     return SHIPMENT.next(shipment.state, event)
 
 
@@ -341,7 +339,7 @@ def _recover_replacement(draft: Draft, shipment: Shipment) -> None:
             detail = f"{item.sku} was refunded or reshipped: if this parcel comes back, mark it as returned to sender"
             raise Problem("order_state", detail)
     if not any(parcel.replacements and parcel.has_failed for parcel in draft.shipments.values()):
-        draft.clear_flags(_REPLACEMENT_FAILED)
+        draft.clear_flags(Attention.REPLACEMENT_FAILED)
 
 
 def request_return(draft: Draft, items: tuple[LineItem, ...], reason: str) -> Return:
@@ -477,4 +475,4 @@ def _remove_from_return(draft: Draft, items: tuple[LineItem, ...], *, are_return
         for line, quantity in _match_lines(draft, items)
     )
     if not any(line.returning for line in draft.order.lines):
-        draft.clear_flags(PICKUP_WITHDRAWN)
+        draft.clear_flags(Attention.PICKUP_WITHDRAWN)

@@ -43,7 +43,7 @@ from services.orders.providers.provider import (
     next_request_key,
     request_key,
 )
-from services.orders.records.orders import PAID_WITHOUT_STOCK, Order, Payment, Reservation, StockHeld
+from services.orders.records.orders import Attention, Order, Payment, Reservation, StockHeld
 from services.orders.rules import replacements
 from services.orders.rules.draft import (
     EXPIRY_JOB,
@@ -54,11 +54,7 @@ from services.orders.rules.draft import (
     reconcile_soon,
     settle,
 )
-from services.orders.rules.notifications import WITHDRAWAL
 from services.orders.rules.refund_rules import (
-    REFUND_BY_HAND,
-    REFUND_FAILED,
-    REFUND_INCOMPLETE,
     deduct,
     flag_if_underpaid,
     grant_cancelled,
@@ -80,11 +76,7 @@ _REFUND_ADVICE: Final = "mark the payment as paid, then refund it"
 _PROCESSING_STATES: Final = frozenset({PaymentState.CREATED, PaymentState.AUTHORISING, PaymentState.UNKNOWN})
 # States in which the customer may switch to another card.
 _REPLACEABLE_STATES: Final = _PROCESSING_STATES | {PaymentState.REQUIRES_ACTION, PaymentState.VOIDING}
-LATE_CAPTURE: Final = "late_capture"
-CAPTURE_REFUSED: Final = "capture_refused"
-PARTLY_PAID: Final = "partly_paid"
-PAID_TWICE: Final = "paid_twice"
-HOLD_LOST: Final = "hold_lost"
+HOLD_LOST: Final = "hold_lost"  # the `failure` of a payment whose authorisation expired
 # Time allowed to pay again after an authorisation expires, during which stock stays reserved. It covers a weekend,
 # since the customer has to be contacted first.
 PAY_AGAIN_WINDOW_MS: Final = 3 * 24 * 3600 * 1000
@@ -276,9 +268,9 @@ def mark_paid(
     if draft.is_sold_out and if_sold_out == "reject":
         raise Problem("insufficient_stock", "The stock or coupon has run out: set if_sold_out to wait or refund")
     if draft.is_sold_out and if_sold_out == "wait":
-        draft.flag_for_review(PAID_WITHOUT_STOCK)
+        draft.flag_for_review(Attention.PAID_WITHOUT_STOCK)
         return draft.put(payment, reference=reference)
-    draft.clear_flags(PAID_WITHOUT_STOCK)
+    draft.clear_flags(Attention.PAID_WITHOUT_STOCK)
     charge = Charge(payment.charge, payment.currency, payment.amount, due, 0)
     if is_late:
         on_late_payment(draft, attempt, charge)
@@ -354,17 +346,23 @@ def dismiss_flags(draft: Draft, *codes: str) -> None:
     """
     if any(code in draft.order.holds for code in codes):
         raise Problem("order_state", "A hold cannot be dismissed: release the order if it is safe to ship")
-    reminders = (REFUND_FAILED, REFUND_BY_HAND) if has_open_grant(draft) else ()
+    reminders = (Attention.REFUND_FAILED, Attention.REFUND_BY_HAND) if has_open_grant(draft) else ()
     if any(code in reminders for code in codes):
         raise Problem("order_state", "The customer is still owed a refund: pay or withdraw the open grant")
-    undecided = (WITHDRAWAL,) if draft.order.has_open_withdrawal else ()
+    undecided = (Attention.PENDING_WITHDRAWAL,) if draft.order.has_open_withdrawal else ()
     if any(code in undecided for code in codes):
         raise Problem("order_state", "The customer is still waiting for a decision: apply or close the withdrawal")
-    if PAID_WITHOUT_STOCK in codes and draft.order.waits_for_stock:
+    if Attention.PAID_WITHOUT_STOCK in codes and draft.order.waits_for_stock:
         raise Problem("order_state", "The customer's money has arrived: mark the order as paid, or refund it")
-    if REFUND_INCOMPLETE in codes and REFUND_INCOMPLETE in draft.order.attention_codes:
+    if Attention.REFUND_INCOMPLETE in codes and Attention.REFUND_INCOMPLETE in draft.order.attention:
         deduct(draft, grant_totals(draft).unpaid())
-    protected_codes = (*draft.order.holds, *reminders, *undecided, REFUND_INCOMPLETE, PAID_WITHOUT_STOCK)
+    protected_codes = (
+        *draft.order.holds,
+        *reminders,
+        *undecided,
+        Attention.REFUND_INCOMPLETE,
+        Attention.PAID_WITHOUT_STOCK,
+    )
     draft.clear_flags(*(codes or [code for code in draft.order.attention_codes if code not in protected_codes]))
 
 
@@ -499,10 +497,10 @@ def on_captured(draft: Draft, attempt: int, charge: Charge) -> None:
         confirm(draft)
     if draft.order.state not in (OrderState.CONFIRMED, OrderState.COMPLETED):
         if draft.order.state is not OrderState.CANCELLING:
-            draft.flag_for_review(LATE_CAPTURE)
+            draft.flag_for_review(Attention.LATE_CAPTURE)
         abandon(draft, payment)
     elif draft.order.captured < draft.order.owed:
-        draft.flag_for_review(PARTLY_PAID)
+        draft.flag_for_review(Attention.PARTLY_PAID)
     elif replacements.has_returned_replaced_goods(draft):  # staff choose the refund
         flag_if_underpaid(draft)
     elif any(line.cancelled or line.returned for line in draft.order.lines):  # before this capture
@@ -534,9 +532,9 @@ def on_late_payment(draft: Draft, attempt: int, charge: Charge) -> None:
     if charge.captured <= charge.refunded:
         return
     if draft.live_payment is not None:
-        draft.flag_for_review(PAID_TWICE)
+        draft.flag_for_review(Attention.PAID_TWICE)
         return
-    draft.clear_flags(PAID_TWICE)
+    draft.clear_flags(Attention.PAID_TWICE)
     draft.transition_part(
         draft.find(Payment, attempt), PaymentEvent.ARRIVE_LATE, capture_amount=charge.captured, failure=""
     )
@@ -563,7 +561,7 @@ def on_capture_rejected(draft: Draft, attempt: int, charge: Charge | None = None
     if order.state not in (OrderState.CONFIRMED, OrderState.COMPLETED):
         abandon(draft, payment)
     elif order.captured < order.owed:
-        draft.flag_for_review(CAPTURE_REFUSED)
+        draft.flag_for_review(Attention.CAPTURE_REFUSED)
     else:
         void_if_nothing_owed(draft)
     settle(draft)
@@ -582,7 +580,7 @@ def on_authorisation_lost(draft: Draft, attempt: int) -> None:
         draft.hold_stock_as(StockHeld.RESERVED)
         draft.set(expires_ms=draft.now_ms + PAY_AGAIN_WINDOW_MS)
         draft.advance(OrderEvent.LOSE_PAYMENT)
-        draft.flag_for_review(HOLD_LOST)
+        draft.flag_for_review(Attention.HOLD_LOST)
     settle(draft)
 
 

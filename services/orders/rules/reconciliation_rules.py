@@ -20,7 +20,7 @@ from collections.abc import Iterable
 from services.contracts.orders import Disputes, HoldReason, RefundOrigin
 from services.contracts.states import LIVE_STATES, PAYMENT, PaymentEvent, PaymentState, RefundEvent, RefundState
 from services.orders.providers.provider import Charge
-from services.orders.records.orders import Payment, Refund
+from services.orders.records.orders import Attention, Payment, Refund
 from services.orders.rules import payment_rules, refund_rules
 from services.orders.rules.draft import Draft, settle
 from services.orders.rules.refund_rules import MONEY_CAME_BACK
@@ -83,11 +83,11 @@ def _compare_disputes(draft: Draft, charge: Charge) -> None:
     if "dispute_opened" in events:
         draft.hold(HoldReason.CHARGED_BACK)
     if "dispute_won" in events:
-        draft.flag_for_review("dispute_won")
+        draft.flag_for_review(Attention.DISPUTE_WON)
         if not charge.charged_back and not draft.order.is_in_progress:  # otherwise staff decide whether to ship
             draft.clear_flags(HoldReason.CHARGED_BACK)
     if "dispute_lost" in events:
-        draft.flag_for_review("dispute_lost")
+        draft.flag_for_review(Attention.DISPUTE_LOST)
 
 
 def set_disputes(draft: Draft, taken: int, lost: int) -> list[str]:
@@ -115,7 +115,7 @@ def _compare_refunds(draft: Draft, attempt: int, minimum: int, maximum: int) -> 
         newest = recorded.pop()
         total -= newest.amount
         reverse(draft, newest, MONEY_CAME_BACK)
-        draft.flag_for_review("money_came_back")
+        draft.flag_for_review(Attention.MONEY_CAME_BACK)
     payment = draft.payments[attempt]
     # Cap at the unrefunded amount. `_record_double_refund` handles any overlap with the shop's own refunds.
     amount = min(minimum - total, payment.captured - payment.refunded)
@@ -135,7 +135,7 @@ def _record_double_refund(draft: Draft, attempt: int, charge: Charge) -> None:
     if excess > payment.given_twice:
         draft.hold(HoldReason.GIVEN_TWICE)
     elif excess < payment.given_twice and not charge.charged_back:  # otherwise it may have become a dispute
-        draft.flag_for_review("money_came_back")
+        draft.flag_for_review(Attention.MONEY_CAME_BACK)
     if excess != payment.given_twice:
         draft.put(payment, given_twice=excess)
 

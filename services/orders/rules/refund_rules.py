@@ -37,7 +37,7 @@ from services.contracts.orders import (
 )
 from services.contracts.states import GRANT, REFUND, GrantEvent, GrantState, OrderState, RefundEvent, RefundState
 from services.orders.providers.provider import DeclineCode, Operation, request_key
-from services.orders.records.orders import Grant, Order, Refund
+from services.orders.records.orders import Attention, Grant, Order, Refund
 from services.orders.rules.draft import REFUND_JOB, Draft, job_subject, reconcile_soon, settle
 from services.orders.rules.refund_parts import NO_PURPOSE, GrantTotals, Purpose
 from services.shared.problems import Problem, field_problem
@@ -51,10 +51,6 @@ _GRANTED_LINES_MAX: Final = 8 * LINES_MAX
 REASON_CANCELLED: Final = "order_cancelled"
 MONEY_CAME_BACK: Final = "money_came_back"
 SYSTEM_REASONS: Final = (REASON_CANCELLED, MONEY_CAME_BACK, SOLD_OUT)  # generated codes, not free text
-# Attention codes. The first two are cleared once no grant is open.
-REFUND_FAILED: Final = "refund_failed"
-REFUND_BY_HAND: Final = "refund_by_hand"
-REFUND_INCOMPLETE: Final = "refund_incomplete"  # see rule 5
 
 
 def grant_totals(draft: Draft) -> GrantTotals:
@@ -191,7 +187,7 @@ def deduct(draft: Draft, due: Purpose, granted: int = 0) -> None:
 
 def flag_if_underpaid(draft: Draft) -> None:
     if grant_totals(draft).is_underpaid:
-        draft.flag_for_review(REFUND_INCOMPLETE)
+        draft.flag_for_review(Attention.REFUND_INCOMPLETE)
 
 
 def grant_cancelled(draft: Draft, purpose: Purpose, amount: int) -> None:
@@ -272,13 +268,13 @@ def rebalance(draft: Draft) -> None:
     for grant in [grant for grant in draft.grants.values() if grant.state is GrantState.APPROVED and grant.outstanding]:
         if draft.payments[draft.order.live_payment].flow.is_manual:
             draft.transition_part(grant, GrantEvent.OPEN)
-            draft.flag_for_review(REFUND_BY_HAND)
+            draft.flag_for_review(Attention.REFUND_BY_HAND)
         elif not draft.order.has_open_dispute:
             _pay(draft, grant, RefundEvent.REQUEST)
     if not has_open_grant(draft):
-        draft.clear_flags(REFUND_FAILED, REFUND_BY_HAND)
-    if REFUND_INCOMPLETE in draft.order.attention_codes and not grant_totals(draft).is_underpaid:
-        draft.clear_flags(REFUND_INCOMPLETE)
+        draft.clear_flags(Attention.REFUND_FAILED, Attention.REFUND_BY_HAND)
+    if Attention.REFUND_INCOMPLETE in draft.order.attention and not grant_totals(draft).is_underpaid:
+        draft.clear_flags(Attention.REFUND_INCOMPLETE)
 
 
 def has_open_grant(draft: Draft) -> bool:
@@ -326,7 +322,7 @@ def _update_grant(draft: Draft, before: Grant, *, paid_out_delta: int = 0, set_o
     event = None
     if after.outstanding > before.outstanding:
         event = GrantEvent.OPEN
-        draft.flag_for_review(REFUND_FAILED)
+        draft.flag_for_review(Attention.REFUND_FAILED)
     elif not after.outstanding:
         is_paying = any(
             payout.grant == after.number and payout.state is RefundState.PENDING for payout in draft.refunds.values()

@@ -17,12 +17,12 @@ from __future__ import annotations
 from typing import Final
 
 from services.contracts.states import OrderState
-from services.orders.records.orders import Order
+from services.orders.records.orders import Attention, Order
 from services.orders.rules.draft import Draft, FullOrder
 from services.shared.auth.tokens import Role
 from services.shared.problems import Problem
 
-OWN_ORDER: Final = "own_order"  # an attention code, and a field in the audit log
+OWN_ORDER: Final = "own_order"  # a field in the audit log
 
 
 def check(before: FullOrder, draft: Draft, role: Role, *, is_own: bool) -> bool:
@@ -36,8 +36,8 @@ def check(before: FullOrder, draft: Draft, role: Role, *, is_own: bool) -> bool:
                 raise Problem("forbidden", "Only an admin may refund a bank transfer or cash as store credit")
     is_flagged = is_own_decision or (is_own and draft.order.shipments > before.order.shipments)
     # Admins may clear their own flag, because a shop may have no other staff. The audit log retains it.
-    if is_flagged and OWN_ORDER not in before.order.attention_codes:
-        draft.flag_for_review(OWN_ORDER)
+    if is_flagged and Attention.OWN_ORDER not in before.order.attention:
+        draft.flag_for_review(Attention.OWN_ORDER)
     return is_flagged
 
 

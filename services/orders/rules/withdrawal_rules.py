@@ -20,13 +20,11 @@ from msgspec.structs import replace
 from services.contracts.orders import LINES_MAX, HoldReason, LineItem
 from services.contracts.states import OrderState, ReturnState
 from services.contracts.withdrawals import WithdrawalSource, WithdrawalState
-from services.orders.records.orders import Withdrawal
+from services.orders.records.orders import Attention, Withdrawal
 from services.orders.rules import cancellation_rules, fulfilment_rules, replacements
 from services.orders.rules.draft import Draft, FullOrder
-from services.orders.rules.fulfilment_rules import PICKUP_WITHDRAWN
 from services.shared.problems import Problem, field_problem
 
-PENDING_WITHDRAWAL: Final = "withdrawal"  # an attention code, which doubles as a heading in the owner's digest
 # Each withdrawal sends an email, and together they add up to 75 KB to the order record. Limits are per source, so an
 # attacker cannot exhaust the customer's quota. The customer's first full withdrawal is exempt.
 _LIMITS: Final = {WithdrawalSource.CUSTOMER: 5, WithdrawalSource.NUMBER_AND_EMAIL: 3, WithdrawalSource.NUMBER: 1}
@@ -67,7 +65,7 @@ def record_unconfirmed(
     """Record an unauthenticated withdrawal (rule 3). Raises `Problem` `too_many_withdrawals`."""
     _check_limit(draft, source)
     _add(draft, source, received_ms, name, email=draft.seal(email), items=draft.seal(items))
-    draft.flag_for_review(PENDING_WITHDRAWAL)
+    draft.flag_for_review(Attention.PENDING_WITHDRAWAL)
 
 
 def confirm(draft: Draft, number: int, items: tuple[LineItem, ...], *, needs_staff: bool) -> Withdrawal:
@@ -194,7 +192,7 @@ def _cancel_and_return(draft: Draft, withdrawal: Withdrawal) -> None:
     if to_return:
         fulfilment_rules.approve_return(draft, fulfilment_rules.request_return(draft, to_return, "").number, "")
         if order.quote.is_pickup and any(line.shipped > line.delivered for line in order.lines):
-            draft.flag_for_review(PICKUP_WITHDRAWN)
+            draft.flag_for_review(Attention.PICKUP_WITHDRAWN)
 
 
 def _decide(draft: Draft, withdrawal: Withdrawal, state: WithdrawalState) -> Withdrawal:
@@ -206,10 +204,10 @@ def _decide(draft: Draft, withdrawal: Withdrawal, state: WithdrawalState) -> Wit
     elif draft.order.is_in_progress and any(line.open for line in draft.order.lines):
         draft.hold(HoldReason.WITHDRAWN)
     else:
-        draft.flag_for_review(PENDING_WITHDRAWAL)
+        draft.flag_for_review(Attention.PENDING_WITHDRAWAL)
     states = {other.state for other in draft.order.withdrawals}
     if WithdrawalState.OPEN not in states:
         draft.clear_flags(
-            HoldReason.WITHDRAWN, *(() if WithdrawalState.UNCONFIRMED in states else (PENDING_WITHDRAWAL,))
+            HoldReason.WITHDRAWN, *(() if WithdrawalState.UNCONFIRMED in states else (Attention.PENDING_WITHDRAWAL,))
         )
     return decided

@@ -11,10 +11,9 @@ from services.contracts.currencies import format_decimal
 from services.contracts.orders import ExportStatus, LineItem
 from services.orders.order.contacts import read_contacts
 from services.orders.records.damage import decode_intact
-from services.orders.records.orders import Order
+from services.orders.records.orders import Attention, Order
 from services.orders.records.products import decode_item, item_key
 from services.orders.records.restores import Restore
-from services.orders.rules import withdrawal_rules
 from services.orders.rules.actions import lines_to_pack
 from services.orders.rules.draft import FullOrder
 from services.shared.spreadsheets import BYTE_ORDER_MARK, encode_rows
@@ -72,7 +71,7 @@ def export_status(order: Order) -> ExportStatus | None:
 
 def _is_excluded(order: Order) -> bool:
     # Unconfirmed withdrawals are ignored, because anyone can submit one.
-    if order.quote.is_pickup or set(order.attention_codes) - {withdrawal_rules.PENDING_WITHDRAWAL}:
+    if order.quote.is_pickup or set(order.attention_codes) - {Attention.PENDING_WITHDRAWAL}:
         return True
     goods = [line for line in order.lines if line.needs_shipping]
     # The cash collected for an earlier parcel is not recorded, so the amount due for this one is unknown.

@@ -26,6 +26,7 @@ from services.orders.payments.reconciliation_rounds import RECONCILE_JOB, ROUNDS
 from services.orders.records.orders import (
     ATTENTION_INDEX,
     PAYMENTS,
+    Attention,
     Payment,
     Refund,
     decode_payment,
@@ -33,7 +34,6 @@ from services.orders.records.orders import (
     part_key,
 )
 from services.orders.rules.draft import PAYMENT_JOB
-from services.orders.rules.payment_rules import PAID_TWICE
 from services.shared.store.ids import now_ms
 from services.shared.store.owners import Service
 from services.shared.work import jobs
@@ -144,7 +144,7 @@ class LateEvents:
             stored = await OrderStore(self._store).read(order_id)
             assert stored is not None
             payment = stored.payments[attempt]
-            is_flagged = PAID_TWICE in stored.order.attention_codes and payment.state not in LIVE_STATES
+            is_flagged = Attention.PAID_TWICE in stored.order.attention and payment.state not in LIVE_STATES
             if is_flagged and not payment.flow.is_manual and await self._sandbox.refund_directly(payment.charge):
                 self.refunded_duplicates.add(payment.charge)
 

@@ -12,8 +12,8 @@ from msgspec.structs import replace
 import kvstore
 from kvstore.unstable import Job
 from services.orders.privacy import erasure
-from services.orders.privacy.erasure import ADDRESS_ERASED, FORGET_CUSTOMER_JOB
-from services.orders.records.orders import Order, address_key, decode_order, order_key
+from services.orders.privacy.erasure import FORGET_CUSTOMER_JOB
+from services.orders.records.orders import Attention, Order, address_key, decode_order, order_key
 from services.shared.problems import PROBLEMS
 from services.shared.store.ids import now_ms
 from services.shared.store.owners import Service
@@ -227,7 +227,7 @@ async def test_erasure_deadline_deletes_address_and_flags_open_order(paid_shop: 
     await run_erasure(paid_shop, by_ms=now_ms())
     assert not await has_address(paid_shop, order)
     details = await paid_shop.get(f"{path}/details", paid_shop.staff)
-    assert (details["needs_attention"], details["ship_to"]) == (ADDRESS_ERASED, None)
+    assert (details["needs_attention"], details["ship_to"]) == (Attention.ADDRESS_ERASED, None)
     error = await problem(
         await paid_shop.post(paid_shop.staff, f"{path}/shipments", parcel(1)), 409, "no_delivery_address"
     )

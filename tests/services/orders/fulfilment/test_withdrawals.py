@@ -125,7 +125,7 @@ def test_withdrawal_during_a_dispute_does_not_refund_twice() -> None:
     sale = cup_sale()
     sale.deliver(cup=1)
     sale.reconcile(disputed=3490)
-    assert (declare(sale), sale.full_order.refunds, sale.full_order.order.holds) == ("applied", {}, ("charged_back",))
+    assert (declare(sale), sale.full_order.refunds, sale.full_order.order.holds) == ("applied", {}, {"charged_back"})
 
 
 def test_a_late_withdrawal_is_recorded_and_left_to_staff() -> None:
@@ -174,7 +174,7 @@ def test_withdrawn_goods_returned_to_sender_are_not_reshipped(
     for number in sale.full_order.returns:
         sale.apply(fulfilment_rules.close_return, number, "refused at the door")
     sale.apply(fulfilment_rules.take_back, 1, parcel, "refused at the door")
-    assert sale.full_order.order.holds == holds
+    assert sale.full_order.order.holds == set(holds)
     sale.audit()
 
 

@@ -232,7 +232,7 @@ def lose_refunded_lamp(sale: Sale) -> Sale:
     sale.apply(fulfilment_rules.ship, LAMP, "Post", "P")
     sale.refund(None, RefundLine("lamp", 1, 0))
     sale.apply(fulfilment_rules.mark_lost, sale.full_order.order.shipments, None, "lost")
-    assert sale.full_order.order.holds == ("lost_after_refund",)
+    assert sale.full_order.order.holds == {"lost_after_refund"}
     return sale
 
 
@@ -252,7 +252,7 @@ def test_hold_for_lost_unit_ends_when_nothing_is_left_to_ship(sell: SaleFactory)
     recovered.deliver(lamp=1)
     lose_refunded_lamp(recovered).apply(fulfilment_rules.deliver, 2)
     lose_refunded_lamp(cancelled).apply(cancellation_rules.cancel, "lost")
-    assert recovered.full_order.order.holds == cancelled.full_order.order.holds == ()
+    assert recovered.full_order.order.holds == cancelled.full_order.order.holds == set()
 
 
 @pytest.mark.parametrize(("delay_refund", "granted"), [(0, 10_490), (300, 10_790), (800, 11_290), (1000, 11_290)])

@@ -12,6 +12,7 @@ from hypothesis.stateful import run_state_machine_as_test
 from services.contracts.orders import CaptureMode, LineItem, OrderAction
 from services.contracts.prices import Taxed
 from services.contracts.states import OrderState
+from services.orders.records.orders import Attention
 from services.orders.records.restores import Restore
 from services.orders.rules import fulfilment_rules, payment_rules, refund_rules
 from services.orders.rules.actions import build_overview
@@ -355,7 +356,7 @@ def test_order_stays_cancelling_if_its_refund_fails(rules: OrderRules) -> None:
     rules.cancel(0)
     rules.run_due_job(0, "declined", 0, lost=False, twice=False)
     assert rules.order.state is OrderState.CANCELLING
-    assert rules.order.needs_attention == refund_rules.REFUND_FAILED
+    assert rules.order.needs_attention == Attention.REFUND_FAILED
 
 
 def test_only_the_price_of_the_remaining_goods_is_captured(rules: OrderRules) -> None:
@@ -414,7 +415,7 @@ def test_refund_that_failed_during_dispute_can_be_retried_afterwards(
         rules.change_at_bank(4, event)
         rules.run_jobs()
         assert (rules.order.refunds, rules.order.refunded) == (1, 0)
-        assert refund_rules.REFUND_FAILED in rules.order.attention_codes
+        assert Attention.REFUND_FAILED in rules.order.attention
     actions = build_overview(rules.full_order(), rules.now_ms, Restore(), is_staff=True).actions
     assert [action.amount for action in actions if action.name is OrderAction.RETRY_REFUND] == [refunded]
     rules.retry(1)

@@ -231,7 +231,7 @@ async def test_refunds(story: OrderStory) -> None:
     await do(goods.ship, items(cup=1), "DHL", "1Z")
     await work(charged(TOTAL))
     await do(pay_out, 1, Payout.OUTSIDE, "cash")
-    await do(Draft.flag_for_review, "contended")
+    await do(Draft.add_attention_code, "contended")
     await do(Draft.clear_flags, "refund_failed")
     await do(Draft.clear_flags, "contended")
     story.check("refunds")

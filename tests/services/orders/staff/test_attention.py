@@ -9,10 +9,11 @@ import pytest
 
 import kvstore
 from services.admin.audit.run import audit
+from services.contracts.orders import HoldReason
 from services.contracts.states import OrderState
 from services.orders.order.order_store import OrderStore
-from services.orders.records.orders import Order, attention_key, order_key
-from services.orders.rules.draft import ATTENTION_CODES_MAX, Draft, FullOrder
+from services.orders.records.orders import ATTENTION_CODES_MAX, Attention, Order, attention_key, order_key
+from services.orders.rules.draft import Draft, FullOrder
 from tests.services.orders.staff.test_order_search import Search
 from tests.support.shop.shop import Person, Shop, problem
 
@@ -39,7 +40,7 @@ def draft_writes(draft: Draft) -> dict[bytes, bytes | None]:
 
 def test_duplicate_attention_codes_are_ignored(draft: Draft) -> None:
     for code in ("refund_failed", "void_refused", "refund_failed", "void_refused"):
-        draft.flag_for_review(code)
+        draft.add_attention_code(code)
     assert draft.order.attention_codes == ("refund_failed", "void_refused")
     assert draft.order.events == 2
     assert draft_writes(draft)[attention_key(12)] == b"refund_failed void_refused"
@@ -47,13 +48,13 @@ def test_duplicate_attention_codes_are_ignored(draft: Draft) -> None:
 
 def test_clearing_a_code_leaves_the_others(draft: Draft) -> None:
     for code in ("refund_failed", "void_refused", "late_capture"):
-        draft.flag_for_review(code)
+        draft.add_attention_code(code)
     draft.clear_flags("void_refused")
     assert draft.order.attention_codes == ("refund_failed", "late_capture")
     events = draft.order.events
     draft.clear_flags("void_refused", "contended")
     assert draft.order.events == events
-    draft.flag_for_review("void_refused")  # a cleared code can be set again
+    draft.add_attention_code("void_refused")  # a cleared code can be set again
     assert draft.order.attention_codes == ("refund_failed", "late_capture", "void_refused")
     after = Draft(full_order(draft.order), 3)
     after.clear_flags(*after.order.attention_codes)
@@ -61,20 +62,30 @@ def test_clearing_a_code_leaves_the_others(draft: Draft) -> None:
     assert draft_writes(after)[attention_key(12)] is None
 
 
+def test_codes_of_other_releases_keep_their_position(draft: Draft) -> None:
+    draft.set(needs_attention="refund_failed from_next_release paid_twice")
+    draft.hold(HoldReason.CHARGED_BACK)
+    draft.flag_for_review(Attention.DISPUTE_WON)
+    draft.clear_flags(Attention.PAID_TWICE)
+    assert draft.order.attention == {Attention.REFUND_FAILED, Attention.DISPUTE_WON}
+    assert draft.order.holds == {HoldReason.CHARGED_BACK}
+    assert draft_writes(draft)[attention_key(12)] == b"refund_failed from_next_release charged_back dispute_won"
+
+
 def test_oldest_codes_are_dropped_at_the_limit(draft: Draft) -> None:
     codes = [f"code_{number}" for number in range(ATTENTION_CODES_MAX + 3)]
     for code in codes:
-        draft.flag_for_review(code)
+        draft.add_attention_code(code)
     assert draft.order.attention_codes == tuple(codes[3:])
     for invalid_code in ("", "two codes"):
         with pytest.raises(AssertionError):
-            draft.flag_for_review(invalid_code)
+            draft.add_attention_code(invalid_code)
 
 
 async def flagged_order(shop: Shop, buyer: Person, *codes: str) -> int:
     order_id: int = (await (await shop.order(buyer, {"cup": 1})).json())["id"]
     for code in codes:
-        assert await OrderStore(shop.store).apply(order_id, lambda draft, code=code: draft.flag_for_review(code))  # type: ignore[misc]
+        assert await OrderStore(shop.store).apply(order_id, lambda draft, code=code: draft.add_attention_code(code))  # type: ignore[misc]
     return order_id
 
 
@@ -121,7 +132,7 @@ async def test_staff_can_view_search_and_clear_attention_codes(shop: Shop) -> No
     assert await details(two_codes) == ("refund_failed", ["refund_failed"])
     assert await search("attention_code=void_refused") == [one_code]
     assert await search("needs_attention=true") == [legacy, one_code, two_codes]
-    await OrderStore(shop.store).apply(two_codes, lambda draft: draft.flag_for_review("void_refused"))
+    await OrderStore(shop.store).apply(two_codes, lambda draft: draft.add_attention_code("void_refused"))
     assert await clear_codes("/void_refused", "k") == 200  # a replayed request does not clear a code that was set since
     assert await details(two_codes) == ("void_refused", ["refund_failed", "void_refused"])
     assert await clear_codes("/contended") == 200
