@@ -19,6 +19,7 @@ from services.contracts.shipping import tracking_link
 from services.contracts.states import ReturnState, ShipmentState
 from services.contracts.withdrawals import WithdrawalSource, WithdrawalState
 from services.orders.emails.seller import LegalInfo
+from services.orders.records.orders import Order, Payment, Return, Shipment
 from services.orders.rules.bodies import withdrawal_body
 from services.orders.rules.draft import FullOrder
 from services.orders.rules.notifications import CONFIRMATIONS, Notice, OrderEmail
@@ -112,7 +113,26 @@ def email_values(
     `link` is the order's URL, and `message` comes from the job. The returned `message` and withdrawal fields are still
     encrypted.
     """
-    order, quote, (kind, number, _) = full_order.order, full_order.order.quote, notice
+    order = full_order.order
+    kind = notice.kind
+    values = _summary_values(order, language, link)
+    if kind in CONFIRMATIONS:
+        values["address"] = _trusted_address(order, kind, ship_to, language)
+        values["has_terms"] = bool(legal.attachments)
+    if kind in (*CONFIRMATIONS, OrderEmail.RETURN):
+        seller = legal.invoicing.seller if legal.invoicing else None
+        values["seller"] = _format_address(seller.address, language) if seller else []
+        values["vat_id"] = seller.vat_id if seller else ""
+    if kind in (OrderEmail.RECEIVED, OrderEmail.PAYMENT_DUE, OrderEmail.PAY_AGAIN):
+        values["pay_by"] = _format_local_time(order.expires_ms, language, legal)
+    if kind in (OrderEmail.PAID, OrderEmail.INVOICE_REISSUED, OrderEmail.REFUNDED):
+        values["document_link"] = _document_link(full_order, notice.number, link)
+    values |= _specific_values(full_order, notice, language, legal, message)
+    return values
+
+
+def _summary_values(order: Order, language: str, link: str) -> dict[str, Any]:
+    """Return the values that every order email has."""
 
     def money(amount: int) -> str:
         return format_money(amount, order.currency, language)
@@ -120,16 +140,9 @@ def email_values(
     def percent(rate: int) -> str:
         return format_rate(rate).replace(".", numbers.get_decimal_symbol(_locale(language)))
 
-    def local_time(at_ms: int) -> str:
-        zone = shop_zone(legal.invoicing.time_zone if legal.invoicing else "UTC")
-        return _format_datetime(datetime.fromtimestamp(at_ms // 1000, zone), _locale(language))
-
-    def goods(items: Iterable[LineItem]) -> list[dict[str, Any]]:
-        names = {line.sku: line.name for line in order.lines}
-        return [{"name": names[item.sku], "quantity": item.quantity} for item in items]
-
+    quote = order.quote
     method = quote.shipping_method
-    values: dict[str, Any] = {
+    return {
         "number": order.number,
         "link": link,
         "lines": [
@@ -144,89 +157,147 @@ def email_values(
         "is_tax_included": quote.prices is PriceMode.GROSS,
         "total": money(order.total),
     }
-    if kind in CONFIRMATIONS:
-        # Omit an untrusted address, which would let an attacker send arbitrary text to any mailbox for free.
-        address = _format_address(ship_to, language)
-        is_harmless = kind is OrderEmail.PAID and not any(map(_LINK_PATTERN.search, address))
-        values["address"] = address if order.is_proved or is_harmless else []
-        values["has_terms"] = bool(legal.attachments)
-    if kind in (*CONFIRMATIONS, OrderEmail.RETURN):
-        seller = legal.invoicing.seller if legal.invoicing else None
-        values["seller"], values["vat_id"] = (
-            (_format_address(seller.address, language), seller.vat_id) if seller else ([], "")
-        )
-    if kind in (OrderEmail.RECEIVED, OrderEmail.PAYMENT_DUE, OrderEmail.PAY_AGAIN):
-        values["pay_by"] = local_time(order.expires_ms)
-    if kind in (OrderEmail.PAID, OrderEmail.INVOICE_REISSUED, OrderEmail.REFUNDED):
-        # The document is numbered asynchronously, so link to a page that looks it up on demand.
-        page, _, token = link.partition("?")
-        # A dashboard refund has no grant of its own, so use the newest.
-        grant = number and (full_order.refunds[number].grant or full_order.order.grants)
-        query = "&".join(filter(None, [f"refund={grant}" if grant else "", token]))
-        values["document_link"] = f"{page}/documents?{query}".removesuffix("?") if order.is_invoiced else ""
-    match kind:
+
+
+def _trusted_address(order: Order, kind: OrderEmail, ship_to: PostalAddress, language: str) -> list[str]:
+    """Return the address lines, or none if they would let an attacker send arbitrary text to any mailbox for free."""
+    address = _format_address(ship_to, language)
+    is_harmless = kind is OrderEmail.PAID and not any(map(_LINK_PATTERN.search, address))
+    return address if order.is_proved or is_harmless else []
+
+
+def _document_link(full_order: FullOrder, refund_number: int, link: str) -> str:
+    """Return the URL of a refund's credit note, or of the invoice if `refund_number` is 0."""
+    # The document is numbered asynchronously, so link to a page that looks it up on demand.
+    page, _, token = link.partition("?")
+    # A dashboard refund has no grant of its own, so use the newest.
+    grant = refund_number and (full_order.refunds[refund_number].grant or full_order.order.grants)
+    query = "&".join(filter(None, [f"refund={grant}" if grant else "", token]))
+    return f"{page}/documents?{query}".removesuffix("?") if full_order.order.is_invoiced else ""
+
+
+def _specific_values(
+    full_order: FullOrder, notice: Notice, language: str, legal: LegalInfo, message: str
+) -> dict[str, Any]:
+    """Return the values that describe the event which the email reports."""
+    order = full_order.order
+    match notice.kind:
         case OrderEmail.RECEIVED:
-            values["is_due_on_delivery"] = order.is_due_on_delivery
-            values["is_unreserved"] = order.is_unreserved
-            values["needs_confirmation"] = False  # still used by templates written for 2.0.0
+            return {
+                "is_due_on_delivery": order.is_due_on_delivery,
+                "is_unreserved": order.is_unreserved,
+                "needs_confirmation": False,  # still used by templates written for 2.0.0
+            }
         case OrderEmail.PAYMENT_DUE:
-            transfer = full_order.payments[number]
-            values["instructions"] = transfer.instructions
-            values["has_qr_code"] = transfer.provider == "bank_transfer" and bool(transfer_image_name())
-            values["is_unreserved"] = order.is_unreserved
+            return _transfer_values(order, full_order.payments[notice.number])
         case OrderEmail.SHIPPED:
-            parcel = full_order.shipments[number]
-            values |= {
-                "parcel": goods(parcel.lines or parcel.replacements),
-                "carrier": parcel.carrier,
-                "tracking": parcel.tracking,
-            }
-            values["tracking_link"] = tracking_link(parcel.carrier, parcel.tracking)
+            return _shipped_values(order, full_order.shipments[notice.number])
         case OrderEmail.PARCEL_FAILED:
-            parcel = full_order.shipments[number]
-            values["goods"] = goods(parcel.missing if notice.detail else parcel.goods or parcel.replacements)
-            values["came_back"] = parcel.state is ShipmentState.RETURNED_TO_SENDER
+            return _failed_parcel_values(order, full_order.shipments[notice.number], is_partial=bool(notice.detail))
         case OrderEmail.LINES_CANCELLED:
-            values["goods"] = goods(LineItem(line.sku, line.cancelled) for line in order.lines if line.cancelled)
-            values |= {"has_paid": order.captured > 0, "is_disputed": order.disputes.taken > 0, "message": message}
+            cancelled = (LineItem(line.sku, line.cancelled) for line in order.lines if line.cancelled)
+            return _cancellation_values(order, message) | {"goods": _goods(order, cancelled)}
         case OrderEmail.CANCELLED:
-            values |= {"has_paid": order.captured > 0, "is_disputed": order.disputes.taken > 0, "message": message}
-            was_authorised = any(
-                payment.authorised and payment.flow is not PaymentFlow.ON_DELIVERY
-                for payment in full_order.payments.values()
-            )
-            values["is_sold_out"] = order.is_unreserved and order.is_cancelled_by_shop and was_authorised
+            return _cancellation_values(order, message) | {"is_sold_out": _was_cancelled_as_sold_out(full_order)}
         case OrderEmail.EXPIRED:
-            values["has_paid"] = order.captured > 0
+            return {"has_paid": order.captured > 0}
         case OrderEmail.RETURN:
-            return_ = full_order.returns[number]
-            is_received = return_.state in (ReturnState.PARTIALLY_RECEIVED, ReturnState.RECEIVED)
-            values["goods"] = goods(return_.received if is_received else return_.awaited_lines)
-            values |= {"state": return_.state.value, "message": return_.note}
+            return _return_values(order, full_order.returns[notice.number])
         case OrderEmail.WITHDRAWAL:
-            withdrawal = order.withdrawals[number - 1]
-            # Order numbers are guessable, so knowing one must not be enough to send text to the customer.
-            is_trusted = order.is_proved and withdrawal.source is not WithdrawalSource.NUMBER
-            values |= {name: getattr(withdrawal, name) if is_trusted else "" for name in ("name", "email", "items")}
-            values |= {
-                "goods": goods(withdrawal_body(withdrawal, order).lines),
-                "received_at": local_time(withdrawal.received_ms),
-                "is_partial": bool(withdrawal.items),
-                "is_unconfirmed": withdrawal.state is WithdrawalState.UNCONFIRMED,
-            }
-            values["message"] = withdrawal.note if notice.detail else ""
+            return _withdrawal_values(order, notice, language, legal)
         case OrderEmail.REFUND_WITHDRAWN:
-            values |= {"amount": money(full_order.grants[number].amount), "message": full_order.grants[number].note}
+            grant = full_order.grants[notice.number]
+            return {"amount": format_money(grant.amount, order.currency, language), "message": grant.note}
         case OrderEmail.REFUNDED | OrderEmail.REFUND_FAILED:
-            refund = full_order.refunds[number]
-            values["amount"] = money(refund.amount)
-            values["is_credit"] = refund.to_credit or full_order.payments[refund.attempt].flow is PaymentFlow.ACCOUNT
-            if kind is OrderEmail.REFUNDED:
-                is_from_staff = refund.grant and full_order.grants[refund.grant].origin is GrantOrigin.STAFF
-                values["message"] = refund.reason if is_from_staff else ""
-            else:  # a refund issued in the provider's dashboard may not correspond to a debt
-                values["is_owed"] = order.outstanding >= refund.amount
+            return _refund_values(full_order, notice, language)
+        case _:
+            return {}
+
+
+def _transfer_values(order: Order, transfer: Payment) -> dict[str, Any]:
+    return {
+        "instructions": transfer.instructions,
+        "has_qr_code": transfer.provider == "bank_transfer" and bool(transfer_image_name()),
+        "is_unreserved": order.is_unreserved,
+    }
+
+
+def _shipped_values(order: Order, parcel: Shipment) -> dict[str, Any]:
+    return {
+        "parcel": _goods(order, parcel.lines or parcel.replacements),
+        "carrier": parcel.carrier,
+        "tracking": parcel.tracking,
+        "tracking_link": tracking_link(parcel.carrier, parcel.tracking),
+    }
+
+
+def _failed_parcel_values(order: Order, parcel: Shipment, *, is_partial: bool) -> dict[str, Any]:
+    return {
+        "goods": _goods(order, parcel.missing if is_partial else parcel.goods or parcel.replacements),
+        "came_back": parcel.state is ShipmentState.RETURNED_TO_SENDER,
+    }
+
+
+def _cancellation_values(order: Order, message: str) -> dict[str, Any]:
+    return {"has_paid": order.captured > 0, "is_disputed": order.disputes.taken > 0, "message": message}
+
+
+def _was_cancelled_as_sold_out(full_order: FullOrder) -> bool:
+    order = full_order.order
+    was_authorised = any(
+        payment.authorised and payment.flow is not PaymentFlow.ON_DELIVERY for payment in full_order.payments.values()
+    )
+    return order.is_unreserved and order.is_cancelled_by_shop and was_authorised
+
+
+def _return_values(order: Order, return_: Return) -> dict[str, Any]:
+    is_received = return_.state in (ReturnState.PARTIALLY_RECEIVED, ReturnState.RECEIVED)
+    return {
+        "goods": _goods(order, return_.received if is_received else return_.awaited_lines),
+        "state": return_.state.value,
+        "message": return_.note,
+    }
+
+
+def _withdrawal_values(order: Order, notice: Notice, language: str, legal: LegalInfo) -> dict[str, Any]:
+    withdrawal = order.withdrawals[notice.number - 1]
+    # Order numbers are guessable, so knowing one must not be enough to send text to the customer.
+    is_trusted = order.is_proved and withdrawal.source is not WithdrawalSource.NUMBER
+    return {
+        "name": withdrawal.name if is_trusted else "",
+        "email": withdrawal.email if is_trusted else "",
+        "items": withdrawal.items if is_trusted else "",
+        "goods": _goods(order, withdrawal_body(withdrawal, order).lines),
+        "received_at": _format_local_time(withdrawal.received_ms, language, legal),
+        "is_partial": bool(withdrawal.items),
+        "is_unconfirmed": withdrawal.state is WithdrawalState.UNCONFIRMED,
+        "message": withdrawal.note if notice.detail else "",
+    }
+
+
+def _refund_values(full_order: FullOrder, notice: Notice, language: str) -> dict[str, Any]:
+    order = full_order.order
+    refund = full_order.refunds[notice.number]
+    values: dict[str, Any] = {
+        "amount": format_money(refund.amount, order.currency, language),
+        "is_credit": refund.to_credit or full_order.payments[refund.attempt].flow is PaymentFlow.ACCOUNT,
+    }
+    if notice.kind is OrderEmail.REFUNDED:
+        is_from_staff = refund.grant and full_order.grants[refund.grant].origin is GrantOrigin.STAFF
+        values["message"] = refund.reason if is_from_staff else ""
+    else:  # a refund issued in the provider's dashboard may not correspond to a debt
+        values["is_owed"] = order.outstanding >= refund.amount
     return values
+
+
+def _goods(order: Order, items: Iterable[LineItem]) -> list[dict[str, Any]]:
+    names = {line.sku: line.name for line in order.lines}
+    return [{"name": names[item.sku], "quantity": item.quantity} for item in items]
+
+
+def _format_local_time(at_ms: int, language: str, legal: LegalInfo) -> str:
+    zone = shop_zone(legal.invoicing.time_zone if legal.invoicing else "UTC")
+    return _format_datetime(datetime.fromtimestamp(at_ms // 1000, zone), _locale(language))
 
 
 def _format_datetime(moment: datetime, locale: Locale) -> str:
