@@ -48,6 +48,11 @@ def pending_steps(snapshot: OrderWithParts) -> Iterator[Turn]:
             yield Turn(Step.SHIP if snapshot.has_address else Step.GIVE_ADDRESS)
     if order.is_due_on_delivery:
         yield Turn(Step.COLLECT_CASH)
+    if snapshot.shipments or snapshot.returns or snapshot.refunds or snapshot.grants:
+        yield from _after_sale_steps(snapshot)
+
+
+def _after_sale_steps(snapshot: OrderWithParts) -> Iterator[Turn]:
     for number, shipment in snapshot.shipments.items():
         if shipment.state is ShipmentState.SHIPPED and not shipment.replacements:
             yield Turn(Step.DELIVER, number)

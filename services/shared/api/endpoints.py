@@ -56,6 +56,7 @@ log = structlog.get_logger("services")
 
 Handler = Callable[..., Awaitable[web.StreamResponse | Response]]
 H = TypeVar("H", bound=Handler)
+_RequestHandler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 # Maps each status code to its body type: a struct, a tuple of alternative structs, a `Media`, or None for no body.
 Responses = dict[int, Any]
 # Verifies a guest token, and returns the guest and the id of their order. Raises `Problem`.
@@ -372,38 +373,22 @@ class Api:
                 self._limit.refund(charged_client)
             raise
 
-    def _build_handler(self, bound: BoundEndpoint) -> Callable[[web.Request], Awaitable[web.StreamResponse]]:
+    def _build_handler(self, bound: BoundEndpoint) -> _RequestHandler:
         """Build the aiohttp handler, precomputing everything that does not depend on the request."""
         endpoint, handler = bound.endpoint, bound.handler
         path_readers = [
             (name, _path_reader(name, param_type, creates=endpoint.creates))
             for name, param_type in endpoint.parameters.items()
         ]
-        read_query = _query_reader(endpoint.query) if endpoint.query is not None else None
         body_reader = BodyReader(endpoint.body) if endpoint.body is not None else None
         uploads = UploadReader(endpoint.upload) if endpoint.upload is not None else None
-        all_problems = endpoint.all_problems
+        parse_input = _input_parser(endpoint, body_reader, uploads)
         allowance, requires_if_match = self._allowance, endpoint.condition is Condition.REQUIRED
         is_write, has_condition = endpoint.method != "GET", endpoint.condition is not Condition.NONE
         uses_quota = allowance is not None and endpoint.method not in ("GET", "DELETE")
         target, admission = _audit_target(endpoint.path), self._admission
         stage = admission.stage_of(endpoint) if admission is not None else Stage.PAGE
         is_limited = stage.is_rate_limited and not endpoint.signed
-
-        async def parse_input(request: web.Request, raw_body: bytes, arguments: dict[str, Any]) -> RequestBody | None:
-            """Validate the query and body and add them to `arguments`. Return the JSON body, if any."""
-            if read_query is not None:
-                arguments["query"] = read_query(request)
-            elif request.query_string:
-                raise _unknown_parameters(request)
-            body = None
-            if body_reader is not None:
-                body = arguments["body"] = body_reader.decode(raw_body)
-            elif uploads is not None:
-                arguments["body"] = await uploads.read(request)
-            elif request.can_read_body and not endpoint.signed:
-                raise Problem("malformed_request", "This endpoint does not accept a request body")
-            return body
 
         async def dispatch(request: web.Request) -> web.StreamResponse:
             call = Call(request, allowance)
@@ -444,6 +429,13 @@ class Api:
                 call.charge_bytes(len(result.body))
             return command_response(result)
 
+        handle = self._wrap_dispatch(endpoint, dispatch)
+        return handle if uploads is None else uploads.wrap(handle)
+
+    def _wrap_dispatch(self, endpoint: Endpoint, dispatch: _RequestHandler) -> _RequestHandler:
+        """Wrap `dispatch` to decrypt its responses, log undeclared problems and count rejected signed requests."""
+        all_problems = endpoint.all_problems
+
         async def handle(request: web.Request) -> web.StreamResponse:
             try:
                 response = await dispatch(request)
@@ -458,7 +450,7 @@ class Api:
                     self._count_auth_failure(request)
                 raise
 
-        return handle if uploads is None else uploads.wrap(handle)
+        return handle
 
     async def _authenticate(self, request: web.Request, endpoint: Endpoint) -> Caller | None:
         if endpoint.access is not Access.ANYONE or (endpoint.reads_token and AUTHORIZATION in request.headers):
@@ -546,6 +538,29 @@ class Api:
         """Count an invalid token or signature against the IP address's rate limit. Raises `Problem`."""
         if self._limit is not None:
             self._limit.take(client_bucket(request))
+
+
+def _input_parser(
+    endpoint: Endpoint, body_reader: BodyReader[RequestBody] | None, uploads: UploadReader | None
+) -> Callable[[web.Request, bytes, dict[str, Any]], Awaitable[RequestBody | None]]:
+    read_query = _query_reader(endpoint.query) if endpoint.query is not None else None
+
+    async def parse_input(request: web.Request, raw_body: bytes, arguments: dict[str, Any]) -> RequestBody | None:
+        """Validate the query and body and add them to `arguments`. Return the JSON body, if any."""
+        if read_query is not None:
+            arguments["query"] = read_query(request)
+        elif request.query_string:
+            raise _unknown_parameters(request)
+        body = None
+        if body_reader is not None:
+            body = arguments["body"] = body_reader.decode(raw_body)
+        elif uploads is not None:
+            arguments["body"] = await uploads.read(request)
+        elif request.can_read_body and not endpoint.signed:
+            raise Problem("malformed_request", "This endpoint does not accept a request body")
+        return body
+
+    return parse_input
 
 
 def bearer_token(request: web.Request) -> str:
