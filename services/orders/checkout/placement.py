@@ -1,5 +1,8 @@
 """Places an order in one transaction, which is one round trip to the store.
 
+`OrderPlacement._prepare` builds it in four steps: load, price, check, and build the transaction. If a comparison fails,
+`IdempotentRequest.run` calls it again. Attempts share no state.
+
 The transaction commits only if these conditions hold (its *comparisons*):
 
 - the idempotency key and the order id are unused;
@@ -30,6 +33,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
+from functools import partial
 from typing import Annotated, Any, ClassVar, Final
 
 from msgspec import UNSET, Meta, Struct, UnsetType
@@ -184,9 +188,51 @@ class RequestedLines(Struct, frozen=True):
     lines: Sequence[OrderLineInput | CartLine]
     cart: StoredCart | None = None
 
+    @property
+    def skus(self) -> list[str]:
+        return sorted({line.sku for line in self.lines})
+
     def pointer(self, position: int, field: str) -> str:
         """Return the JSON pointer for an error in the line at `position`."""
         return "/cart_id" if self.cart is not None else f"/lines/{position}/{field}"
+
+
+class _Request(Struct, frozen=True, kw_only=True):
+    """A validated request, which is the same in every attempt."""
+
+    body: OrderInput
+    buyer: Shopper
+    is_staff: bool
+    ship_to: ShipTo | None
+    is_proved: bool  # see `Order.is_proved`
+    block_keys: list[bytes]  # one of these exists if the customer is blocked
+    cached_terms: Terms
+
+
+class _Loaded(Struct, frozen=True):
+    """The records that an attempt prices, and that its transaction compares."""
+
+    requested: RequestedLines
+    products: list[StoredItem]  # sorted by SKU, like the order's lines
+    terms: Terms
+
+
+class _Checked(Struct, frozen=True):
+    """An order after the checks, and what its transaction must enforce so that their results still hold."""
+
+    order: Order
+    comparisons: list[kvstore.Compare]
+    reservation_limits: dict[bytes, int]  # the maximum of each counter, by key
+
+
+class _InsufficientStock(Problem):
+    """`units` are the whole order's quantities by SKU, because the store reports only the first shortage."""
+
+    def __init__(self, line: OrderLine, requested: RequestedLines, units: Mapping[str, int]) -> None:
+        detail = f"Not enough stock of {{}}: {line.quantity} requested"
+        problem = _line_problem("insufficient_stock", detail, {line.sku}, requested, "quantity")
+        super().__init__(problem.code, problem.detail, errors=problem.errors)
+        self.units = units
 
 
 class OrderPlacement:
@@ -221,80 +267,54 @@ class OrderPlacement:
         `unknown_product`, `product_unavailable`, `product_changed`, `too_many_pieces`, `unpaid_limit`,
         `insufficient_stock`, `mixed_currencies`, `total_too_large`, `total_changed`, `idempotency_key_reused`,
         `contended`, `invalid_token`, `unusable_value`, and those of `Pricing.terms` and `Terms.price`."""
+        request = await self._validate(body, buyer, caller)
+        try:
+            with suppress(ReservationLimitExceeded):
+                prepare = partial(self._prepare, request, may_reserve=True)
+                return await command.run(self._store, prepare, self._original_response)
+            # Unpaid orders already hold too much of the stock, so accept this one without reserving any.
+            prepare = partial(self._prepare, request, may_reserve=False)
+            return await command.run(self._store, prepare, self._original_response)
+        except _InsufficientStock as problem:
+            await alert_if_reserved(self._store, problem.units)
+            raise
+
+    async def _prepare(
+        self, request: _Request, conflict_reads: Sequence[kvstore.RangeResult], *, may_reserve: bool
+    ) -> Attempt:
+        """Build one attempt. After a failed comparison, `conflict_reads` contains the read of the erasure marker."""
+        after_conflict = bool(conflict_reads)
+        if after_conflict and conflict_reads[0].records:
+            raise session_ended()
+        try:
+            loaded = await (self._load_current(request) if after_conflict else self._load_cached(request))
+            order, payment = self._price(request, loaded)
+        except Problem:
+            if after_conflict:
+                raise
+            loaded = await self._load_current(request)  # never reject an order because of a stale cache
+            order, payment = self._price(request, loaded)
+        checked = await self._check(
+            request, loaded, order, payment, after_conflict=after_conflict, may_reserve=may_reserve
+        )
+        return await self._build_transaction(request, loaded, checked, payment)
+
+    async def _validate(self, body: OrderInput, buyer: Shopper, caller: Caller | None) -> _Request:
         if (body.lines is UNSET) is (body.cart_id is UNSET):
             raise field_problem("", "invalid_value", "Send either lines or a cart_id")
         if body.cart_id is UNSET and body.cart_version is not UNSET:
             raise field_problem("/cart_version", "invalid_value", "cart_version requires cart_id")
-        contact_details = _build_ship_to(body)
-        is_verified = not self._has_emails or uses_verified_email(caller, contact_details)
-        is_first_attempt, try_reserving, user_id = True, True, buyer.user_id
-        terms = await self._pricing.terms(body.coupon or "", buyer, may_be_stale=True)
-        products: list[StoredItem] = []
-        requested_units: dict[str, int] = {}
-        block_marker_keys = await block_keys(self._store, contact_details, "" if caller is None else caller.mailbox)
-
-        async def prepare(ranges: Sequence[kvstore.RangeResult]) -> Attempt:
-            # `ranges` is empty on the first attempt. After a failed comparison it contains the read of `erased_key`.
-            # Unless the account was erased, something else changed, so reload the products and terms.
-            nonlocal is_first_attempt, products, body, terms, requested_units
-            if ranges and ranges[0].records:
-                raise session_ended()
-            if ranges:
-                await self._catalogue.load([stored.item.sku for stored in products])
-                terms = await self._pricing.read(terms.code, user_id)
-            requested = await self._requested_lines(body, user_id)
-            may_be_stale = is_first_attempt
-            is_first_attempt = False
-            try:
-                products, order, payment = await self._price(body, requested, user_id, terms, is_verified)
-            except Problem as problem:
-                if not may_be_stale:
-                    raise
-                # The cached products and terms may be stale, so reload them and retry.
-                terms = await self._pricing.read(terms.code, user_id)
-                self._catalogue.forget(line.sku for line in requested.lines)
-                if problem.code == "unknown_product" and body.lines is not UNSET:
-                    lines = await self._with_canonical_skus(body.lines)
-                    requested = RequestedLines(lines)
-                    body = replace(body, lines=lines)
-                products, order, payment = await self._price(body, requested, user_id, terms, is_verified)
-            conditions: list[kvstore.Compare] = []
-            if caller is not None and caller.is_staff and (order.quote.coupon or not order.total):
-                order = order.with_attention_code(Attention.OWN_ORDER)  # staff can create coupons and set prices
-            if ranges and any(await self._store.get_many(block_marker_keys)):
-                order = order.with_attention_code(HoldReason.CUSTOMER_BLOCKED)
-            else:
-                conditions += map(kvstore.absent, block_marker_keys)
-            if sku_limits := {
-                stored.item.sku: stored.item.customer_limit for stored in products if stored.item.customer_limit
-            }:
-                conditions.append(await self._customer_limits.check(order, sku_limits))
-            flow = None if payment is None else payment.flow
-            limits = await reservation_limits(self._store, order, flow) if try_reserving else None
-            requested_units = order.units
-            if limits is None:
-                order = replace(order, reservation=None, is_unreserved=True, stock=StockHeld.NONE)
-            ship_to = b"" if contact_details is None else await self._personal.encode(contact_details, SHOP)
-            if payment is not None and buyer.network:
-                payment = replace(payment, network=buyer.network)
-            order = await upgrade_order(self._store, order)
-            # Keep plaintext metadata for the response, which saves a read. The response body is never stored.
-            encrypted_order = (
-                with_metadata(await self._personal.shop_key(), order, order.metadata) if order.metadata else order
-            )
-            writes = new_order_writes(encrypted_order, ship_to, payment, limits)
-            if order.reservation is Reservation.LONG or (order.reservation and payment is None):
-                writes += [kvstore.Add(reserved_key(sku), units) for sku, units in order.units.items()]
-            return self._build_attempt(writes, requested, products, order, conditions, terms, limits or {})
-
-        try:
-            with suppress(ReservationLimitExceeded):
-                return await command.run(self._store, prepare, self._original_response)
-            try_reserving = False
-            return await command.run(self._store, prepare, self._original_response)
-        except Problem as problem:
-            await alert_if_reserved(self._store, requested_units if problem.code == "insufficient_stock" else {})
-            raise
+        ship_to = _build_ship_to(body)
+        return _Request(
+            body=body,
+            buyer=buyer,
+            is_staff=caller is not None and caller.is_staff,
+            ship_to=ship_to,
+            is_proved=not self._has_emails or uses_verified_email(caller, ship_to),
+            # This also counts a wrong coupon code against the buyer's limit, so it runs only once.
+            cached_terms=await self._pricing.terms(body.coupon or "", buyer, may_be_stale=True),
+            block_keys=await block_keys(self._store, ship_to, "" if caller is None else caller.mailbox),
+        )
 
     async def _original_response(self, order_id: int, expires_ms: int) -> bytes:
         """Rebuild the original response body for a retried request."""
@@ -302,7 +322,27 @@ class OrderPlacement:
         assert record is not None, "expected an order for the idempotency record"
         return placed_body(decode_order(record.value), expires_ms)
 
+    # --- 1. load ------------------------------------------------------------------------------------------------------
+
+    async def _load_cached(self, request: _Request) -> _Loaded:
+        """Read the cart, if any, and only those products that are not cached."""
+        requested = await self._requested_lines(request.body, request.buyer.user_id)
+        if uncached_skus := [sku for sku in requested.skus if self._catalogue.cached(sku) is None]:
+            await self._catalogue.load(uncached_skus)
+        return _Loaded(requested, self._cached_products(requested), request.cached_terms)
+
+    async def _load_current(self, request: _Request) -> _Loaded:
+        """Read everything from the store, which also refreshes the caches."""
+        body = request.body
+        if body.lines is not UNSET:
+            body = replace(body, lines=await self._with_canonical_skus(body.lines))
+        requested = await self._requested_lines(body, request.buyer.user_id)
+        terms = await self._pricing.read(request.cached_terms.code, request.buyer.user_id)
+        await self._catalogue.load(requested.skus)
+        return _Loaded(requested, self._cached_products(requested), terms)
+
     async def _with_canonical_skus(self, lines: tuple[OrderLineInput, ...]) -> tuple[OrderLineInput, ...]:
+        """Correct the letter case of SKUs, such as `MUG` for `mug`."""
         skus = await self._catalogue.canonical_skus([line.sku for line in lines])
         return tuple(replace(line, sku=sku) for line, sku in zip(lines, skus, strict=True))
 
@@ -321,27 +361,21 @@ class OrderPlacement:
             raise field_problem("/cart_id", "cart_empty", "Add an item to the cart first", problem="cart_empty")
         return RequestedLines(cart.lines, stored)
 
-    async def _load(self, skus: list[str], requested: RequestedLines) -> list[StoredItem]:
-        await self._catalogue.load([sku for sku in skus if self._catalogue.cached(sku) is None])
+    def _cached_products(self, requested: RequestedLines) -> list[StoredItem]:
+        skus = requested.skus
         products = [stored for sku in skus if (stored := self._catalogue.cached(sku)) is not None]
         if len(products) < len(skus):
             unknown_skus = set(skus) - {stored.item.sku for stored in products}
             raise _line_problem("unknown_product", "Product {} does not exist", unknown_skus, requested)
         return products
 
-    async def _price(
-        self, body: OrderInput, requested: RequestedLines, user_id: int, terms: Terms, is_verified: bool
-    ) -> tuple[list[StoredItem], Order, Payment | None]:
-        quantities: dict[str, int] = {}
-        for line in requested.lines:
-            quantities[line.sku] = quantities.get(line.sku, 0) + line.quantity
-        skus = sorted(quantities)
-        products = list(filter(None, map(self._catalogue.cached, skus)))
-        if len(products) < len(skus):
-            products = await self._load(skus, requested)
-        _check_for_sale(products, requested)
-        country = "" if body.ship_to is UNSET else destination_country(body.ship_to)
-        order = self._build_order(products, quantities, user_id, requested, terms, country, body.shipping_method or "")
+    # --- 2. price -----------------------------------------------------------------------------------------------------
+
+    def _price(self, request: _Request, loaded: _Loaded) -> tuple[Order, Payment | None]:
+        """Return the order at the total that the customer expects, and its payment if the request includes one."""
+        body = request.body
+        _check_for_sale(loaded.products, loaded.requested)
+        order = self._build_order(request, loaded)
         if order.quote.is_pickup and body.shipping_method is UNSET:
             detail = "These items are pickup only: send shipping_method if the customer agrees"
             raise field_problem("/shipping_method", "no_shipping_rate", detail, problem="no_shipping_rate")
@@ -351,29 +385,25 @@ class OrderPlacement:
             raise _total_changed(order, "expected_total")
         if body.expected_currency not in (UNSET, order.currency):
             raise _total_changed(order, "expected_currency")
-        choice, is_mailed = body.payment, self._has_emails and body.contact is not UNSET
+        choice = body.payment
         if choice is UNSET or not order.total:
-            reservation = Reservation.PAYING if order.total else None
-            return products, replace(order, is_mailed=is_mailed, is_proved=is_verified, reservation=reservation), None
+            return replace(order, reservation=Reservation.PAYING if order.total else None), None
         method = self._methods.select(choice.provider, choice.token, choice.capture, choice.return_url, "/payment")
-        order = replace(order, is_mailed=is_mailed, is_proved=is_verified, reservation=reservation_for(method.flow))
+        order = replace(order, reservation=reservation_for(method.flow))
         payment = new_payment(order, order.created_ms, method, choice.token, choice.capture, choice.return_url or "")
-        return products, order, payment
+        if request.buyer.network:
+            payment = replace(payment, network=request.buyer.network)
+        return order, payment
 
-    def _build_order(
-        self,
-        products: Sequence[StoredItem],
-        quantities: dict[str, int],
-        user_id: int,
-        requested: RequestedLines,
-        terms: Terms,
-        country: str,
-        method_id: str,
-    ) -> Order:
+    def _goods(self, loaded: _Loaded, currency: str) -> list[tuple[Item, int]]:
+        """Return each product with its total quantity. Raises `Problem`: `mixed_currencies`, `too_many_pieces`."""
+        requested = loaded.requested
         cart = requested.cart
-        currency = products[0].item.currency if cart is None else cart.cart.currency
+        quantities: dict[str, int] = {}
+        for line in requested.lines:
+            quantities[line.sku] = quantities.get(line.sku, 0) + line.quantity
         goods: list[tuple[Item, int]] = []
-        for stored in products:
+        for stored in loaded.products:
             product = stored.item
             if product.currency != currency:
                 detail = f"The order is in {currency}, but {product.sku} is sold in {product.currency}"
@@ -384,8 +414,18 @@ class OrderPlacement:
                 detail = f"An order can contain at most {limit} units of {{}}"
                 raise _line_problem("too_many_pieces", detail, {product.sku}, requested, "quantity")
             goods.append((product, quantity))
+        return goods
+
+    def _build_order(self, request: _Request, loaded: _Loaded) -> Order:
+        body = request.body
+        user_id = request.buyer.user_id
+        terms = loaded.terms
+        cart = loaded.requested.cart
+        currency = loaded.products[0].item.currency if cart is None else cart.cart.currency
+        country = "" if body.ship_to is UNSET else destination_country(body.ship_to)
+        goods = self._goods(loaded, currency)
         now = now_ms()
-        priced = terms.price(goods, country, now, method_id, has_account=not is_guest(user_id))
+        priced = terms.price(goods, country, now, body.shipping_method or "", has_account=not is_guest(user_id))
         total = priced.total
         lines = [
             OrderLine(
@@ -404,7 +444,8 @@ class OrderPlacement:
         ]
         if total > TOTAL_MAX or priced.quote.subtotal > TOTAL_MAX:
             raise Problem("total_too_large", f"The order total cannot exceed {TOTAL_MAX} minor units")
-        order_id, trace = self._ids.next(), tracing.sampled_traceparent()
+        order_id = self._ids.next()
+        trace = tracing.sampled_traceparent()
         if trace:
             tracing.set_attribute("order.id", order_id)
         return Order(
@@ -426,48 +467,103 @@ class OrderPlacement:
             coupon_limit=terms.offer.coupon.customer_limit if terms.offer else 0,
             coupon_max=terms.offer.coupon.limit if terms.offer else 0,
             is_invoiced=terms.tables.is_invoicing,
+            is_mailed=self._has_emails and body.contact is not UNSET,
+            is_proved=request.is_proved,
         )
 
-    def _build_attempt(
-        self,
-        writes: list[kvstore.Operation],
-        requested: RequestedLines,
-        products: Sequence[StoredItem],
-        order: Order,
-        conditions: Sequence[kvstore.Compare],
-        terms: Terms,
-        limits: Mapping[bytes, int],
-    ) -> Attempt:
-        erased = erased_key(Service.ORDERS, order.user_id)
-        compare = [kvstore.absent(order_key(order.id)), kvstore.absent(erased), terms.tables.unchanged, *conditions]
-        compare += [stored.unchanged for stored in products]
-        success: list[kvstore.Operation] = [
-            kvstore.Add(stored.on_hand_key, 0, line.quantity)
-            if order.is_unreserved
-            else kvstore.Add(stored.on_hand_key, -line.quantity, 0)
-            for stored, line in zip(products, order.lines, strict=True)
-            if line.is_counted
-        ]
-        if terms.offer is not None and not order.is_unreserved:
-            success += redeem_coupon(order, terms.offer.coupon.limit)
-        success += writes
-        if requested.cart is not None:
-            compare.append(requested.cart.unchanged)
-            success += cart_operations(mark_ordered(requested.cart, order.id))
+    # --- 3. check -----------------------------------------------------------------------------------------------------
 
-        def to_problem(error: kvstore.Refused) -> Problem:
-            if error.code != "out_of_range":
-                raise error
-            if isinstance(add := success[error.operation[0]], kvstore.Add) and add.key in limits:
-                raise ReservationLimitExceeded
-            tracked_lines = [line for line in order.lines if line.is_counted]
-            if (position := error.operation[0]) >= len(tracked_lines):
-                return coupon_exhausted(by_customer=position > len(tracked_lines))
-            return _insufficient_stock(tracked_lines[position], requested)
+    async def _check(
+        self,
+        request: _Request,
+        loaded: _Loaded,
+        order: Order,
+        payment: Payment | None,
+        *,
+        after_conflict: bool,
+        may_reserve: bool,
+    ) -> _Checked:
+        """Apply the rules against abuse, which may flag the order, reject it, or leave it without a reservation."""
+        comparisons: list[kvstore.Compare] = []
+        if request.is_staff and (order.quote.coupon or not order.total):
+            order = order.with_attention_code(Attention.OWN_ORDER)  # staff can create coupons and set prices
+
+        # Few customers are blocked, so the markers are read only after a comparison has failed.
+        if after_conflict and any(await self._store.get_many(request.block_keys)):
+            order = order.with_attention_code(HoldReason.CUSTOMER_BLOCKED)
+        else:
+            comparisons += map(kvstore.absent, request.block_keys)
+
+        items = [stored.item for stored in loaded.products]
+        if customer_limits := {item.sku: item.customer_limit for item in items if item.customer_limit}:
+            comparisons.append(await self._customer_limits.check(order, customer_limits))
+
+        flow = None if payment is None else payment.flow
+        limits = await reservation_limits(self._store, order, flow) if may_reserve else None
+        if limits is None:
+            order = replace(order, reservation=None, is_unreserved=True, stock=StockHeld.NONE)
+        return _Checked(order, comparisons, limits or {})
+
+    # --- 4. build the transaction -------------------------------------------------------------------------------------
+
+    async def _build_transaction(
+        self, request: _Request, loaded: _Loaded, checked: _Checked, payment: Payment | None
+    ) -> Attempt:
+        order = await upgrade_order(self._store, checked.order)
+        erasure_marker = erased_key(Service.ORDERS, order.user_id)
+        compare = [
+            kvstore.absent(order_key(order.id)),
+            kvstore.absent(erasure_marker),
+            loaded.terms.tables.unchanged,
+            *checked.comparisons,
+            *[stored.unchanged for stored in loaded.products],
+        ]
+
+        # `_explain_refusal` relies on the stock coming first, and the coupon second.
+        writes = _take_stock(order, loaded.products)
+        if loaded.terms.offer is not None and not order.is_unreserved:
+            writes += redeem_coupon(order, loaded.terms.offer.coupon.limit)
+        ship_to = b"" if request.ship_to is None else await self._personal.encode(request.ship_to, SHOP)
+        # `order` keeps the plaintext metadata for the response, whose body is never stored.
+        encrypted = with_metadata(await self._personal.shop_key(), order, order.metadata) if order.metadata else order
+        writes += new_order_writes(encrypted, ship_to, payment, checked.reservation_limits)
+        if order.reservation is Reservation.LONG or (order.reservation and payment is None):
+            writes += [kvstore.Add(reserved_key(sku), units) for sku, units in order.units.items()]
+
+        if (cart := loaded.requested.cart) is not None:
+            compare.append(cart.unchanged)
+            writes += cart_operations(mark_ordered(cart, order.id))
 
         body = placed_body(order, order.expires_ms)
         response = Response(201, body, f"/v1/orders/{order.id}", body_arguments=(order.id, order.expires_ms))
-        return Attempt(response, compare, success, [kvstore.Range(erased)], to_problem)
+        on_refused = partial(_explain_refusal, writes, loaded.requested, checked)
+        return Attempt(response, compare, writes, reads=[kvstore.Range(erasure_marker)], on_refused=on_refused)
+
+
+def _take_stock(order: Order, products: Sequence[StoredItem]) -> list[kvstore.Operation]:
+    """Return an `Add` for each stock-tracked line. For an unreserved order, it only checks that the units exist."""
+    return [
+        kvstore.Add(stored.on_hand_key, 0, min=line.quantity)
+        if order.is_unreserved
+        else kvstore.Add(stored.on_hand_key, -line.quantity, min=0)
+        for stored, line in zip(products, order.lines, strict=True)
+        if line.is_counted
+    ]
+
+
+def _explain_refusal(
+    writes: Sequence[kvstore.Operation], requested: RequestedLines, checked: _Checked, error: kvstore.Refused
+) -> Problem:
+    """Return the problem for the `Add` that exceeded its bound. Raises `ReservationLimitExceeded`, or other errors."""
+    if error.code != "out_of_range":
+        raise error
+    position = error.operation[0]
+    if isinstance(add := writes[position], kvstore.Add) and add.key in checked.reservation_limits:
+        raise ReservationLimitExceeded
+    tracked_lines = [line for line in checked.order.lines if line.is_counted]
+    if position < len(tracked_lines):
+        return _InsufficientStock(tracked_lines[position], requested, checked.order.units)
+    return coupon_exhausted(by_customer=position > len(tracked_lines))
 
 
 def _build_ship_to(body: OrderInput) -> ShipTo | None:
@@ -517,8 +613,3 @@ def _line_problem(code: str, detail: str, skus: set[str], requested: RequestedLi
             if line.sku in skus
         ),
     )
-
-
-def _insufficient_stock(line: OrderLine, requested: RequestedLines) -> Problem:
-    detail = f"Not enough stock of {{}}: {line.quantity} requested"
-    return _line_problem("insufficient_stock", detail, {line.sku}, requested, "quantity")
