@@ -177,11 +177,7 @@ def read_backup(file: BinaryIO, trusted: Sequence[WriteKey] = ()) -> Iterator[Ch
     """
     sha = hashlib.sha256()
     magic = file.readline(_MAGIC_BYTES_MAX)
-    format = _parse_magic(magic)
-    if not format:
-        raise Refused("this file is not a kvstore backup, or its first line is damaged", code="backup_damaged")
-    if not _OLDEST_FORMAT <= format <= FORMAT:
-        raise _unknown_format_error(file, format, len(magic))
+    format = _supported_format(file, magic)
     sha.update(magic)
     offset = len(magic)
     hasher = PagedHash()
@@ -221,6 +217,16 @@ def read_backup(file: BinaryIO, trusted: Sequence[WriteKey] = ()) -> Iterator[Ch
         sha.update(frame)
         sha.update(body)
         offset += len(frame) + len(body)
+
+
+def _supported_format(file: BinaryIO, magic: bytes) -> int:
+    """Return the format that the file's first line names. Raises `Refused` unless this release can read it."""
+    format = _parse_magic(magic)
+    if not format:
+        raise Refused("this file is not a kvstore backup, or its first line is damaged", code="backup_damaged")
+    if not _OLDEST_FORMAT <= format <= FORMAT:
+        raise _unknown_format_error(file, format, len(magic))
+    return format
 
 
 def _parse_magic(magic: bytes) -> int:

@@ -89,14 +89,7 @@ def check_read(request: model.Read, size_bytes: int) -> None:
             raise Refused("limit must not be negative", code="invalid_request")
         return
     if isinstance(request, model.Digest):
-        _check_range(request.start, request.end, ())
-        if not 0 < request.limit <= model.DIGEST_RECORDS_MAX or not 0 < request.revision <= INT64_MAX:
-            raise Refused(
-                f"a digest requires a revision and a limit of 1 to {model.DIGEST_RECORDS_MAX} records",
-                code="invalid_request",
-            )
-        if not 0 < request.limit_bytes <= model.DIGEST_BYTES_MAX:
-            raise Refused(f"a digest's limit_bytes must be from 1 to {model.DIGEST_BYTES_MAX}", code="invalid_request")
+        _check_digest(request)
         return
     if isinstance(request, model.CountSizes):
         _check_range(request.start, request.end, ())
@@ -104,27 +97,44 @@ def check_read(request: model.Read, size_bytes: int) -> None:
             raise Refused("prefix_bytes must be between 0 and the length of the start key", code="invalid_request")
         return
     if isinstance(request, model.Export):
-        if min(request.export, request.page, request.limit) < 0 or request.limit > model.EXPORT_RECORDS_MAX:
-            raise Refused(
-                f"export, page and limit must not be negative, and limit must not exceed {model.EXPORT_RECORDS_MAX}",
-                code="invalid_request",
-            )
-        if request.page and not request.export:
-            raise Refused("a new export must start at page 0", code="invalid_request")
+        _check_export(request)
         return
     if isinstance(request, model.ReadChanges):
-        fingerprints = (*(request.fingerprint or ()), *(request.access_fingerprint or ()))
-        numbers = (request.revision, request.skip, request.renewed_ms, request.after_lease, *fingerprints)
-        if min(numbers) < 0 or max(numbers) > INT64_MAX or request.skip >= 2**31:
-            raise Refused(
-                "invalid position in ReadChanges; pass the values from the previous page", code="invalid_request"
-            )
+        _check_read_changes(request)
         return
     if isinstance(request, (model.ListAccess, model.ListRevoked, model.Report)):
         return
     check_mutation(request, size_bytes)
     if isinstance(request, Txn) and not is_read_only(request):
         raise Refused("a read may contain only ranges; send this transaction as a write", code="invalid_request")
+
+
+def _check_digest(request: model.Digest) -> None:
+    _check_range(request.start, request.end, ())
+    if not 0 < request.limit <= model.DIGEST_RECORDS_MAX or not 0 < request.revision <= INT64_MAX:
+        raise Refused(
+            f"a digest requires a revision and a limit of 1 to {model.DIGEST_RECORDS_MAX} records",
+            code="invalid_request",
+        )
+    if not 0 < request.limit_bytes <= model.DIGEST_BYTES_MAX:
+        raise Refused(f"a digest's limit_bytes must be from 1 to {model.DIGEST_BYTES_MAX}", code="invalid_request")
+
+
+def _check_export(request: model.Export) -> None:
+    if min(request.export, request.page, request.limit) < 0 or request.limit > model.EXPORT_RECORDS_MAX:
+        raise Refused(
+            f"export, page and limit must not be negative, and limit must not exceed {model.EXPORT_RECORDS_MAX}",
+            code="invalid_request",
+        )
+    if request.page and not request.export:
+        raise Refused("a new export must start at page 0", code="invalid_request")
+
+
+def _check_read_changes(request: model.ReadChanges) -> None:
+    fingerprints = (*(request.fingerprint or ()), *(request.access_fingerprint or ()))
+    numbers = (request.revision, request.skip, request.renewed_ms, request.after_lease, *fingerprints)
+    if min(numbers) < 0 or max(numbers) > INT64_MAX or request.skip >= 2**31:
+        raise Refused("invalid position in ReadChanges; pass the values from the previous page", code="invalid_request")
 
 
 def check_watch(start: bytes, end: bytes | None, from_revision: int, window_bytes: int) -> None:

@@ -1,7 +1,9 @@
 """The state machine, which applies log entries and returns their results. It implements `kvstore/raft/model/fsm.py`.
 
-To follow a put, read `apply`, `_apply_batch` and `_commit`. An entry contains a batch of requests. Each runs against an
-`Overlay`, which buffers the entry's changes in memory (`txn.execute`). A single write batch then persists them.
+To follow a put, read `apply`, `_apply_batch`, `_execute_requests` and `_commit`.
+
+An entry contains a batch of requests. Each runs against an `Overlay`, which buffers the entry's changes in memory
+(`txn.execute`). A single write batch then persists them.
 
 Rules:
 - `apply` is deterministic: it uses no clock, randomness or local settings. Replicas that applied the same entries have
@@ -371,11 +373,29 @@ class Machine:
             self._start_scrub(log_time_ms)
         view = Overlay(self._records, self._leases, self._access, self._version, is_entry=True)
         view.checksum = zlib.crc32(payload, self._records.checksum % 2**32)
-        sessions = self._sessions
-        sessions.begin(index, log_time_ms)
+        self._sessions.begin(index, log_time_ms)
         view.leases.now_ms = log_time_ms
-        admit, store_response, execute = sessions.admit, sessions.store_response, txn.execute
         view.prefetch(predict_keys([item.request for item in entry.items], self.extension))
+        results = self._execute_requests(view, entry, authorized, log_time_ms)
+        if len(self.charged_work) > 1:
+            self.charged_work.append((0, view.budget.work.done_us + _REQUEST_TOTAL_COST_US * len(results)))
+        self._commit(index, term, log_time_ms, entry.clocks, view, None, results)
+        self._stamped_index = index
+        self._unflushed_requests += len(results)
+        self._unflushed_bytes += 2 * len(payload)  # a value is written again when it becomes an old version
+        return results
+
+    def _execute_requests(
+        self, view: Overlay, entry: codec.Batch, authorized: Iterable[Rights | None], log_time_ms: int
+    ) -> list[bytes]:
+        """Authenticate, deduplicate, authorise and execute each request against `view`, and return the responses.
+
+        `authorized` has the permissions, if any, with which each request was checked before it entered the log.
+        """
+        sessions = self._sessions
+        admit = sessions.admit
+        store_response = sessions.store_response
+        execute = txn.execute
         rights: Rights | None = None
         actor, access = -1, self._access  # as of the previous request
         results: list[bytes] = []
@@ -385,11 +405,10 @@ class Machine:
         for item, allowed_by in zip(paced(entry.items, _REQUEST_COST_US), authorized, strict=False):
             request = item.request
             kind = type(request)
-            if size_bytes > RESPONSES_BYTES_PER_ENTRY_MAX:
-                respond(_OVERLOADED)  # neither executed nor stored, so a retry can succeed
-                continue
-            if retries >= RETRIES_PER_ENTRY_MAX or len(changes) > CHANGES_PER_ENTRY_MAX:
-                respond(RETRY_LATER)
+            # Once the entry is full, requests are neither executed nor stored, so a retry can succeed.
+            is_overloaded = size_bytes > RESPONSES_BYTES_PER_ENTRY_MAX
+            if is_overloaded or retries >= RETRIES_PER_ENTRY_MAX or len(changes) > CHANGES_PER_ENTRY_MAX:
+                respond(_OVERLOADED if is_overloaded else RETRY_LATER)
                 continue
             # Authenticate. Consecutive requests often share an access key, so reuse its permissions.
             if item.actor != actor or view.access is not access or kind is KeepLease:
@@ -436,12 +455,6 @@ class Machine:
                 store_response(session, item, response)
             size_bytes += len(response)
             respond(response)
-        if len(self.charged_work) > 1:
-            self.charged_work.append((0, view.budget.work.done_us + _REQUEST_TOTAL_COST_US * len(results)))
-        self._commit(index, term, log_time_ms, entry.clocks, view, None, results)
-        self._stamped_index = index
-        self._unflushed_requests += len(results)
-        self._unflushed_bytes += 2 * len(payload)  # a value is written again when it becomes an old version
         return results
 
     def _start_scrub(self, log_time_ms: int) -> None:
@@ -544,21 +557,8 @@ class Machine:
     def _execute_other(self, view: Overlay, id_bits: int, item: codec.BatchItem) -> bytes:
         """Execute a session, lease, access or cluster request. `id_bits` supplies the low bits of any new id."""
         request = item.request
-        sessions, owner = self._sessions, view.leases.rights.number
-        if isinstance(request, KeepSession):
-            session = sessions.renew(item, owner)
-            return SESSION_EXPIRED if session is None else codec.encode_result(SessionResult(session.id, TTL_MS))
-        if isinstance(request, CloseSession):
-            if not sessions.close(item.session, owner):
-                return SESSION_EXPIRED
-            return codec.encode_result(SessionResult(item.session, TTL_MS))
-        if isinstance(request, OpenSession):
-            if not sessions.has_room(owner, not view.leases.rights.is_admin):
-                return TOO_MANY_SESSIONS
-            return codec.encode_result(SessionResult(sessions.open(id_bits, owner).id, TTL_MS))
-        if isinstance(request, ExpireSessions):
-            abandoned = sessions.abandoned_ids(view.access.is_removed)
-            return codec.encode_result(DoneResult(view.revision, sessions.expire(abandoned)))
+        if isinstance(request, (KeepSession, CloseSession, OpenSession, ExpireSessions)):
+            return self._execute_session_request(view, id_bits, item)
         if isinstance(request, Compact):
             return _compact(view, request.revision)
         if isinstance(request, model.NoteBackup):
@@ -577,7 +577,7 @@ class Machine:
         try:
             if isinstance(request, AccessRequest):
                 check_not_reserved(request, self.extension.prefix)
-                view.access = view.access.with_change(request, sessions.now_ms, view.revision)
+                view.access = view.access.with_change(request, self._sessions.now_ms, view.revision)
                 return codec.encode_result(DoneResult(view.revision))
             return codec.encode_result(self._execute_lease_request(view, id_bits, request))
         except Refused as error:
@@ -586,6 +586,25 @@ class Machine:
             return RETRY_LATER
         except TooMuchWork:
             return txn.too_much_work(view)
+
+    def _execute_session_request(self, view: Overlay, id_bits: int, item: codec.BatchItem) -> bytes:
+        request = item.request
+        sessions = self._sessions
+        owner = view.leases.rights.number
+        if isinstance(request, KeepSession):
+            session = sessions.renew(item, owner)
+            return SESSION_EXPIRED if session is None else codec.encode_result(SessionResult(session.id, TTL_MS))
+        if isinstance(request, CloseSession):
+            if not sessions.close(item.session, owner):
+                return SESSION_EXPIRED
+            return codec.encode_result(SessionResult(item.session, TTL_MS))
+        if isinstance(request, OpenSession):
+            if not sessions.has_room(owner, not view.leases.rights.is_admin):
+                return TOO_MANY_SESSIONS
+            return codec.encode_result(SessionResult(sessions.open(id_bits, owner).id, TTL_MS))
+        assert isinstance(request, ExpireSessions)
+        abandoned = sessions.abandoned_ids(view.access.is_removed)
+        return codec.encode_result(DoneResult(view.revision, sessions.expire(abandoned)))
 
     def _execute_lease_request(self, view: Overlay, id_bits: int, request: model.Mutation) -> LeaseResult | DoneResult:
         now_ms = self._sessions.now_ms

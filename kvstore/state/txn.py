@@ -261,17 +261,10 @@ class _Executor:
                     packed = self._pack_with_ttl(key, before, operation)
                 elif before is None:
                     packed = pack_header(FORMAT, revision, revision, 1, lease) + operation.value
+                    if lease:
+                        self._attach_new_record(lease, key, len(packed))
                 else:
-                    if len(before) >= LARGE_RECORD_BYTES:
-                        count_replaced(self._view, key, before)
-                    packed = _pack_put(operation, before, revision)
-                if lease > 0 or (not lease and before is not None):
-                    if append_only and key.startswith(append_only):
-                        self._view.leases.check_append(before, lease)
-                    if lease and before is not None and _may_be_shared(lease):
-                        packed = self._pack_with_shared_lease(before, operation, len(packed))
-                    elif lease or (before is not None and before[RECORD_LEASE] != NO_LEASE):
-                        self._move_to_lease(lease, key, before, len(packed))
+                    packed = self._pack_overwrite(before, operation, append_only)
                 writes[key] = packed
                 if operation.prev and before is not None:
                     results.append(PutResult(revision, self._unpack_for_result(key, before)))
@@ -314,13 +307,32 @@ class _Executor:
         else:
             packed = pack_header(FORMAT, revision, revision, 1, lease) + append.value
         if lease > 0:
-            if key.startswith(self._view.leases.rights.appends.prefixes):
-                self._view.leases.check_append(None, lease)
-            self._move_to_lease(lease, key, None, len(packed))
+            self._attach_new_record(lease, key, len(packed))
         self._count_result(key, b"")
         self._before[key], self._writes[key] = None, packed
         self._appends += 1
         return AppendResult(revision, key)
+
+    def _attach_new_record(self, lease: int, key: bytes, size_bytes: int) -> None:
+        if key.startswith(self._view.leases.rights.appends.prefixes):
+            self._view.leases.check_append(None, lease)
+        self._move_to_lease(lease, key, None, size_bytes)
+
+    def _pack_overwrite(self, before: bytes, put: Put, append_only: tuple[bytes, ...]) -> bytes:
+        """Return the record that replaces `before`, and move it to the put's lease. The put must have no TTL."""
+        key = put.key
+        lease = put.lease
+        if len(before) >= LARGE_RECORD_BYTES:
+            count_replaced(self._view, key, before)
+        _, create_revision, _, version, old_lease = unpack_header(before)
+        packed = pack_header(FORMAT, create_revision, self._revision, version + 1, lease) + put.value
+        if append_only and key.startswith(append_only):
+            self._view.leases.check_append(before, lease)
+        if lease and _may_be_shared(lease):
+            return self._pack_with_shared_lease(before, put, len(packed))
+        if lease or old_lease:
+            self._move_to_lease(lease, key, before, len(packed))
+        return packed
 
     def _pack_with_ttl(self, key: bytes, before: bytes | None, write: Put | Append) -> bytes:
         view, revision = self._view, self._revision

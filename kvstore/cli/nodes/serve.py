@@ -93,17 +93,7 @@ async def run_node(
             cluster_id=node.options.cluster_id,
             pid=os.getpid(),
         )
-        ready_task = asyncio.ensure_future(on_ready(node)) if on_ready is not None else None
-        waiters: list[asyncio.Future[Any]] = [shutdown] if ready_task is None else [shutdown, ready_task]
-        await asyncio.wait(waiters, return_when=asyncio.FIRST_COMPLETED)
-        if ready_task is not None and ready_task.done() and ready_task.exception() is None:
-            await shutdown
-        await node.stop()
-        if ready_task is not None:
-            ready_task.cancel()
-            await asyncio.wait([ready_task])
-            if not ready_task.cancelled():
-                ready_task.result()
+        await _serve_until_shutdown(node, shutdown, on_ready)
     finally:
         for signum in (signal.SIGTERM, signal.SIGINT):
             loop.remove_signal_handler(signum)
@@ -113,6 +103,23 @@ async def run_node(
     if error is not None:
         raise error
     log.info("stopped")
+
+
+async def _serve_until_shutdown(
+    node: ServerNode, shutdown: asyncio.Future[KvError | None], on_ready: ReadyCallback | None
+) -> None:
+    """Run `on_ready`, and stop the node when `shutdown` completes or `on_ready` raises. Its exception propagates."""
+    ready_task = asyncio.ensure_future(on_ready(node)) if on_ready is not None else None
+    waiters: list[asyncio.Future[Any]] = [shutdown] if ready_task is None else [shutdown, ready_task]
+    await asyncio.wait(waiters, return_when=asyncio.FIRST_COMPLETED)
+    if ready_task is not None and ready_task.done() and ready_task.exception() is None:
+        await shutdown
+    await node.stop()
+    if ready_task is not None:
+        ready_task.cancel()
+        await asyncio.wait([ready_task])
+        if not ready_task.cancelled():
+            ready_task.result()
 
 
 def serve(

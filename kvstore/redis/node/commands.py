@@ -32,7 +32,7 @@ from kvstore.redis.node.permissions import get_redis_access
 from kvstore.redis.node.time import UNCERTAINTY_MS_MAX, RedisTime
 from kvstore.redis.protocol import block_replies
 from kvstore.redis.protocol.errors import DAMAGED, RequestRefused
-from kvstore.redis.protocol.reply import ReplyTooLarge, encode_all
+from kvstore.redis.protocol.reply import Reply, ReplyTooLarge, encode_all
 from kvstore.redis.run import run_all
 from kvstore.redis.storage.database import REDIS_ROOT, SharedState, earliest_deadline
 from kvstore.redis.storage.decoding import IS_STRICT
@@ -155,11 +155,7 @@ def _run_blocks(view: Overlay, request: RunCommands, rights: Rights, env: Enviro
             reply = block_replies.TOO_LARGE
             size_bytes += _REPLY_BYTES_MAX  # count the work of building the discarded reply
         except TooMuchWork:
-            reply = _OVER_WORK_LIMIT
-            if not isinstance(view.budget.too_much_work(), Refused):
-                reply = block_replies.AGAIN
-            elif not env.writes:  # the gateway can read it in pages
-                reply = block_replies.TOO_LARGE
+            reply = _too_much_work_reply(view, env)
         except RequestRefused as error:
             reply = block_replies.REFUSED + error.text.encode()
         except Refused as refusal:
@@ -179,6 +175,15 @@ def _run_blocks(view: Overlay, request: RunCommands, rights: Rights, env: Enviro
         results.append(reply)
         size_bytes += len(reply)
     return codec.encode_result(CommandsResult(view.revision, tuple(results)))
+
+
+def _too_much_work_reply(view: Overlay, env: Environment) -> bytes:
+    """Return the reply to a block that raised `TooMuchWork`."""
+    if not isinstance(view.budget.too_much_work(), Refused):
+        return block_replies.AGAIN
+    if not env.writes:  # the gateway can read it in pages
+        return block_replies.TOO_LARGE
+    return _OVER_WORK_LIMIT
 
 
 def _is_entry_full(view: Overlay) -> bool:
@@ -291,14 +296,19 @@ def _run_block(
     if block.database:
         shared.selected = shared.database(block.database)
     replies = run_all(shared, commands)
+    reply = _encode_replies(records, block, replies)
+    records.commit()
+    return reply
+
+
+def _encode_replies(records: _BlockView, block: Block, replies: Iterator[Reply]) -> bytes:
+    """Consume `replies`, which runs the block's commands. Return the encoded replies, and charge for their size."""
     if block.at_ms and records.has_relaxed_limits:
         deque(replies, 0)  # discard the replies: the script already has them, and they may exceed the size limit
-        reply = b""
-    else:
-        reply = encode_all(replies, block.protocol, _REPLY_BYTES_MAX)
+        return b""
+    reply = encode_all(replies, block.protocol, _REPLY_BYTES_MAX)
     if len(reply) >= _REPLY_BYTES_PER_US:
         records.work.spend(len(reply) // _REPLY_BYTES_PER_US)
-    records.commit()
     return reply
 
 

@@ -168,13 +168,8 @@ class Rights:
         elif isinstance(request, Delete):
             self.check_write(request.start, request.end)
             self.check_read(request.start, request.end)
-        elif kind in _NEEDS_FULL_READ:
-            self.check_read(b"", b"")
-        elif kind is GrantLease:
-            if not self.puts:
-                raise Refused(f"{self.name} may write nothing, so it needs no lease", code=_DENIED_CODE)
         elif kind not in _ALWAYS_ALLOWED:
-            raise self.admin_required_error()
+            self._check_request_type(kind)
 
     def check_read(self, start: bytes, end: bytes | None) -> None:
         if not self.reads.contains(start, end):
@@ -192,6 +187,16 @@ class Rights:
 
     def admin_required_error(self) -> Refused:
         return Refused(f"{self.name} may not do this: it needs an admin key", code=_DENIED_CODE)
+
+    def _check_request_type(self, kind: type) -> None:
+        """Check a restricted request that names no records, so that its type alone decides."""
+        if kind in _NEEDS_FULL_READ:
+            self.check_read(b"", b"")
+        elif kind is GrantLease:
+            if not self.puts:
+                raise Refused(f"{self.name} may write nothing, so it needs no lease", code=_DENIED_CODE)
+        else:
+            raise self.admin_required_error()
 
     def _check_not_reserved(self, key: bytes) -> None:
         if key.startswith(self.appends.prefixes) and has_append_suffix(key):

@@ -14,7 +14,7 @@ mutant = catalogue.mutant
 @mutant("X17a")
 def skip_write_authorisation(patches: Patches) -> None:
     """Writes are executed regardless of the access key's permissions."""
-    patches.rewrite(Machine, "_apply_batch", ("if not is_allowed and", "if False and"))
+    patches.rewrite(Machine, "_execute_requests", ("if not is_allowed and", "if False and"))
     patches.rewrite(Machine, "authorize_write", ("_authorize(rights, request)", "None"))
 
 
@@ -46,4 +46,4 @@ def watch_survives_revocation(patches: Patches) -> None:
 @mutant("X17h", aim="changing rights")
 def skip_permission_recheck(patches: Patches) -> None:
     """The leader executes an admitted write even if its access key has since lost permission."""
-    patches.rewrite(Machine, "_apply_batch", ("rights is allowed_by", "allowed_by is not None"))
+    patches.rewrite(Machine, "_execute_requests", ("rights is allowed_by", "allowed_by is not None"))
