@@ -173,6 +173,37 @@ def current_leader(statuses: list[NodeStatus]) -> str:
     return max(leaders, key=lambda status: status.term).name if leaders else ""
 
 
+async def keep_reading(kv: Client, register: Register, stop: asyncio.Event) -> None:
+    while not stop.is_set():
+        minimum = register.acknowledged
+        try:
+            record = await kv.get(REGISTER)
+        except Unavailable:
+            continue  # the request timed out
+        register.check(minimum, record.value if record else None, "a client")
+        await asyncio.sleep(READ_INTERVAL_S)
+
+
+async def keep_reading_through(node: NodeReader, register: Register, stop: asyncio.Event) -> None:
+    minimum = 0
+    try:
+        while not stop.is_set():
+            minimum = max(minimum, register.acknowledged)
+            try:
+                async with asyncio.timeout(OUTAGE_MAX_S):
+                    value = await node.read(REGISTER)
+                minimum = register.check(minimum, value, f"a client of {node.name}")
+            except Unavailable:
+                pass
+            except TimeoutError:
+                raise AssertionError(f"{node.name} did not answer a read within {OUTAGE_MAX_S:g} s") from None
+            except (OSError, EOFError):
+                node.close()
+            await asyncio.sleep(READ_INTERVAL_S)
+    finally:
+        node.close()
+
+
 async def test_acknowledged_writes_survive_sigkill(tmp_path: Path) -> None:
     ledger = Ledger()
     register = Register(ledger)
@@ -188,35 +219,6 @@ async def test_acknowledged_writes_survive_sigkill(tmp_path: Path) -> None:
         while not stop.is_set():
             await register.increment(kv)
 
-    async def keep_reading(kv: Client) -> None:
-        while not stop.is_set():
-            minimum = register.acknowledged
-            try:
-                record = await kv.get(REGISTER)
-            except Unavailable:
-                continue  # the request timed out
-            register.check(minimum, record.value if record else None, "a client")
-            await asyncio.sleep(READ_INTERVAL_S)
-
-    async def keep_reading_through(node: NodeReader) -> None:
-        minimum = 0
-        try:
-            while not stop.is_set():
-                minimum = max(minimum, register.acknowledged)
-                try:
-                    async with asyncio.timeout(OUTAGE_MAX_S):
-                        value = await node.read(REGISTER)
-                    minimum = register.check(minimum, value, f"a client of {node.name}")
-                except Unavailable:
-                    pass
-                except TimeoutError:
-                    raise AssertionError(f"{node.name} did not answer a read within {OUTAGE_MAX_S:g} s") from None
-                except (OSError, EOFError):
-                    node.close()
-                await asyncio.sleep(READ_INTERVAL_S)
-        finally:
-            node.close()
-
     async with Cluster(tmp_path, main="tests.cluster.programs.small_limits") as cluster:
         clients = [kvstore.connect(cluster.endpoints, timeout_s=TIMEOUT_S) for _ in range(CLIENT_COUNT)]
         node_readers = [NodeReader(node.name, node.client_address) for node in cluster.nodes.values()]
@@ -228,8 +230,8 @@ async def test_acknowledged_writes_survive_sigkill(tmp_path: Path) -> None:
                 for number in range(WRITERS_PER_CLIENT)
             ),
             asyncio.create_task(keep_counting(clients[0])),
-            asyncio.create_task(keep_reading(clients[1])),
-            *(asyncio.create_task(keep_reading_through(node)) for node in node_readers),
+            asyncio.create_task(keep_reading(clients[1], register, stop)),
+            *(asyncio.create_task(keep_reading_through(node, register, stop)) for node in node_readers),
         ]
         started_at = time.monotonic()
         campaign_task = asyncio.create_task(campaign.run())

@@ -282,17 +282,7 @@ class Model:
             self._set(state, request.key, request.value, lease)
             return PutResult(next_revision, old if request.prev else None)
         if isinstance(request, Add):
-            old = state.get(request.key)
-            number = 0 if old is None else parse_int64(old.value)
-            if number is None:
-                raise Refused("", code="not_a_number")
-            number += request.delta
-            if not -(2**63) <= number < 2**63:
-                raise Refused("", code="overflow")
-            if (request.min is not None and number < request.min) or (request.max is not None and number > request.max):
-                raise Refused("", code="out_of_range")
-            self._set(state, request.key, str(number).encode(), 0 if old is None else old.lease)
-            return AddResult(next_revision, number)
+            return self._add(state, request)
         if isinstance(request, Delete):
             deleted = [state[key] for key in sorted(state) if in_range(key, request.start, request.end)]
             for record in deleted:
@@ -310,6 +300,19 @@ class Model:
             except Refused as error:
                 raise Refused("", code=error.code, operation=(position, *error.operation)) from None
         return TxnResult(self.revision + (state != before), succeeded, tuple(results))
+
+    def _add(self, state: State, request: Add) -> AddResult:
+        old = state.get(request.key)
+        number = 0 if old is None else parse_int64(old.value)
+        if number is None:
+            raise Refused("", code="not_a_number")
+        number += request.delta
+        if not -(2**63) <= number < 2**63:
+            raise Refused("", code="overflow")
+        if (request.min is not None and number < request.min) or (request.max is not None and number > request.max):
+            raise Refused("", code="out_of_range")
+        self._set(state, request.key, str(number).encode(), 0 if old is None else old.lease)
+        return AddResult(self.revision + 1, number)
 
     def _shared_lease(self, state: State, key: bytes, ttl_ms: int) -> int:
         """Return the shared lease for a record. Only short TTLs, whose expiry is rounded to a second, are modelled."""

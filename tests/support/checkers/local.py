@@ -72,7 +72,7 @@ def check_reads(entries: Iterable[Entry]) -> int:
 
 
 def _record_entry(keys: dict[bytes, _KeyHistory], entry: Entry) -> None:
-    operation, result = entry.operation, entry.result
+    operation = entry.operation
     if operation.key not in keys:
         keys[operation.key] = _KeyHistory()
     key = keys[operation.key]
@@ -84,8 +84,14 @@ def _record_entry(keys: dict[bytes, _KeyHistory], entry: Entry) -> None:
         key.has_sums = True
     elif isinstance(operation, Delete) and not entry.is_ok:
         key.has_unknown_deletes = True
-    if not entry.is_ok:
-        return
+    if entry.is_ok:
+        _record_result(key, entry)
+
+
+def _record_result(key: _KeyHistory, entry: Entry) -> None:
+    """Record what a successful operation read and changed."""
+    operation = entry.operation
+    result = entry.result
     observed: Seen | None = None
     if isinstance(operation, LocalGet):
         assert isinstance(result, LocalSeen)

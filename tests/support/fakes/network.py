@@ -234,21 +234,11 @@ class _Stream(asyncio.Transport):
             payload = outbox[0][2]
             if type(payload) is not bytes:
                 outbox.popleft()
-                if payload is _END:
-                    peer._is_eof_pending = True
-                    peer._drain_inbox()
-                else:
-                    peer.lose(_reset_error())
+                peer._receive_close(is_graceful=payload is _END)
             elif peer._is_reading_paused or peer._inbox:
                 # Apply backpressure: the peer's receive window fills up first, then our outbox.
-                if peer._inbox_bytes >= network.window_bytes:
-                    if self._is_powered_off:
-                        self._clear_outbox()
+                if not self._buffer_at_peer(payload):
                     break  # the peer's `_resume_delivery` continues from here
-                outbox.popleft()
-                self._outbox_bytes -= len(payload)
-                peer._inbox.append(payload)
-                peer._inbox_bytes += len(payload)
             else:
                 outbox.popleft()
                 self._outbox_bytes -= len(payload)
@@ -261,6 +251,26 @@ class _Stream(asyncio.Transport):
                 self.deliver_at(outbox[0][0])
         if self._is_closing or self._is_writing_paused:
             self._on_outbox_drained()
+
+    def _buffer_at_peer(self, payload: bytes) -> bool:
+        """Move `payload` from the head of the outbox to the peer's inbox. Return False if its window is full."""
+        peer = self.other
+        if peer._inbox_bytes >= self.network.window_bytes:
+            if self._is_powered_off:
+                self._clear_outbox()
+            return False
+        self._outbox.popleft()
+        self._outbox_bytes -= len(payload)
+        peer._inbox.append(payload)
+        peer._inbox_bytes += len(payload)
+        return True
+
+    def _receive_close(self, *, is_graceful: bool) -> None:
+        if is_graceful:
+            self._is_eof_pending = True
+            self._drain_inbox()
+        else:
+            self.lose(_reset_error())
 
     def _on_outbox_drained(self) -> None:
         if self.is_lost:

@@ -61,6 +61,32 @@ def return_unit(rules: OrderRules, sku: str, amount: int | None = None) -> None:
     rules.try_command(lambda draft: fulfilment_rules.receive_return(draft, draft.order.returns, None, (), amount, ""))
 
 
+def refund_parts(rules: OrderRules, *lines: RefundLine, shipping: int = 0) -> None:
+    rules.try_command(lambda draft: refund_rules.refund(draft, None, "", lines, shipping, in_addition=True))
+
+
+def run_step(rules: OrderRules, kind: str, sku: str, amount: int) -> None:
+    match kind:
+        case "piece":
+            refund_parts(rules, RefundLine(sku, 1, 0))
+        case "reduction":
+            refund_parts(rules, RefundLine(sku, 0, amount))
+        case "shipping":
+            refund_parts(rules, shipping=amount)
+        case "return":
+            return_unit(rules, sku)
+        case "cancel":
+            rules.try_command(partial(cancellation_rules.cancel_lines, items=(LineItem(sku, 1),), reason=""))
+        case "fail":
+            rules.fail_completed_refund(amount % 4 + 1)
+        case "settle":
+            rules.settle_outside(amount % 4 + 1)
+        case "goodwill":
+            rules.refund(amount)
+        case _:
+            rules.change_at_bank(amount, kind)
+
+
 def refunded_by_rate(rules: OrderRules) -> tuple[Taxed, ...]:
     grants = rules.full_order().grants.values()
     return sum_by_rate(part for grant in grants if grant.is_valid for part in grant.by_rate)
@@ -89,29 +115,8 @@ def test_refunding_everything_in_any_order_returns_exactly_what_was_paid(
             rules.ship(line.sku, max(1, line.quantity - 1))
             rules.deliver(number)
 
-        def refund(*lines: RefundLine, shipping: int = 0) -> None:
-            rules.try_command(lambda draft: refund_rules.refund(draft, None, "", lines, shipping, in_addition=True))
-
         for kind, sku, amount in data.draw(st.lists(steps, min_size=4, max_size=12)):
-            match kind:
-                case "piece":
-                    refund(RefundLine(sku, 1, 0))
-                case "reduction":
-                    refund(RefundLine(sku, 0, amount))
-                case "shipping":
-                    refund(shipping=amount)
-                case "return":
-                    return_unit(rules, sku)
-                case "cancel":
-                    rules.try_command(partial(cancellation_rules.cancel_lines, items=(LineItem(sku, 1),), reason=""))
-                case "fail":
-                    rules.fail_completed_refund(amount % 4 + 1)
-                case "settle":
-                    rules.settle_outside(amount % 4 + 1)
-                case "goodwill":
-                    rules.refund(amount)
-                case _:
-                    rules.change_at_bank(amount, kind)
+            run_step(rules, kind, sku, amount)
             rules.run_jobs()
         rules.change_at_bank(1, "win")  # a chargeback must be reversed before that amount can be refunded
         rules.run_jobs()
@@ -119,9 +124,9 @@ def test_refunding_everything_in_any_order_returns_exactly_what_was_paid(
             totals = GrantTotals(rules.order, rules.full_order().grants.values())
             for line in data.draw(st.permutations(rules.order.lines)):
                 if totals.remaining(line):
-                    refund(RefundLine(line.sku, 0, totals.remaining(line)))
+                    refund_parts(rules, RefundLine(line.sku, 0, totals.remaining(line)))
             if totals.shipping_left:
-                refund(shipping=totals.shipping_left)
+                refund_parts(rules, shipping=totals.shipping_left)
         else:
             rules.refund(None)
         assert rules.order.refunded + rules.order.outstanding == rules.order.total
