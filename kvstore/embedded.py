@@ -345,7 +345,7 @@ class EmbeddedChannel:
         self._receivers = Receivers()
         self._sending = False
         self._closed = False
-        self.actor = 1  # act as the node itself, which has full access
+        self.credential_id = 1  # act as the node itself, which has full access
 
     def send(self, frame: ClientFrame, receiver: Receiver) -> None:
         if self._closed:

@@ -22,8 +22,10 @@ from dataclasses import dataclass, field
 from itertools import chain
 from typing import Generic, Protocol, TypeVar
 
-Caller = Hashable
-"""An access key's number or name, or `ADMINS`."""
+ShareOwner = Hashable
+"""Identifies a caller in a pool: an access key's number or name, or `ADMINS` for all admin keys together."""
+CpuAccount = Hashable
+"""Identifies a caller in `TimeShares`, where each admin key has its own account and can be throttled."""
 ADMINS = -1
 """All callers who may use the reserve: admin keys, and the nodes themselves."""
 
@@ -59,25 +61,25 @@ class Usage:
     __slots__ = ("_held", "total")
 
     def __init__(self) -> None:
-        self._held: dict[Caller, int] = {}
+        self._held: dict[ShareOwner, int] = {}
         self.total = 0
 
-    def allows(self, limit: int, caller: Caller, amount: int = 1) -> bool:
+    def allows(self, limit: int, share_owner: ShareOwner, amount: int = 1) -> bool:
         """Return whether the caller may take another `amount` from a pool of size `limit`."""
-        if caller == ADMINS:
+        if share_owner == ADMINS:
             return self.total + amount <= limit
         left_free = limit * 7 // 8 - self.total - amount
-        return self._held.get(caller, 0) + amount <= left_free + 1  # round in the caller's favour
+        return self._held.get(share_owner, 0) + amount <= left_free + 1  # round in the caller's favour
 
-    def add(self, caller: Caller, amount: int = 1) -> None:
+    def add(self, share_owner: ShareOwner, amount: int = 1) -> None:
         """Record that the caller has acquired `amount`, or released it if negative."""
         self.total += amount
-        if held := self._held.get(caller, 0) + amount:
-            self._held[caller] = held
+        if held := self._held.get(share_owner, 0) + amount:
+            self._held[share_owner] = held
         else:
-            self._held.pop(caller, None)
+            self._held.pop(share_owner, None)
 
-    def largest(self) -> Caller:
+    def largest(self) -> ShareOwner:
         """Return the caller with the highest usage. Raises `ValueError` if the pool is unused."""
         return max(self._held, key=self._held.__getitem__)
 
@@ -87,12 +89,12 @@ class Usage:
         return clone
 
 
-class _HasCaller(Protocol):
+class _HasShareOwner(Protocol):
     @property
-    def caller(self) -> Caller: ...
+    def share_owner(self) -> ShareOwner: ...
 
 
-_Item = TypeVar("_Item", bound=_HasCaller)
+_Item = TypeVar("_Item", bound=_HasShareOwner)
 
 
 class FairQueue(Generic[_Item]):
@@ -101,7 +103,7 @@ class FairQueue(Generic[_Item]):
     __slots__ = ("_count", "_queues")
 
     def __init__(self) -> None:
-        self._queues: dict[Caller, deque[_Item]] = {}  # in service order
+        self._queues: dict[ShareOwner, deque[_Item]] = {}  # in service order
         self._count = 0
 
     def __len__(self) -> int:
@@ -111,9 +113,9 @@ class FairQueue(Generic[_Item]):
         return chain.from_iterable(self._queues.values())
 
     def append(self, item: _Item) -> None:
-        queue = self._queues.get(item.caller)
+        queue = self._queues.get(item.share_owner)
         if queue is None:
-            queue = self._queues[item.caller] = deque()
+            queue = self._queues[item.share_owner] = deque()
         queue.append(item)
         self._count += 1
 
@@ -123,10 +125,10 @@ class FairQueue(Generic[_Item]):
 
     def popleft(self) -> _Item:
         """Remove and return the next item. The queue must not be empty."""
-        caller = next(iter(self._queues))
-        queue = self._queues.pop(caller)
+        share_owner = next(iter(self._queues))
+        queue = self._queues.pop(share_owner)
         if len(queue) > 1:
-            self._queues[caller] = queue
+            self._queues[share_owner] = queue
         self._count -= 1
         return queue.popleft()
 
@@ -135,14 +137,14 @@ class FairQueue(Generic[_Item]):
         self._count = 0
 
 
-def keep_alive_account(account: int) -> int:
+def keep_alive_account(cpu_account: int) -> int:
     """Return a key's separate account for keep-alives, which are not throttled along with its other requests."""
-    return 2 * ADMINS - account
+    return 2 * ADMINS - cpu_account
 
 
 @dataclass(slots=True)
-class Account:
-    """One caller's time accounting. `used_s` and `waited_s` are cumulative, and the debt is `paid_at - now`."""
+class Balance:
+    """The state of a CPU account. `used_s` and `waited_s` are cumulative, and the debt is `paid_at - now`."""
 
     used_s: float = 0.0
     waited_s: float = 0.0
@@ -158,10 +160,10 @@ class Account:
 class TimeShares:
     """Shares a process's time by throttling heavy callers while others are active.
 
-        if not time.must_wait(caller, resume):
+        if not time.must_wait(cpu_account, resume):
             started_at = time.now()
             ...  # one step of the caller's work
-            time.charge_step(caller, started_at)
+            time.charge_step(cpu_account, started_at)
 
     For example, after a request that took 0.5 s, its caller waits 2 s if another caller is active.
 
@@ -174,151 +176,155 @@ class TimeShares:
       Detecting this takes `THROTTLE_CHECK_S`, or longer for a large debt. Disk schedulers use the same idea
       ("anticipatory scheduling", Iyer and Druschel, 2001).
 
-    Every access key, even an admin key, is a separate caller here. `ADMINS` is never charged or throttled.
+    Every access key, even an admin key, has its own CPU account. `ADMINS` is never charged or throttled.
     """
 
     def __init__(self, now: Callable[[], float], call_later: Callable[..., object]) -> None:
         self.now = now
         self._call_later = call_later
         self._entries_s = 0.0
-        self.accounts: dict[Caller, Account] = {}
-        self.waiting: dict[Caller, Account] = {}
+        self.balances: dict[CpuAccount, Balance] = {}
+        self.waiting: dict[CpuAccount, Balance] = {}
         """The callers that are currently throttled."""
-        self.in_flight: Counter[Caller] = Counter()
+        self.in_flight: Counter[CpuAccount] = Counter()
         """Callers with requests awaiting the disk or other nodes, which count as active. Contains no zero counts."""
 
-    def charge_step(self, caller: Caller, started_at: float) -> float:
+    def charge_step(self, cpu_account: CpuAccount, started_at: float) -> float:
         """Charge the time since `started_at`, during which the loop ran nothing else. Returns the current time."""
         now = self.now()
-        self.charge(caller, now - started_at if now - started_at < STEP_S_MAX else STEP_S_MAX, now)
+        self.charge(cpu_account, now - started_at if now - started_at < STEP_S_MAX else STEP_S_MAX, now)
         return now
 
-    def charge(self, caller: Caller, seconds: float, now: float) -> None:
+    def charge(self, cpu_account: CpuAccount, seconds: float, now: float) -> None:
         """Charge completed work, which may throttle the caller. Never invokes callbacks."""
-        if caller == ADMINS:
+        if cpu_account == ADMINS:
             return
-        account = self.accounts.get(caller) or self._create_account(caller)
-        account.used_s += seconds
-        account.seen_at = now
-        paid_at = account.paid_at = (account.paid_at if account.paid_at > now else now) + seconds * _DEBT_FACTOR
+        balance = self.balances.get(cpu_account) or self._create_balance(cpu_account)
+        balance.used_s += seconds
+        balance.seen_at = now
+        paid_at = balance.paid_at = (balance.paid_at if balance.paid_at > now else now) + seconds * _DEBT_FACTOR
         if paid_at <= now + BURST_ALLOWANCE_S:
             return
-        account.paid_at = min(paid_at, now + DEBT_S_MAX)
+        balance.paid_at = min(paid_at, now + DEBT_S_MAX)
         if seconds * _DEBT_FACTOR > BURST_ALLOWANCE_S:
-            account.costly_until = now + _ACTIVITY_WINDOW_S
-        if caller in self.waiting:
+            balance.costly_until = now + _ACTIVITY_WINDOW_S
+        if cpu_account in self.waiting:
             return
-        if self._is_contended(account, now - _ACTIVITY_WINDOW_S, now):
-            self.waiting[caller], account.receive_s = account, _RECEIVE_BUDGET_S
+        if self._is_contended(balance, now - _ACTIVITY_WINDOW_S, now):
+            self.waiting[cpu_account], balance.receive_s = balance, _RECEIVE_BUDGET_S
             self._call_later(
-                THROTTLE_CHECK_S, self._check_throttled, caller, now, account.used_s, 0.0, account.paid_at - now
+                THROTTLE_CHECK_S, self._check_throttled, cpu_account, now, balance.used_s, 0.0, balance.paid_at - now
             )
         else:
-            account.paid_at = now
+            balance.paid_at = now
 
-    def charge_entry(self, caller: Caller, seconds: float, now: float) -> None:
+    def charge_entry(self, cpu_account: CpuAccount, seconds: float, now: float) -> None:
         """Charge the caller for its part of a log entry."""
-        self.charge(caller, seconds, now)
+        self.charge(cpu_account, seconds, now)
         self._entries_s += seconds
-        if (account := self.accounts.get(caller)) is not None:
-            account.settled_s += seconds
+        if (balance := self.balances.get(cpu_account)) is not None:
+            balance.settled_s += seconds
 
-    def refund_changes(self, caller: Caller) -> None:
+    def refund_changes(self, cpu_account: CpuAccount) -> None:
         """Forgive the cost of reading what others have written since the last call.
 
         This lets a continuous backup keep up with all writers combined.
         """
-        if (account := self.accounts.get(caller)) is not None:
-            account.paid_at -= (self._entries_s - account.settled_s) * _READ_COST_FACTOR * _DEBT_FACTOR
-            account.settled_s = self._entries_s
+        if (balance := self.balances.get(cpu_account)) is not None:
+            balance.paid_at -= (self._entries_s - balance.settled_s) * _READ_COST_FACTOR * _DEBT_FACTOR
+            balance.settled_s = self._entries_s
 
-    def must_wait(self, caller: Caller, resume: Callable[[], object]) -> bool:
+    def must_wait(self, cpu_account: CpuAccount, resume: Callable[[], object]) -> bool:
         """Return whether the caller is throttled. If so, `resume` is called later and must check again."""
-        account = self.waiting.get(caller)
-        if account is not None:
-            account.waiters[resume] = None
-        return account is not None
+        balance = self.waiting.get(cpu_account)
+        if balance is not None:
+            balance.waiters[resume] = None
+        return balance is not None
 
-    def may_receive(self, caller: Caller) -> bool:
+    def may_receive(self, cpu_account: CpuAccount) -> bool:
         """Return whether the caller's frames may be read now. Charge the reading with `charge_receiving`.
 
         A throttled caller keeps a small budget, so that its keep-alives still arrive.
         """
-        account = self.waiting.get(caller)
-        return account is None or account.receive_s > 0
+        balance = self.waiting.get(cpu_account)
+        return balance is None or balance.receive_s > 0
 
-    def must_wait_to_receive(self, caller: Caller, resume: Callable[[], object]) -> bool:
+    def must_wait_to_receive(self, cpu_account: CpuAccount, resume: Callable[[], object]) -> bool:
         """Return whether `may_receive` is false. If so, `resume` is called later and must check again."""
-        if self.may_receive(caller):
+        if self.may_receive(cpu_account):
             return False
-        self.waiting[caller].receivers[resume] = None
+        self.waiting[cpu_account].receivers[resume] = None
         return True
 
-    def charge_receiving(self, caller: Caller, started_at: float) -> None:
+    def charge_receiving(self, cpu_account: CpuAccount, started_at: float) -> None:
         """Charge a socket read like `charge_step`, and deduct it from the receive budget."""
-        account = self.waiting.get(caller)
-        now = self.charge_step(caller, started_at)
-        if account is not None:
-            account.receive_s -= now - started_at
+        balance = self.waiting.get(cpu_account)
+        now = self.charge_step(cpu_account, started_at)
+        if balance is not None:
+            balance.receive_s -= now - started_at
 
-    def is_at_limit(self, caller: Caller) -> bool:
+    def is_at_limit(self, cpu_account: CpuAccount) -> bool:
         """Return whether the debt is near its cap. Work in progress should then pause too, or it would go uncharged."""
-        account = self.waiting.get(caller)
-        return account is not None and account.paid_at > self.now() + DEBT_S_MAX - BURST_ALLOWANCE_S
+        balance = self.waiting.get(cpu_account)
+        return balance is not None and balance.paid_at > self.now() + DEBT_S_MAX - BURST_ALLOWANCE_S
 
-    def is_costly(self, caller: Caller) -> bool:
+    def is_costly(self, cpu_account: CpuAccount) -> bool:
         """Return whether one of the caller's recent steps exceeded the burst allowance on its own.
 
         Run such a caller's steps one at a time, because work is charged only on completion.
         """
-        account = self.accounts.get(caller)
-        return account is not None and account.costly_until > account.seen_at and account.costly_until > self.now()
+        balance = self.balances.get(cpu_account)
+        return balance is not None and balance.costly_until > balance.seen_at and balance.costly_until > self.now()
 
-    def _is_contended(self, account: Account, since: float, now: float) -> bool:
-        """Return whether a caller with less than half of this account's debt was active after `since`.
+    def _is_contended(self, balance: Balance, since: float, now: float) -> bool:
+        """Return whether a caller with less than half of this balance's debt was active after `since`.
 
         Keep-alive accounts are ignored, because a key would otherwise wait for its own keep-alives. Those of other keys
         still count as activity, since receiving them is charged to the key itself.
         """
-        threshold = (now + account.paid_at) / 2
+        threshold = (now + balance.paid_at) / 2
         return any(
-            other.paid_at < threshold and (other.seen_at > since or caller in self.in_flight)
-            for caller, other in self.accounts.items()
-            if type(caller) is not int or caller > keep_alive_account(0)
+            other.paid_at < threshold and (other.seen_at > since or cpu_account in self.in_flight)
+            for cpu_account, other in self.balances.items()
+            if type(cpu_account) is not int or cpu_account > keep_alive_account(0)
         )
 
-    def _check_throttled(self, caller: Caller, since: float, used_s: float, idle_s: float, debt_s: float) -> None:
+    def _check_throttled(
+        self, cpu_account: CpuAccount, since: float, used_s: float, idle_s: float, debt_s: float
+    ) -> None:
         """Release a throttled caller, or schedule another check.
 
         `since`, `used_s` and `idle_s` (how long the others had been idle) are from the previous check. `debt_s` is the
         peak debt during this wait.
         """
-        account, now = self.waiting[caller], self.now()
-        account.waited_s += now - since
+        balance, now = self.waiting[cpu_account], self.now()
+        balance.waited_s += now - since
         # While the caller's earlier work is still running, the others may be blocked by it rather than idle.
-        is_working = (account.used_s - used_s) * _DEBT_FACTOR >= THROTTLE_CHECK_S
-        others_idle = not is_working and not self._is_contended(account, since, now)
-        idle_s, debt_s = idle_s + THROTTLE_CHECK_S if others_idle else 0.0, max(debt_s, account.paid_at - now)
+        is_working = (balance.used_s - used_s) * _DEBT_FACTOR >= THROTTLE_CHECK_S
+        others_idle = not is_working and not self._is_contended(balance, since, now)
+        idle_s, debt_s = idle_s + THROTTLE_CHECK_S if others_idle else 0.0, max(debt_s, balance.paid_at - now)
         if others_idle and idle_s > (debt_s - BURST_ALLOWANCE_S) * _IDLE_FRACTION:
-            account.paid_at = now
-        receivers = account.receivers
-        if account.paid_at > now:
-            self._call_later(THROTTLE_CHECK_S, self._check_throttled, caller, now, account.used_s, idle_s, debt_s)
-            account.receive_s = min(account.receive_s + _RECEIVE_BUDGET_S, _RECEIVE_BUDGET_S)
-            while receivers and account.receive_s > 0:
+            balance.paid_at = now
+        receivers = balance.receivers
+        if balance.paid_at > now:
+            self._call_later(THROTTLE_CHECK_S, self._check_throttled, cpu_account, now, balance.used_s, idle_s, debt_s)
+            balance.receive_s = min(balance.receive_s + _RECEIVE_BUDGET_S, _RECEIVE_BUDGET_S)
+            while receivers and balance.receive_s > 0:
                 resume = next(iter(receivers))
                 del receivers[resume]
                 resume()
         else:
-            del self.waiting[caller]
-            waiters, account.waiters, account.receivers = account.waiters | receivers, {}, {}
+            del self.waiting[cpu_account]
+            waiters, balance.waiters, balance.receivers = balance.waiters | receivers, {}, {}
             for resume in waiters:
                 resume()
 
-    def _create_account(self, caller: Caller) -> Account:
-        if len(self.accounts) >= _ACCOUNTS_MAX:
-            for stale_caller in sorted(self.accounts, key=lambda key: self.accounts[key].seen_at)[: _ACCOUNTS_MAX // 2]:
-                if stale_caller not in self.waiting:
-                    del self.accounts[stale_caller]
-        account = self.accounts[caller] = Account(settled_s=self._entries_s)
-        return account
+    def _create_balance(self, cpu_account: CpuAccount) -> Balance:
+        if len(self.balances) >= _ACCOUNTS_MAX:
+            for stale_account in sorted(self.balances, key=lambda key: self.balances[key].seen_at)[
+                : _ACCOUNTS_MAX // 2
+            ]:
+                if stale_account not in self.waiting:
+                    del self.balances[stale_account]
+        balance = self.balances[cpu_account] = Balance(settled_s=self._entries_s)
+        return balance

@@ -3,7 +3,8 @@
 There are three formats:
 
 1. **Requests and results** (`encode_request`, `decode_mutation`, `encode_result`, …).
-2. **Batches**: the payload of a log entry, `[version, log_time_ms, [[session, seq, acked_below, request, actor], …]]`,
+2. **Batches**: the payload of a log entry,
+   `[version, log_time_ms, [[session, seq, acked_below, request, credential_id], …]]`,
    optionally followed by a `ClockStamp`.
 3. **Frames** of the native protocol: a 4-byte big-endian length, then one of the frame structs below. The request in a
    frame stays encoded (`Raw`), so the server can add it to a batch without re-encoding it. Responses may arrive out of
@@ -39,15 +40,15 @@ _LENGTH = struct.Struct(">I")
 class BatchItem(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False):
     """One request in a batch. Requests with `session` 0 are not deduplicated.
 
-    `actor` identifies the secret or access key that the client authenticated with (`state/access/keys.py`). It is
-    omitted for anonymous clients.
+    `credential_id` identifies the secret or access key that the client authenticated with (`state/access/keys.py`).
+    It is omitted for anonymous clients.
     """
 
     session: int
     seq: int
     acked_below: int
     request: model.Mutation
-    actor: int = 0
+    credential_id: int = 0
 
 
 class ClockStamp(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False):
@@ -80,14 +81,14 @@ class RawBatchItem(Struct, array_like=True, forbid_unknown_fields=True, frozen=T
     request: Raw
 
 
-class RawActorItem(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False):
+class RawAuthenticatedItem(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False):
     """A `RawBatchItem` from an authenticated client."""
 
     session: int
     seq: int
     acked_below: int
     request: Raw
-    actor: int
+    credential_id: int
 
 
 # --- frames, client to server ----------------------------------------------------------------------------------------
@@ -489,7 +490,10 @@ def decode_events(events: list[Raw]) -> tuple[model.Event, ...]:
 
 
 def encode_batch(
-    log_time_ms: int, items: Sequence[RawBatchItem | RawActorItem], version: int, clocks: ClockStamp | None = None
+    log_time_ms: int,
+    items: Sequence[RawBatchItem | RawAuthenticatedItem],
+    version: int,
+    clocks: ClockStamp | None = None,
 ) -> bytes:
     return _encoder.encode((version, log_time_ms, items) if clocks is None else (version, log_time_ms, items, clocks))
 

@@ -416,19 +416,19 @@ class ServerNode:
         elif isinstance(frame, codec.Hello):
             self._handle_hello(frame, reply, connection)
         elif isinstance(frame, codec.StatusRequest):
-            self._send_status(frame, reply, NOBODY if connection is None else connection.actor)
+            self._send_status(frame, reply, NOBODY if connection is None else connection.credential_id)
         elif isinstance(frame, codec.Relayed):
             self._relay.forward(frame, reply, connection)
         else:
-            self._handle_admin(frame, reply, NOBODY if connection is None else connection.actor)
+            self._handle_admin(frame, reply, NOBODY if connection is None else connection.credential_id)
 
-    def caller(self, connection: ClientConnection | None) -> int:
-        """Return the caller whose fair share the connection counts towards (`kvstore/shares.py`)."""
-        return self._access.caller(NOBODY if connection is None else connection.actor)
+    def share_owner(self, connection: ClientConnection | None) -> int:
+        """Return the owner of the fair share that the connection counts towards (`kvstore/shares.py`)."""
+        return self._access.share_owner(NOBODY if connection is None else connection.credential_id)
 
-    def account(self, connection: ClientConnection | None) -> int:
+    def cpu_account(self, connection: ClientConnection | None) -> int:
         """Return the account that is charged for the connection's processing time."""
-        return self._access.account(NOBODY if connection is None else connection.actor)
+        return self._access.cpu_account(NOBODY if connection is None else connection.credential_id)
 
     def connection_closed(self, connection: ClientConnection) -> None:
         if self._running:
@@ -472,9 +472,9 @@ class ServerNode:
         """Return the alarms to report while the node is awaiting repair and `status` is unavailable."""
         return (f"{self.repair.alarm}:{self.options.name}",) if self.repair is not None else ()
 
-    def _send_status(self, frame: codec.StatusRequest, reply: Reply, actor: int) -> None:
+    def _send_status(self, frame: codec.StatusRequest, reply: Reply, credential_id: int) -> None:
         """Respond with the status, which clients need to find the leader. Only admins see peer addresses and ids."""
-        permissions = self.machine.access.rights(actor)
+        permissions = self.machine.access.rights(credential_id)
         try:
             if permissions is None:
                 raise key_revoked_error()
@@ -500,13 +500,18 @@ class ServerNode:
             reply(codec.StatusAnswer(frame.id, status))
 
         if frame.digest:
-            job = Job(respond, lambda error: reply(self._failure(frame.id, error)), True, self._access.account(actor))
-            self._reads.long_reads.run(actor, job)
+            job = Job(
+                respond,
+                lambda error: reply(self._failure(frame.id, error)),
+                True,
+                self._access.cpu_account(credential_id),
+            )
+            self._reads.long_reads.run(credential_id, job)
         else:
             respond()
 
     def _write(self, frame: codec.Write, reply: Reply, connection: ClientConnection | None) -> None:
-        raft, actor = self._raft, NOBODY if connection is None else connection.actor
+        raft, credential_id = self._raft, NOBODY if connection is None else connection.credential_id
         if not raft.is_leader:
             reply(self._failure(frame.id, not_leader_error(raft)))
             return
@@ -514,7 +519,7 @@ class ServerNode:
             mutation = codec.decode_mutation(frame.request)
             limits.check_mutation(mutation, len(frame.request))
             if type(mutation) in _CHECKED_BY_LEADER:
-                frame, mutation = _with_request(frame, self._check_or_rewrite(mutation, actor))
+                frame, mutation = _with_request(frame, self._check_or_rewrite(mutation, credential_id))
             if self._quota.exceeded:
                 self._quota.check(mutation)
             if (frame.session | frame.seq | frame.acked_below) >> 63:  # non-zero if any is negative or too large
@@ -525,42 +530,42 @@ class ServerNode:
                 self.machine.check_readable(mutation)
         except Refused as error:
             # An earlier attempt may have succeeded, say before the quota was exceeded. If so, replay its response.
-            cached = self.machine.stored_response(frame, actor)
+            cached = self.machine.stored_response(frame, credential_id)
             reply(error_response(frame.id, error) if cached is None else codec.Answer(frame.id, msgspec.Raw(cached)))
             return
         except (Unavailable, OSError) as error:
             reply(self._failure(frame.id, error if isinstance(error, Unavailable) else read_error(error)))
             return
-        if type(mutation) is not model.Put and self._read_only.only_reads(mutation, actor):
-            caller, account = self.caller(connection), self.account(connection)
-            read = PendingRead(frame.id, cast(model.Read, mutation), reply, connection, caller, account)
-            self._read_only.serve(frame, actor, read)
+        if type(mutation) is not model.Put and self._read_only.only_reads(mutation, credential_id):
+            share_owner, cpu_account = self.share_owner(connection), self.cpu_account(connection)
+            read = PendingRead(frame.id, cast(model.Read, mutation), reply, connection, share_owner, cpu_account)
+            self._read_only.serve(frame, credential_id, read)
             return
         if self._intents.granted:
             if type(mutation) is model.RunCommands and mutation.defers:
-                if (deferred := self._intents.defer(mutation, actor)) is not mutation:
+                if (deferred := self._intents.defer(mutation, credential_id)) is not mutation:
                     with suppress(Refused):  # ignore the intents if the markers make the request too large
                         frame, mutation = _with_request(frame, deferred)
             elif self._intents.delays_write(
-                frame, mutation, actor, partial(self._submit, frame, mutation, reply, actor)
+                frame, mutation, credential_id, partial(self._submit, frame, mutation, reply, credential_id)
             ):
                 return
-        self._submit(frame, mutation, reply, actor)
+        self._submit(frame, mutation, reply, credential_id)
 
-    def _submit(self, frame: codec.Write, mutation: model.Mutation, reply: Reply, actor: int) -> None:
-        if self._access.caller(actor) == ADMINS:
-            self._batcher.submit(frame, mutation, reply, actor, self._access.account(actor))
+    def _submit(self, frame: codec.Write, mutation: model.Mutation, reply: Reply, credential_id: int) -> None:
+        if self._access.share_owner(credential_id) == ADMINS:
+            self._batcher.submit(frame, mutation, reply, credential_id, self._access.cpu_account(credential_id))
         else:
-            self._admission.submit(frame, mutation, reply, actor)
+            self._admission.submit(frame, mutation, reply, credential_id)
 
-    def _check_or_rewrite(self, mutation: model.Mutation, actor: int) -> model.Mutation:
+    def _check_or_rewrite(self, mutation: model.Mutation, credential_id: int) -> model.Mutation:
         """Check a compaction, or stamp a `NoteBackup` with this node's time.
 
         Raises `Refused` if the compaction must wait for a backup follower, or if only the leader may propose the
         request.
         """
         if isinstance(mutation, model.Compact):
-            if self._access.caller(actor) == ADMINS and self._reads.followers.should_delay_compaction(
+            if self._access.share_owner(credential_id) == ADMINS and self._reads.followers.should_delay_compaction(
                 mutation.revision
             ):
                 message = "a backup follower has not saved these revisions yet; try again in a moment"
@@ -583,9 +588,11 @@ class ServerNode:
             if not self._raft.is_leader:
                 reply(self._failure(frame.id, not_leader_error(self._raft)))
                 return
-            if self.machine.authorize_read(request, NOBODY if connection is None else connection.actor) is None:
-                self.time.refund_changes(self.account(connection))
-        read = PendingRead(frame.id, request, reply, connection, self.caller(connection), self.account(connection))
+            if self.machine.authorize_read(request, NOBODY if connection is None else connection.credential_id) is None:
+                self.time.refund_changes(self.cpu_account(connection))
+        read = PendingRead(
+            frame.id, request, reply, connection, self.share_owner(connection), self.cpu_account(connection)
+        )
         if frame.level != codec.ReadLevel.LOCAL:
             self._reads.linearizable(read)
         elif type(request) is not model.RunCommands or not self._intents.delays_read(
@@ -647,7 +654,7 @@ class ServerNode:
         else:
             self._authenticator.admit(hello, connection, respond)
 
-    def _handle_admin(self, frame: codec.ClientFrame, reply: Reply, actor: int) -> None:
+    def _handle_admin(self, frame: codec.ClientFrame, reply: Reply, credential_id: int) -> None:
         raft = self._raft
 
         def done(error: KvError | None) -> None:
@@ -656,7 +663,7 @@ class ServerNode:
             else:
                 reply(codec.AdminAnswer(frame.id, raft.members))
 
-        permissions = self.machine.access.rights(actor)
+        permissions = self.machine.access.rights(credential_id)
         if not raft.is_leader:
             done(not_leader_error(raft))
         elif self._is_catching_up() or (
@@ -704,10 +711,10 @@ class ServerNode:
             values |= self.machine.storage_statistics()
         return values
 
-    def _report(self, actor: int) -> model.NodeReport:
+    def _report(self, credential_id: int) -> model.NodeReport:
         """Build the report for an authenticated client. Only admins see events, which reveal addresses and keys."""
         machine, now_ms, state = self.machine, self._env.clock.wall_ms(), self.state()
-        permissions = machine.access.rights(actor)
+        permissions = machine.access.rights(credential_id)
         assert permissions is not None, "the read should already have been rejected"
         values = self.statistics() | {"watches": self._watches.count}
         values |= {name: int(state[name]) for name in ("records_bytes", "history_bytes", "sessions", "leases")}
@@ -726,7 +733,7 @@ class ServerNode:
             statistics=values,
             is_admin=permissions.is_admin,
             events=tuple(self._log.events) if permissions.is_admin else (),
-            slowest=self._slow_requests.visible_to(actor),
+            slowest=self._slow_requests.visible_to(credential_id),
             backup_problem=machine.backups.problem if show_backup_problem else "",
             readable=permissions.reads.prefixes,
         )
@@ -746,14 +753,14 @@ class ServerNode:
 
     def time_by_key(self) -> dict[str, tuple[float, float]]:
         """Return the seconds used and the seconds spent waiting, by access key name."""
-        accounts, times = self.time.accounts, {}
+        balances, times = self.time.balances, {}
         for name, key in self._access.by_name.items():
-            if key_accounts := [
-                accounts[number] for number in (key.number, keep_alive_account(key.number)) if number in accounts
+            if key_balances := [
+                balances[number] for number in (key.number, keep_alive_account(key.number)) if number in balances
             ]:
                 times[name] = (
-                    sum(account.used_s for account in key_accounts),
-                    sum(account.waited_s for account in key_accounts),
+                    sum(balance.used_s for balance in key_balances),
+                    sum(balance.waited_s for balance in key_balances),
                 )
         return times
 
@@ -803,8 +810,8 @@ class ServerNode:
         if len(charged_work) == 1:
             self.time.charge_entry(charged_work[0][0], seconds, now)
         elif charged_work:
-            for (account, from_us), (_, to_us) in pairwise(charged_work):
-                self.time.charge_entry(account, seconds * (to_us - from_us) / charged_work[-1][1], now)
+            for (cpu_account, from_us), (_, to_us) in pairwise(charged_work):
+                self.time.charge_entry(cpu_account, seconds * (to_us - from_us) / charged_work[-1][1], now)
 
     def _on_applied(self) -> None:
         machine, raft = self.machine, self._raft
@@ -828,7 +835,9 @@ class ServerNode:
             return  # no access key has changed
         self._log.info("access_changed", keys=changed_keys, index=self.machine.applied_index)
         if self.listener is not None:
-            self.listener.disconnect_revoked(lambda actor: access.rights(actor) is not None, key_revoked_error())
+            self.listener.disconnect_revoked(
+                lambda credential_id: access.rights(credential_id) is not None, key_revoked_error()
+            )
         self._watches.access_changed()
 
     def _apply_revocations(self) -> None:

@@ -307,7 +307,7 @@ def recover(files: Files, rng: RandomSource, open_storage: OpenStorage, data_dir
 
 
 def _skip_revisions_payload() -> bytes:
-    item = codec.RawActorItem(0, 0, 0, Raw(codec.encode_request(SkipRevisions())), NODE)
+    item = codec.RawAuthenticatedItem(0, 0, 0, Raw(codec.encode_request(SkipRevisions())), NODE)
     return codec.encode_batch(0, [item], versions.OLDEST)
 
 

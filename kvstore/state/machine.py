@@ -12,7 +12,7 @@ Rules:
 - An invalid request gets an `ErrorResult`. An exception from `apply` indicates a bug, a damaged or unsupported entry,
   or a disk failure. The entry then stays invisible to reads, and no further entries are accepted.
 - A write is authorised against the access keys at its position in the log, and a read against those in the state that
-  it reads (`access/rights.py`). A request's `actor` identifies its access key.
+  it reads (`access/rights.py`). A request's `credential_id` identifies its access key.
 - Each write batch includes the position (applied index, terms, revisions, log time), so data and position are
   consistent after any crash.
 - A result is encoded once. The same bytes are sent to the client and stored in its session for retries, which makes
@@ -244,7 +244,7 @@ class Machine:
         self.is_applying = False
         """True while an entry is being applied. The in-memory sessions may already reflect part of it."""
         self.charged_work: list[tuple[int, int]] = []
-        """The CPU time of the last entry by access key (`Access.account`), as pairs of (key, start in microseconds).
+        """The last entry's CPU time by access key (`Access.cpu_account`), as pairs of (key, start in microseconds).
         The last of several pairs marks the end: in `[(7, 0), (9, 40), (0, 100)]`, key 7 used 40 and key 9 used 60.
         This is not replicated."""
         self._stamped_index = position.index
@@ -397,7 +397,7 @@ class Machine:
         store_response = sessions.store_response
         execute = txn.execute
         rights: Rights | None = None
-        actor, access = -1, self._access  # as of the previous request
+        credential_id, access = -1, self._access  # as of the previous request
         results: list[bytes] = []
         respond = results.append
         size_bytes = retries = 0
@@ -411,15 +411,15 @@ class Machine:
                 respond(_OVERLOADED if is_overloaded else RETRY_LATER)
                 continue
             # Authenticate. Consecutive requests often share an access key, so reuse its permissions.
-            if item.actor != actor or view.access is not access or kind is KeepLease:
-                actor, access = item.actor, view.access
-                rights = access.rights(actor)
+            if item.credential_id != credential_id or view.access is not access or kind is KeepLease:
+                credential_id, access = item.credential_id, view.access
+                rights = access.rights(credential_id)
                 if access.by_name:  # without access keys, nobody is charged
-                    account = access.account(actor)
+                    cpu_account = access.cpu_account(credential_id)
                     if kind is KeepLease:  # charged separately; -1 makes the next request start a new charge
-                        actor, account = -1, keep_alive_account(account)
+                        credential_id, cpu_account = -1, keep_alive_account(cpu_account)
                     self.charged_work.append(
-                        (account, view.budget.work.done_us + _REQUEST_TOTAL_COST_US * len(results))
+                        (cpu_account, view.budget.work.done_us + _REQUEST_TOTAL_COST_US * len(results))
                     )
             if rights is None:
                 respond(UNAUTHENTICATED)
@@ -660,9 +660,9 @@ class Machine:
         for key in predict_keys([request], self.extension):
             self._storage.get(layout.CURRENT + key)
 
-    def authorize_read(self, request: model.Read, actor: int) -> bytes | None:
+    def authorize_read(self, request: model.Read, credential_id: int) -> bytes | None:
         """Return an encoded error if the client is not currently allowed to perform this read, otherwise None."""
-        rights = self._access.rights(actor)
+        rights = self._access.rights(credential_id)
         if rights is None:
             return UNAUTHENTICATED
         if rights.is_admin:
@@ -674,18 +674,18 @@ class Machine:
             return None if error is None else txn.encode_error(error)
         return _authorize(rights, request)
 
-    def authorize_write(self, request: model.Mutation, actor: int) -> bytes | None:
+    def authorize_write(self, request: model.Mutation, credential_id: int) -> bytes | None:
         """Return an encoded error if the client is definitely not allowed to perform this write now, otherwise None."""
-        rights = self._access.rights(actor)
+        rights = self._access.rights(credential_id)
         if rights is None:
             return UNAUTHENTICATED
         if type(request) is OpenSession:
             return None if self._sessions.has_room(rights.number, not rights.is_admin) else TOO_MANY_SESSIONS
         return _authorize(rights, request) or self.extension.authorize(request, rights, is_screening=True)
 
-    def stored_response(self, write: codec.Write, actor: int) -> bytes | None:
+    def stored_response(self, write: codec.Write, credential_id: int) -> bytes | None:
         """Return the response to an earlier attempt at this write, or None."""
-        session, rights = self._sessions.by_id.get(write.session), self._access.rights(actor)
+        session, rights = self._sessions.by_id.get(write.session), self._access.rights(credential_id)
         if session is None or rights is None or session.owner != rights.number:
             return None
         return session.responses.get(write.seq)
@@ -728,13 +728,18 @@ class Machine:
             return txn.encode_error(error)
 
     def run_commands(
-        self, request: RunCommands, actor: int, now_ms: int | None, latest_ms: int | None = None, cluster_id: str = ""
+        self,
+        request: RunCommands,
+        credential_id: int,
+        now_ms: int | None,
+        latest_ms: int | None = None,
+        cluster_id: str = "",
     ) -> bytes:
         """Run read-only commands, and return the encoded result or error.
 
         See `ReadContext` for the last three arguments. Raises `StorageFailed`.
         """
-        rights = self._access.rights(actor)
+        rights = self._access.rights(credential_id)
         if rights is None:
             return UNAUTHENTICATED
         self._command_reads += 1

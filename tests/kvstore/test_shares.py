@@ -82,7 +82,7 @@ def test_backup_is_not_throttled_for_other_callers_writes(writer: str, is_thrott
         shares.charge_entry(writer, 0.0003, world.now_s)
         shares.refund_changes("backup")
         shares.charge("backup", 0.0006, world.now_s)
-    assert (shares.accounts["backup"].waited_s > 0) is is_throttled
+    assert (shares.balances["backup"].waited_s > 0) is is_throttled
 
 
 def test_process_stall_throttles_nobody_and_accounts_are_bounded() -> None:
@@ -93,14 +93,14 @@ def test_process_stall_throttles_nobody_and_accounts_are_bounded() -> None:
     world.advance(5.0)
     shares.charge_step("unlucky", 0.0)
     assert not shares.waiting
-    assert len(shares.accounts) <= 4096
+    assert len(shares.balances) <= 4096
 
 
 # --- replicated pools -------------------------------------------------------------------------------------------------
 
 
-def count_granted(node: AccessNode, request: Any, actor: int, times: int = 20) -> int:
-    return sum(not error_code(node.send(request, actor)) for _ in range(times))
+def count_granted(node: AccessNode, request: Any, credential_id: int, times: int = 20) -> int:
+    return sum(not error_code(node.send(request, credential_id)) for _ in range(times))
 
 
 @pytest.mark.parametrize("operation", [OpenSession(), GrantLease(3_600_000)])
@@ -110,7 +110,11 @@ def test_session_and_lease_quota_is_released_on_key_removal(monkeypatch: pytest.
     node = AccessNode()
     assert count_granted(node, operation, node.shop) == 7
     node.restart()
-    assert [count_granted(node, operation, actor) for actor in (node.shop, node.mail, node.ops)] == [0, 4, 5]
+    assert [count_granted(node, operation, credential_id) for credential_id in (node.shop, node.mail, node.ops)] == [
+        0,
+        4,
+        5,
+    ]
     node.send(RemoveAccess("shop"), node.ops)
     assert node.machine.expiry_due(node.now_ms) or node.machine.lease_expiry_due(node.now_ms)
     for request in (model.ExpireSessions(), model.ExpireLeases()):
@@ -188,7 +192,7 @@ async def test_node_queues_are_shared_between_access_keys(
 def send_frames(cluster: Any, name: str, frame: Any, times: int) -> FakeConnection:
     """Deliver frames to the node in one loop iteration, on behalf of the access key `name`."""
     connection = FakeConnection()
-    connection.actor = cluster.node.machine.access.by_name[name].number
+    connection.credential_id = cluster.node.machine.access.by_name[name].number
     for number in range(1, times + 1):
         cluster.node.handle(frame(number), connection.sent.append, connection)
     return connection
@@ -219,7 +223,7 @@ async def test_reads_are_interleaved_and_admins_have_an_export_slot(tmp_path: Pa
 def test_connections_are_shared_between_access_keys(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(native, "CONNECTIONS_MAX", 16)
     setup, open_counts = test_native.Setup(), []
-    for setup.node.next_caller in (2, 3, ADMINS):
+    for setup.node.next_share_owner in (2, 3, ADMINS):
         callers = [setup.connect(send_hello=False) for _ in range(8)]
         for caller in callers:
             caller.send(codec.Hello(1, codec.PROTOCOL_VERSION))
@@ -232,7 +236,7 @@ def test_connection_buffers_are_shared_between_access_keys(monkeypatch: pytest.M
     monkeypatch.setattr(native, "BUFFERS_BYTES_MAX", 1_600_000)
     setup, open_counts = test_native.Setup(), []
     partial_frame = (1_000_000).to_bytes(4, "big") + bytes(99_000)
-    for setup.node.next_caller in (2, 3, ADMINS):
+    for setup.node.next_share_owner in (2, 3, ADMINS):
         callers = [setup.connect() for _ in range(10)]
         for caller in callers:
             caller.transport.write(partial_frame)
@@ -252,6 +256,6 @@ def test_long_reads_are_scheduled_per_key_not_per_connection() -> None:
         order.append(caller)
 
     for caller in (2, 2, 2, 2, 3):
-        long_reads.run(object(), Job(partial(read, caller), pytest.fail, caller=caller))  # type: ignore[arg-type]
+        long_reads.run(object(), Job(partial(read, caller), pytest.fail, cpu_account=caller))  # type: ignore[arg-type]
     world.run_pending()
     assert order == [2, 3, 2, 2, 2]

@@ -153,7 +153,7 @@ class Gateway:
             revoked = {store for store, is_revoked in zip(stores, results, strict=True) if is_revoked}
             for connection in tuple(self.connections.by_id.values()):
                 if connection.is_authenticated and (
-                    connection.store in revoked or connection.caller != connection.store.caller
+                    connection.store in revoked or connection.share_owner != connection.store.share_owner
                 ):
                     connection.abort()
 

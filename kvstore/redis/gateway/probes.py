@@ -56,8 +56,8 @@ class Probes:
             ("kvstore_key_held_seconds_total", "waited_s"),
         ):
             by_key = defaultdict[str, float](float)
-            for name, account in self._time_shares.accounts.items():
-                by_key[name if isinstance(name, str) else "(not logged in)"] += getattr(account, field)
+            for name, balance in self._time_shares.balances.items():
+                by_key[name if isinstance(name, str) else "(not logged in)"] += getattr(balance, field)
             lines.append(f"# TYPE {metric} counter")
             lines += [
                 f'{metric}{{key="{_UNSAFE_LABEL_CHARS.sub("?", key)}"}} {seconds}' for key, seconds in by_key.items()

@@ -1,7 +1,7 @@
 """Authenticates clients by mapping each connection to an access key.
 
 A client presents either the key's secret, in its `Hello` frame, or a certificate issued in the key's name. The
-connection is then assigned a number, the *actor*, which the state machine uses to authorise every request
+connection is then assigned a number, the *credential id*, which the state machine uses to authorise every request
 (`state/access/keys.py`).
 
 An unknown key or secret may only mean that this node is lagging, so the node catches up with the leader and checks
@@ -37,7 +37,7 @@ class Authenticator:
 
     def admit(self, hello: codec.Hello, connection: ClientConnection, done: AuthCallback) -> None:
         """Authenticate the client and call `done`, possibly later, with None on success or with the error."""
-        if self._needs_key and self._machine().access.is_open and connection.actor != NODE:
+        if self._needs_key and self._machine().access.is_open and connection.credential_id != NODE:
             done(Unavailable("this cluster is still creating its first access key; try again in a moment"))
             return
         if self._check_credentials(hello, connection):
@@ -56,18 +56,21 @@ class Authenticator:
         self._raft.read_index(on_caught_up)
 
     def _check_credentials(self, hello: codec.Hello, connection: ClientConnection) -> bool:
-        """Set the connection's actor from its credentials. Return False if they are missing or invalid."""
-        access, actor = self._machine().access, connection.actor  # an embedded store's client is already `NODE`
+        """Set the connection's credential id from its credentials. Return False if they are missing or invalid."""
+        access, credential_id = (
+            self._machine().access,
+            connection.credential_id,
+        )  # an embedded store's client is already `NODE`
         if hello.name or hello.secret:
             authenticated = access.authenticate(hello.name, hello.secret)
             if authenticated is None:
                 return False
-            actor = authenticated
+            credential_id = authenticated
         elif connection.certificate is not None and connection.certificate.name in access.by_name:
-            actor = access.by_name[connection.certificate.name].number
-        if access.rights(actor) is None:
+            credential_id = access.by_name[connection.certificate.name].number
+        if access.rights(credential_id) is None:
             return False
-        connection.actor = actor
+        connection.credential_id = credential_id
         return True
 
     def _rejection_error(self, hello: codec.Hello, certified_name: str) -> Refused:

@@ -91,9 +91,9 @@ class Handler(Protocol):
 
     def connection_closed(self, connection: ClientConnection) -> None: ...
 
-    def caller(self, connection: ClientConnection) -> int: ...
+    def share_owner(self, connection: ClientConnection) -> int: ...
 
-    def account(self, connection: ClientConnection) -> int: ...
+    def cpu_account(self, connection: ClientConnection) -> int: ...
 
 
 class NativeStats(Struct, frozen=True):
@@ -121,7 +121,7 @@ class NativeListener:
         """`rate` is the limit per connection in requests per second, or 0 for no limit."""
         self.rate = rate
         self.handle = handler.handle
-        self.time, self.account = handler.time, handler.account
+        self.time, self.cpu_account = handler.time, handler.cpu_account
         self._handler = handler
         self.call_soon = env.scheduler.call_soon
         self._env = env
@@ -262,13 +262,13 @@ class NativeListener:
 
     def acquire_slot(self, connection: _Connection) -> bool:
         """Count an authenticated connection towards its access key's fair share. Return False if no slot is free."""
-        caller = self._handler.caller(connection)
-        if connection not in self._unauthenticated or not self._slots.allows(self._connection_limit, caller):
+        share_owner = self._handler.share_owner(connection)
+        if connection not in self._unauthenticated or not self._slots.allows(self._connection_limit, share_owner):
             self.refused_full += connection in self._unauthenticated
             return False
         del self._unauthenticated[connection]
-        self._slots.add(caller)
-        connection.caller = caller
+        self._slots.add(share_owner)
+        connection.share_owner = share_owner
         return True
 
     def unregister(self, connection: _Connection) -> None:
@@ -276,8 +276,8 @@ class NativeListener:
         self._unauthenticated.pop(connection, None)
         if connection in self._connections:
             del self._connections[connection]
-            if connection.caller is not None:
-                self._slots.add(connection.caller, -1)
+            if connection.share_owner is not None:
+                self._slots.add(connection.share_owner, -1)
             self._handler.connection_closed(connection)
         self._check_empty()
 
@@ -314,9 +314,9 @@ class _Connection(asyncio.Protocol):
     """A client connection. Implements `ClientConnection`."""
 
     __slots__ = (
-        "_account",
         "_authenticated",
         "_closing",
+        "_cpu_account",
         "_flush_due",
         "_held_bytes",
         "_hello_received",
@@ -336,11 +336,11 @@ class _Connection(asyncio.Protocol):
         "_throttle_timer",
         "_transport",
         "_unread_bytes",
-        "actor",
-        "caller",
         "certificate",
+        "credential_id",
         "is_plain",
         "peer",
+        "share_owner",
     )
 
     def __init__(self, listener: NativeListener) -> None:
@@ -366,10 +366,10 @@ class _Connection(asyncio.Protocol):
         self._progress_at = listener.now()
         self._throttle = Throttle(listener.rate, self._progress_at) if listener.rate else None
         self._throttle_timer: Timer | None = None  # set while requests are queued by the rate limit
-        self.actor = NOBODY
-        self.caller: int | None = None  # the fair share that it counts towards, once authenticated
+        self.credential_id = NOBODY
+        self.share_owner: int | None = None  # the fair share that it counts towards, once authenticated
         self._held_bytes = 0
-        self._account = ADMINS  # the account charged for its time; no key is charged before Hello
+        self._cpu_account = ADMINS  # the account charged for its time; no key is charged before Hello
         self._over_time_share = False  # paused because its access key has used too much time
 
     # --- asyncio.Protocol ---------------------------------------------------------------------------------------------
@@ -425,7 +425,7 @@ class _Connection(asyncio.Protocol):
             self._reject(error)
             return
         finally:
-            time_shares.charge_receiving(self._account, started_at)
+            time_shares.charge_receiving(self._cpu_account, started_at)
         self._update_buffer_usage()
         if self._in_flight >= IN_FLIGHT_MAX or self._in_flight_bytes >= IN_FLIGHT_BYTES_MAX:
             self.update_reading()
@@ -437,7 +437,7 @@ class _Connection(asyncio.Protocol):
 
     def _pause_if_over_time_share(self) -> bool:
         """If the access key is over its time share, stop reading until `resume` is called, and return True."""
-        if not self._listener.time.must_wait_to_receive(self._account, self.resume):
+        if not self._listener.time.must_wait_to_receive(self._cpu_account, self.resume):
             return False
         self._over_time_share = True
         self.update_reading()
@@ -479,11 +479,11 @@ class _Connection(asyncio.Protocol):
             if listener.budget_us <= 0:
                 self._yield_to_loop()
                 return
-            if listener.time.must_wait_to_receive(self._account, self.resume):
+            if listener.time.must_wait_to_receive(self._cpu_account, self.resume):
                 return
             started_at = listener.now()
             postponed.popleft()()
-            listener.time.charge_receiving(self._account, started_at)
+            listener.time.charge_receiving(self._cpu_account, started_at)
             listener.spend(int((listener.now() - started_at) * 1e6))
 
     # --- requests and responses ---------------------------------------------------------------------------------------
@@ -542,13 +542,13 @@ class _Connection(asyncio.Protocol):
             self._fail("overloaded", fair_share_error("this node's connections").message)
             return
         self._authenticated = True
-        self._account = self._listener.account(self)
+        self._cpu_account = self._listener.cpu_account(self)
         self._reader.frame_bytes_max = codec.FRAME_BYTES_MAX
         self._send(response)
         self.update_reading()
 
     def disconnect_revoked(self, is_known: Callable[[int], bool], error: Refused) -> None:
-        if self._authenticated and not self._closing and not is_known(self.actor):
+        if self._authenticated and not self._closing and not is_known(self.credential_id):
             self._reject(error)
 
     def _respond_to_write(self, response: codec.ServerFrame) -> None:
@@ -656,7 +656,7 @@ class _Connection(asyncio.Protocol):
             self._reject(error)
             return
         finally:
-            listener.time.charge_receiving(self._account, now)
+            listener.time.charge_receiving(self._cpu_account, now)
         if throttle.waiting:
             self._throttle_timer = listener.call_later(throttle.poll_delay_s(now), self._serve_throttled)
         self.update_reading()
@@ -706,7 +706,7 @@ class _Connection(asyncio.Protocol):
 
     def _update_buffer_usage(self) -> None:
         """Update the connection's memory usage, and close it if its access key now exceeds its fair share."""
-        if self.caller is None or self.caller == ADMINS:
+        if self.share_owner is None or self.share_owner == ADMINS:
             return
         held_bytes = 0
         if self._transport is not None:
@@ -715,11 +715,11 @@ class _Connection(asyncio.Protocol):
             held_bytes += 0 if self._throttle is None else self._throttle.held_bytes
         growth, self._held_bytes = held_bytes - self._held_bytes, held_bytes
         buffers = self._listener.buffers
-        if growth > 0 and not self._closing and not buffers.allows(BUFFERS_BYTES_MAX, self.caller, growth):
+        if growth > 0 and not self._closing and not buffers.allows(BUFFERS_BYTES_MAX, self.share_owner, growth):
             self._listener.record_slow_client(self.peer, "its access key has exceeded its fair share of buffer memory")
             self._closing = True
             self._listener.call_soon(self.abort)
-        buffers.add(self.caller, growth)
+        buffers.add(self.share_owner, growth)
 
     def check_deadlines(self, now: float) -> None:
         self._update_buffer_usage()

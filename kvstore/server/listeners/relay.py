@@ -66,12 +66,12 @@ _Handle = Callable[[codec.ClientFrame, Reply, ClientConnection | None], None]
 class _Request(Struct, array_like=True, frozen=True, gc=False):
     """A forwarded client frame. Add new fields at the end.
 
-    `number` is its sequence number in the stream. `secret` is the hash of the secret identified by `actor`, or empty.
-    `certified_name` and `made_s` come from the client's certificate.
+    `number` is its sequence number in the stream. `secret` is the hash of the secret identified by `credential_id`,
+    or empty. `certified_name` and `made_s` come from the client's certificate.
     """
 
     number: int
-    actor: int
+    credential_id: int
     secret: bytes
     frame: codec.RelayableFrame
     certified_name: str = ""
@@ -146,12 +146,12 @@ class Relay:
         elif not self._can_try(peer):
             reply(self.failure(frame.id, Unavailable(f"{self._name} cannot currently forward requests to {peer}")))
         else:
-            actor = NOBODY if connection is None else connection.actor
-            if (caller := self._access().caller(actor)) != ADMINS:
-                if not self._usage.allows(IN_FLIGHT_BYTES_MAX, caller, _weight_bytes(frame)):
+            credential_id = NOBODY if connection is None else connection.credential_id
+            if (share_owner := self._access().share_owner(credential_id)) != ADMINS:
+                if not self._usage.allows(IN_FLIGHT_BYTES_MAX, share_owner, _weight_bytes(frame)):
                     reply(self.failure(frame.id, fair_share_error("forwarded requests")))
                     return
-                reply = reserve_until_reply(self._usage, caller, _weight_bytes(frame), reply)
+                reply = reserve_until_reply(self._usage, share_owner, _weight_bytes(frame), reply)
             upstream = self._upstreams.get(peer)
             if upstream is None:
                 upstream = self._upstreams[peer] = _Upstream(self, peer)
@@ -160,7 +160,12 @@ class Relay:
                 self._check_timer.start(CHECK_INTERVAL_S, self._check_upstreams)
             certificate = None if connection is None else connection.certificate
             upstream.send_request(
-                frame, actor, self._access().secret_hash(actor), certificate, reply, is_for_leader=not relayed.to
+                frame,
+                credential_id,
+                self._access().secret_hash(credential_id),
+                certificate,
+                reply,
+                is_for_leader=not relayed.to,
             )
 
     def remove_upstream(self, upstream: _Upstream, was_open: bool) -> None:
@@ -188,20 +193,20 @@ class Relay:
         elif not self._is_authentic(request, stream):
             message = f"{self._name} cannot verify the client identity forwarded by {stream.peer} yet; try again"
             reply(self.failure(request.frame.id, Unavailable(message)))
-        elif self._time_shares.may_receive(account := self._access().account(request.actor)):
+        elif self._time_shares.may_receive(cpu_account := self._access().cpu_account(request.credential_id)):
             started_at = self._now()
-            self._handle(request.frame, reply, _RemoteClient(self, request.actor))
-            self._time_shares.charge_receiving(account, started_at)
+            self._handle(request.frame, reply, _RemoteClient(self, request.credential_id))
+            self._time_shares.charge_receiving(cpu_account, started_at)
         else:
             reply(self.failure(request.frame.id, fair_share_error("this node's processing time")))
 
     def _is_authentic(self, request: _Request, stream: Connection) -> bool:
         """Return whether the client identity claimed by the request can be trusted (see the module docstring)."""
-        if request.actor == NODE or all(member.name != stream.peer for member in self._raft.members):
+        if request.credential_id == NODE or all(member.name != stream.peer for member in self._raft.members):
             return False
-        if request.actor == NOBODY or stream.certified_names is not None:
+        if request.credential_id == NOBODY or stream.certified_names is not None:
             return True
-        expected_hash = self._access().secret_hash(request.actor)
+        expected_hash = self._access().secret_hash(request.credential_id)
         return bool(expected_hash) and hmac.compare_digest(expected_hash, request.secret)
 
 
@@ -219,9 +224,9 @@ class _RemoteClient:
     certificate = None
     congested = False
 
-    def __init__(self, relay: Relay, actor: int) -> None:
+    def __init__(self, relay: Relay, credential_id: int) -> None:
         self._relay = relay
-        self.actor = actor
+        self.credential_id = credential_id
 
     def postpone(self, work: Callable[[], object]) -> None:
         self._relay.scheduler.call_soon(work)
@@ -289,7 +294,7 @@ class _Upstream(_StreamEnd):
     def send_request(
         self,
         frame: codec.RelayableFrame,
-        actor: int,
+        credential_id: int,
         secret: bytes,
         certificate: Certificate | None,
         reply: Reply,
@@ -303,7 +308,7 @@ class _Upstream(_StreamEnd):
         self._inactive_check_count = 0
         self._last_number = number = self._last_number + 1
         name, issued_at = ("", 0) if certificate is None else (certificate.name, certificate.issued_at)
-        size_bytes = self._send(_Request(number, actor, secret, frame, name, issued_at))
+        size_bytes = self._send(_Request(number, credential_id, secret, frame, name, issued_at))
         self._in_flight_bytes += size_bytes
         self.in_flight[number] = _InFlight(frame.id, reply, size_bytes, is_for_leader)
 

@@ -30,7 +30,7 @@ PAGE_RECORDS = 1_000
 class _ExportCursor(Struct):
     export: Export
     used_at: float
-    caller: int
+    share_owner: int
     page: int = -1  # the most recent page, whose encoded result is in `response`
     response: bytes = b""
 
@@ -42,15 +42,15 @@ class Exports:
         self._cursors: dict[int, _ExportCursor] = {}
         self._countdown = Countdown(env.scheduler.call_later)
 
-    def read(self, request: model.Export, caller: int = ADMINS) -> bytes:
+    def read(self, request: model.Export, share_owner: int = ADMINS) -> bytes:
         """Return the encoded result of a request. Raises `Unavailable(overloaded)`, or OSError if the disk fails."""
         export_id, now = request.export, self._env.clock.monotonic()
         if not export_id:
             closed_ids = [old_id for old_id, old in self._cursors.items() if not old.export.is_open]
             usage = Usage()
             for other in self._cursors.values():
-                usage.add(other.caller, int(other.export.is_open))
-            if not usage.allows(EXPORTS_MAX, caller):
+                usage.add(other.share_owner, int(other.export.is_open))
+            if not usage.allows(EXPORTS_MAX, share_owner):
                 raise Unavailable(
                     f"{usage.total} backups are already in progress on this node; try again", code="overloaded"
                 )
@@ -58,7 +58,7 @@ class Exports:
                 del self._cursors[old_id]
             # Ids are random so that a client cannot accidentally continue an export from before a restart.
             export_id = self._env.rng.getrandbits(62) + 1
-            self._cursors[export_id] = _ExportCursor(self._machine().start_export(), now, caller)
+            self._cursors[export_id] = _ExportCursor(self._machine().start_export(), now, share_owner)
             if not self._countdown.is_pending:
                 self._countdown.start(IDLE_TIMEOUT_S / 2, self._close_idle)
         cursor = self._cursors.get(export_id)

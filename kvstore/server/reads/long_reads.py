@@ -30,7 +30,7 @@ class Job(NamedTuple):
     run: Callable[[], object]
     fail: Callable[[KvError], None]
     is_scan: bool = False
-    caller: int = ADMINS
+    cpu_account: int = ADMINS
 
 
 class LongReads:
@@ -50,7 +50,7 @@ class LongReads:
 
         The read is queued directly if its connection already has a long read or its key is throttled.
         """
-        if connection not in self._queues and job.caller not in self._time_shares.waiting:
+        if connection not in self._queues and job.cpu_account not in self._time_shares.waiting:
             self._trial.start(job.run)
             if not self._trial.is_paused:
                 return
@@ -85,13 +85,13 @@ class LongReads:
         queues, time_shares = self._queues, self._time_shares
         if self._job_started:
             # Pausing a running read whenever its key is over its share would make the client time out.
-            if not all(time_shares.is_at_limit(queue[0].caller) for queue in queues.values()):
+            if not all(time_shares.is_at_limit(queue[0].cpu_account) for queue in queues.values()):
                 return True
             self._is_scheduled = True
             self._env.scheduler.call_later(THROTTLE_CHECK_S, self._run_slice)
             return False
         for connection, queue in queues.items():
-            if not time_shares.must_wait(queue[0].caller, self._schedule):
+            if not time_shares.must_wait(queue[0].cpu_account, self._schedule):
                 if connection is not next(iter(queues)):
                     self._queues = {connection: queue} | queues
                 return True
@@ -106,16 +106,18 @@ class LongReads:
         try:
             self._step(job)
         finally:
-            self._time_shares.charge_step(job.caller, started_at)
+            self._time_shares.charge_step(job.cpu_account, started_at)
             if not self._running.is_paused:
                 self._job_started = False
                 self.waiting -= 1
-                caller = queue.popleft().caller
+                cpu_account = queue.popleft().cpu_account
                 del self._queues[connection]
                 if queue:
                     self._queues[connection] = queue
-                if caller != ADMINS:  # a key with many connections gets no more turns than others
-                    self._queues = dict(sorted(self._queues.items(), key=lambda item: item[1][0].caller == caller))
+                if cpu_account != ADMINS:  # a key with many connections gets no more turns than others
+                    self._queues = dict(
+                        sorted(self._queues.items(), key=lambda item: item[1][0].cpu_account == cpu_account)
+                    )
             self._schedule()
 
     def _step(self, job: Job) -> None:

@@ -69,7 +69,7 @@ _SHORT_READS = frozenset(
 
 
 class PendingRead(NamedTuple):
-    """A validated read and its connection. Its time is charged to `account`.
+    """A validated read and its connection. Its time is charged to `cpu_account`.
 
     With `at_state_time`, commands run at the time of the last entry, which must have been proposed after the read
     arrived.
@@ -79,8 +79,8 @@ class PendingRead(NamedTuple):
     request: model.Read
     reply: Reply
     connection: ClientConnection | None
-    caller: int = ADMINS
-    account: int = ADMINS
+    share_owner: int = ADMINS
+    cpu_account: int = ADMINS
     at_state_time: bool = False
 
 
@@ -104,7 +104,10 @@ class Reads:
         time_shares: TimeShares,
         cluster_id: str = "",
     ) -> None:
-        """`log_time_ms` and `command_time_ms` return the current times. `report(actor)` builds the node's report."""
+        """`log_time_ms` and `command_time_ms` return the current times.
+
+        `report(credential_id)` builds the node's report.
+        """
         self._report = report
         self._slow_requests = slow_requests
         self._cluster_id = cluster_id
@@ -203,7 +206,7 @@ class Reads:
                 self._enqueue(reads)
             else:
                 for read in reads:
-                    self._usage.add(read.caller, -1)
+                    self._usage.add(read.share_owner, -1)
                 self._reject(reads, error)
 
         self._raft.read_index(on_barrier)
@@ -217,7 +220,7 @@ class Reads:
         """Serve ready reads in order, for one time slice."""
         self._is_serve_scheduled = False
         ready, time_shares = self._ready, self._time_shares
-        account, started_at = next(iter(ready)).account if ready else ADMINS, time_shares.now()
+        cpu_account, started_at = next(iter(ready)).cpu_account if ready else ADMINS, time_shares.now()
         deadline = started_at + SLICE_S
         served_bytes = 0
         count = min(len(ready), SLICE_READS)
@@ -225,19 +228,19 @@ class Reads:
             self._prefetch(count)
         for _ in range(count):
             read = ready.popleft()
-            if time_shares.waiting and time_shares.must_wait(read.account, self._release_throttled):
+            if time_shares.waiting and time_shares.must_wait(read.cpu_account, self._release_throttled):
                 self._throttled.append(read)
                 continue
-            self._usage.add(read.caller, -1)
+            self._usage.add(read.share_owner, -1)
             if read.connection is not None and read.connection.congested:
                 read.connection.postpone(partial(self._serve_postponed, read))
                 continue
-            if read.account != account:
-                account, started_at = read.account, time_shares.charge_step(account, started_at)
+            if read.cpu_account != cpu_account:
+                cpu_account, started_at = read.cpu_account, time_shares.charge_step(cpu_account, started_at)
             served_bytes += self._dispatch(read)
             if served_bytes >= SLICE_BYTES or time_shares.now() >= deadline:
                 break
-        time_shares.charge_step(account, started_at)
+        time_shares.charge_step(cpu_account, started_at)
         if ready:
             self._serve_soon()
 
@@ -272,10 +275,12 @@ class Reads:
             or is_multi_get(request)
         ):
             return self._respond(read)
-        self._usage.add(read.caller)
+        self._usage.add(read.share_owner)
         started_at = self._env.clock.monotonic()
         job = Job(
-            partial(self._run_long, read, started_at), partial(self._fail_long, read, started_at), caller=read.account
+            partial(self._run_long, read, started_at),
+            partial(self._fail_long, read, started_at),
+            cpu_account=read.cpu_account,
         )
         self.long_reads.run(read.connection, job)
         return 0
@@ -286,25 +291,25 @@ class Reads:
         else:
             self._respond(read)
             self._record_if_slow(read, started_at)
-        self._usage.add(read.caller, -1)
+        self._usage.add(read.share_owner, -1)
 
     def _fail_long(self, read: PendingRead, started_at: float, error: KvError) -> None:
         self._record_if_slow(read, started_at)
-        self._usage.add(read.caller, -1)
+        self._usage.add(read.share_owner, -1)
         read.reply(error_response(read.id, error) if isinstance(error, Refused) else self._failure(read.id, error))
 
     def _record_if_slow(self, read: PendingRead, started_at: float, batch_size: int = 1) -> None:
         seconds = self._env.clock.monotonic() - started_at
         if seconds >= SLOW_THRESHOLD_S:
-            actor = NOBODY if read.connection is None else read.connection.actor
-            self._slow_requests.record_read(seconds, read.request, actor, batch_size)
+            credential_id = NOBODY if read.connection is None else read.connection.credential_id
+            self._slow_requests.record_read(seconds, read.request, credential_id, batch_size)
 
     def _respond(self, read: PendingRead) -> int:
         """Execute a read, send the response, and return the size of the result."""
         request = read.request
-        actor = NOBODY if read.connection is None else read.connection.actor
+        credential_id = NOBODY if read.connection is None else read.connection.credential_id
         is_command_batch = type(request) is model.RunCommands  # its commands are authorised as they run
-        rejection = None if is_command_batch else self._machine().authorize_read(request, actor)
+        rejection = None if is_command_batch else self._machine().authorize_read(request, credential_id)
         if rejection is not None:
             read.reply(codec.Answer(read.id, Raw(rejection)))
             return len(rejection)
@@ -314,13 +319,13 @@ class Reads:
             elif type(request) is model.RunCommands:
                 now_ms, bounds = 0 if read.at_state_time else self._command_time_ms(), self._raft.clocks.real_time()
                 latest_ms = bounds and bounds.high_ms
-                result = self._machine().run_commands(request, actor, now_ms, latest_ms, self._cluster_id)
+                result = self._machine().run_commands(request, credential_id, now_ms, latest_ms, self._cluster_id)
             elif type(request) is model.DescribeLease:
                 result = self._machine().read(request, self._log_time_ms())
             elif type(request) is model.Report:
-                result = codec.encode_result(self._report(actor))
+                result = codec.encode_result(self._report(credential_id))
             elif type(request) is model.Export:
-                result = self._exports.read(request, read.caller)
+                result = self._exports.read(request, read.share_owner)
             elif type(request) is model.ReadChanges:
                 self.followers.record_poll(request)
                 result = self._machine().changes_page(request, self._env.clock.wall_ms(), self._log_time_ms())
@@ -337,11 +342,11 @@ class Reads:
 
     def _reject_if_full(self, read: PendingRead) -> bool:
         """Reject the read and return True if there is no capacity for it. Otherwise, count it as pending."""
-        if self._usage.allows(PENDING_READS_MAX, read.caller):
-            self._usage.add(read.caller)
+        if self._usage.allows(PENDING_READS_MAX, read.share_owner):
+            self._usage.add(read.share_owner)
             return False
         overloaded = Unavailable(f"{PENDING_READS_MAX} reads are already waiting; try again", code="overloaded")
-        self._reject([read], overloaded if read.caller == ADMINS else fair_share_error("pending reads"))
+        self._reject([read], overloaded if read.share_owner == ADMINS else fair_share_error("pending reads"))
         return True
 
     def _reject(self, reads: list[PendingRead], error: KvError) -> None:
@@ -355,7 +360,7 @@ class Reads:
             self._revision_waiters = [entry for entry in self._revision_waiters if entry.deadline > now]
             revision = self._machine().revision
             for entry in expired:
-                self._usage.add(entry.read.caller, -1)
+                self._usage.add(entry.read.share_owner, -1)
                 if self._raft.is_leader:
                     self.linearizable(entry.read)
                     continue

@@ -110,21 +110,21 @@ class _Watcher:
     """The watch state of one connection."""
 
     __slots__ = (
-        "account",
-        "caller",
         "connection",
+        "cpu_account",
         "machine",
         "notified_revision",
         "queue",
         "resume_batch_size",
         "resume_scheduled",
+        "share_owner",
         "unsent_bytes",
         "watches",
     )
 
     def __init__(self, connection: ClientConnection, machine: Callable[[], Machine]) -> None:
-        self.caller = machine().access.caller(connection.actor)
-        self.account = machine().access.account(connection.actor)
+        self.share_owner = machine().access.share_owner(connection.credential_id)
+        self.cpu_account = machine().access.cpu_account(connection.credential_id)
         self.machine = machine
         self.connection = connection
         self.watches: dict[int, _Watch] = {}
@@ -292,7 +292,7 @@ def _discard(watches: dict[bytes, dict[_Watch, None]], key: bytes, watch: _Watch
         del watches[key]
 
 
-# (connection, watch id) -> (frame, reply, caller)
+# (connection, watch id) -> (frame, reply, share owner)
 _PendingWatches = dict[tuple[ClientConnection, int], tuple[codec.Watch, Reply, int]]
 
 
@@ -362,7 +362,7 @@ class WatchHub:
         except Refused as error:
             reply(error_response(frame.id, error))
             return
-        caller = self._machine().access.caller(connection.actor)
+        share_owner = self._machine().access.share_owner(connection.credential_id)
         can_skip_barrier = frame.from_revision > 0 and (frame.future or frame.from_revision <= self._revision + 1)
         if self._stopped:
             reply(self._failure(frame.id, shutdown_error()))
@@ -371,13 +371,13 @@ class WatchHub:
         elif not self._usage.allows(WATCHES_MAX, ADMINS):
             message = f"{WATCHES_MAX} watches are open on this node; use another node"
             reply(self._failure(frame.id, Unavailable(message, code="overloaded")))
-        elif not self._usage.allows(WATCHES_MAX, caller):
+        elif not self._usage.allows(WATCHES_MAX, share_owner):
             reply(self._failure(frame.id, fair_share_error("this node's watches")))
         elif can_skip_barrier and (frame.fingerprint or (0,))[0] <= self._revision:
             self._open_now(frame, reply, connection)
         else:
-            self._arriving[connection, frame.id] = frame, reply, caller
-            self._usage.add(caller)
+            self._arriving[connection, frame.id] = frame, reply, share_owner
+            self._usage.add(share_owner)
             self._start_barrier()
 
     def credit(self, frame: codec.WatchCredit, connection: ClientConnection) -> None:
@@ -399,8 +399,8 @@ class WatchHub:
             return
         for pending in (self._arriving, self._opening):
             if (connection, frame.id) in pending:
-                request, reply, caller = pending.pop((connection, frame.id))
-                self._usage.add(caller, -1)
+                request, reply, share_owner = pending.pop((connection, frame.id))
+                self._usage.add(share_owner, -1)
                 reply(codec.Failure(request.id, "closed", "the watch was cancelled before it opened"))
 
     @in_order
@@ -429,7 +429,7 @@ class WatchHub:
             )
 
     def _check_permissions(self, start: bytes, end: bytes | None, connection: ClientConnection) -> None:
-        permissions = self._machine().access.rights(connection.actor)
+        permissions = self._machine().access.rights(connection.credential_id)
         if permissions is None:
             raise key_revoked_error()
         permissions.check_read(start, end)
@@ -443,8 +443,8 @@ class WatchHub:
         def on_barrier(error: KvError | None) -> None:
             self._barrier_in_flight = False
             opening, self._opening = self._opening, {}
-            for (connection, watch_id), (frame, reply, caller) in opening.items():
-                self._usage.add(caller, -1)
+            for (connection, watch_id), (frame, reply, share_owner) in opening.items():
+                self._usage.add(share_owner, -1)
                 if error is not None:
                     reply(self._failure(watch_id, error))
                 else:
@@ -490,7 +490,7 @@ class WatchHub:
         watcher.watches[watch.id] = watch
         watcher.notified_revision = -1  # send progress in the next sweep, even if the watch is idle
         self._count += 1
-        self._usage.add(watcher.caller)
+        self._usage.add(watcher.share_owner)
         self._index.add(watch)
         reply(codec.Watching(frame.id, first, self._machine().fingerprint))
         if first > self._revision:
@@ -502,7 +502,7 @@ class WatchHub:
         """Catch a watch up, directly from its single record if possible, and otherwise from history."""
         first, missed = cursor_revision(watch.cursor), None
         can_use_record = watch.end is None and not watch.mid_revision and first <= self._revision
-        if can_use_record and watch.has_room and watch.watcher.account not in self._time_shares.waiting:
+        if can_use_record and watch.has_room and watch.watcher.cpu_account not in self._time_shares.waiting:
             pace(_WATCH_COST_US)
             with suppress(OSError):  # reading the history will report the error
                 missed = self._machine().changes_for_key(watch.start, first)
@@ -531,7 +531,7 @@ class WatchHub:
         if not watcher.watches:
             del self._watchers[watcher.connection]
         self._count -= 1
-        self._usage.add(watcher.caller, -1)
+        self._usage.add(watcher.share_owner, -1)
         if watch.state is not _State.PAUSED:
             self._index.remove(watch)
         self._behind.pop(watch, None)
@@ -642,8 +642,8 @@ class WatchHub:
             encoded: dict[bool, bytes] = {}
             for watch in matching(change.key):
                 pace(2)
-                matched_accounts.append(account := watch.watcher.account)
-                if account in throttled and watch.state is state and watch.cursor >= first:
+                matched_accounts.append(cpu_account := watch.watcher.cpu_account)
+                if cpu_account in throttled and watch.state is state and watch.cursor >= first:
                     self._pause_watch(watch, max(watch.cursor, change_cursor))
                 if watch.state is not state or not first <= watch.cursor <= change_cursor:
                     continue
@@ -665,8 +665,8 @@ class WatchHub:
                 watch.flush(cursor)
         if matched_accounts and state is _State.LIVE:
             now = time_shares.now()
-            for account, count in Counter(matched_accounts).items():
-                time_shares.charge(account, min(now - started_at, STEP_S_MAX) * count / len(matched_accounts), now)
+            for cpu_account, count in Counter(matched_accounts).items():
+                time_shares.charge(cpu_account, min(now - started_at, STEP_S_MAX) * count / len(matched_accounts), now)
         return cursor
 
     def _defer_large_revision(self, large: LargeRevision) -> None:
@@ -694,7 +694,7 @@ class WatchHub:
         if not watcher.resume_scheduled:
             watcher.resume_scheduled = True
             watcher.resume_batch_size = INITIAL_RESUME_BATCH
-            if not self._time_shares.must_wait(watcher.account, partial(self._resume_next_batch, watcher)):
+            if not self._time_shares.must_wait(watcher.cpu_account, partial(self._resume_next_batch, watcher)):
                 watcher.connection.postpone(lambda: self._resume_batch(watcher))
 
     @in_order
@@ -706,7 +706,7 @@ class WatchHub:
                 self._resume_or_wait(watcher)
 
     def _resume_or_wait(self, watcher: _Watcher) -> None:
-        if watcher.has_room and watcher.account not in self._time_shares.waiting:
+        if watcher.has_room and watcher.cpu_account not in self._time_shares.waiting:
             self._resume_batch(watcher)
         else:
             self._wait_for_room(watcher)
@@ -718,7 +718,7 @@ class WatchHub:
             del watcher.queue[watch]
             self._index.add(watch)
             self._send_missed(watch)
-        self._time_shares.charge_step(watcher.account, started_at)
+        self._time_shares.charge_step(watcher.cpu_account, started_at)
         watcher.resume_scheduled = bool(watcher.queue)
         watcher.resume_batch_size = 2 * watcher.resume_batch_size if watcher.queue else INITIAL_RESUME_BATCH
         if watcher.queue:
@@ -743,7 +743,9 @@ class WatchHub:
         self._is_catch_up_scheduled = False
         time_shares = self._time_shares
         if time_shares.waiting:
-            for watch in paced([other for other in self._behind if other.watcher.account in time_shares.waiting], 2):
+            for watch in paced(
+                [other for other in self._behind if other.watcher.cpu_account in time_shares.waiting], 2
+            ):
                 self._pause_watch(watch, watch.cursor)
         if not self._behind:
             return
@@ -763,7 +765,7 @@ class WatchHub:
             self._advance(first, cursor)
         else:
             self._advance(first, first)
-        time_shares.charge_step(watch.watcher.account, started_at)
+        time_shares.charge_step(watch.watcher.cpu_account, started_at)
         self._schedule()
 
     def _slice(self, watch: _Watch, changes: Iterator[KeyChange]) -> Iterator[KeyChange]:

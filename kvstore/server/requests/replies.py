@@ -10,19 +10,19 @@ from msgspec import Raw
 from kvstore.protocol import codec, model
 from kvstore.protocol.errors import KvError, Unavailable
 from kvstore.raft.node import RaftNode
-from kvstore.shares import Caller, Usage
+from kvstore.shares import ShareOwner, Usage
 from kvstore.system.tls.x509 import Certificate
 
 Reply = Callable[[codec.ServerFrame], None]
 """Sends the single response to a frame. Must never raise, even after a disconnect, because `apply` may call it."""
 
 
-def reserve_until_reply(usage: Usage, caller: Caller, amount: int, reply: Reply) -> Reply:
+def reserve_until_reply(usage: Usage, share_owner: ShareOwner, amount: int, reply: Reply) -> Reply:
     """Reserve `amount` from a pool, and return a `Reply` that releases it."""
-    usage.add(caller, amount)
+    usage.add(share_owner, amount)
 
     def release_and_reply(response: codec.ServerFrame) -> None:
-        usage.add(caller, -amount)
+        usage.add(share_owner, -amount)
         reply(response)
 
     return release_and_reply
@@ -31,8 +31,8 @@ def reserve_until_reply(usage: Usage, caller: Caller, amount: int, reply: Reply)
 class ClientConnection(Protocol):
     """The connection on which a request arrived."""
 
-    actor: int
-    """The client's actor number (`state/access/keys.py`), or 0 if it is anonymous."""
+    credential_id: int
+    """The client's credential id (`state/access/keys.py`), or 0 if it is anonymous."""
 
     @property
     def certificate(self) -> Certificate | None:

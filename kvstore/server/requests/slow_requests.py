@@ -28,7 +28,7 @@ _REPORTED_SAMPLES_MAX = 50
 
 class _Sample(NamedTuple):
     request: model.SlowRequest
-    caller: int
+    share_owner: int
 
 
 class SlowRequests:
@@ -37,28 +37,31 @@ class SlowRequests:
         self._access = access
         self._buckets: deque[tuple[int, list[_Sample]]] = deque(maxlen=_RETENTION_MINUTES)  # slowest first in each list
 
-    def record_write(self, seconds: float, items: Sequence[codec.RawBatchItem | codec.RawActorItem]) -> None:
+    def record_write(self, seconds: float, items: Sequence[codec.RawBatchItem | codec.RawAuthenticatedItem]) -> None:
         """Record a log entry that took at least `SLOW_THRESHOLD_S`."""
         if not self._is_among_slowest(seconds):
             return
         by_size = sorted(items, key=lambda item: len(item.request))
-        largest = {item.actor if isinstance(item, codec.RawActorItem) else NOBODY: item.request for item in by_size}
-        for actor, request in largest.items():
+        largest = {
+            item.credential_id if isinstance(item, codec.RawAuthenticatedItem) else NOBODY: item.request
+            for item in by_size
+        }
+        for credential_id, request in largest.items():
             if self._is_among_slowest(seconds):
-                self._record(seconds, codec.decode_mutation(request), len(request), actor, len(items))
+                self._record(seconds, codec.decode_mutation(request), len(request), credential_id, len(items))
 
-    def record_read(self, seconds: float, request: model.Read, actor: int, batch_size: int) -> None:
+    def record_read(self, seconds: float, request: model.Read, credential_id: int, batch_size: int) -> None:
         """Record a read that took at least `SLOW_THRESHOLD_S`."""
         if self._is_among_slowest(seconds):
-            self._record(seconds, request, len(codec.encode_request(request)), actor, batch_size)
+            self._record(seconds, request, len(codec.encode_request(request)), credential_id, batch_size)
 
-    def visible_to(self, actor: int) -> tuple[model.SlowRequest, ...]:
+    def visible_to(self, credential_id: int) -> tuple[model.SlowRequest, ...]:
         """Return the slowest requests of the client's own access key, or of all keys for an admin."""
         access, oldest = self._access(), self._minute() - _RETENTION_MINUTES
-        permissions, caller = access.rights(actor), access.caller(actor)
+        permissions, share_owner = access.rights(credential_id), access.share_owner(credential_id)
         assert permissions is not None, "the read should already have been rejected"
         recent = (sample for minute, slowest in self._buckets if minute > oldest for sample in slowest)
-        visible = [sample.request for sample in recent if permissions.is_admin or sample.caller == caller]
+        visible = [sample.request for sample in recent if permissions.is_admin or sample.share_owner == share_owner]
         visible.sort(key=lambda request: -request.seconds)
         # Programs that share a write-only access key must not see which keys the others write.
         return tuple(
@@ -76,17 +79,19 @@ class SlowRequests:
         slowest = self._buckets[-1][1]
         return len(slowest) < _SAMPLES_PER_MINUTE_MAX or seconds > slowest[-1].request.seconds
 
-    def _record(self, seconds: float, request: object, size_bytes: int, actor: int, batch_size: int) -> None:
+    def _record(self, seconds: float, request: object, size_bytes: int, credential_id: int, batch_size: int) -> None:
         access = self._access()
-        permissions = access.rights(actor)
+        permissions = access.rights(credential_id)
         if permissions is None:
             return
-        names = (key.name for key in access.by_name.values() if key.number == permissions.number and actor != NODE)
+        names = (
+            key.name for key in access.by_name.values() if key.number == permissions.number and credential_id != NODE
+        )
         key = _first_key(request)[: model.ACCESS_PREFIX_BYTES_MAX]  # enough to check read permission
         kind, now_ms = type(request).__name__, self._clock.wall_ms()
         slow_request = model.SlowRequest(now_ms, seconds, kind, key, size_bytes, next(names, ""), batch_size)
         slowest = self._buckets[-1][1]
-        slowest.append(_Sample(slow_request, access.caller(actor)))
+        slowest.append(_Sample(slow_request, access.share_owner(credential_id)))
         slowest.sort(key=lambda sample: -sample.request.seconds)
         del slowest[_SAMPLES_PER_MINUTE_MAX:]
 

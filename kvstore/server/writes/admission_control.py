@@ -63,23 +63,23 @@ class AdmissionControl:
         self._barrier_in_flight = False
         self._refilled_at: dict[int, float] = {}  # read-only key -> time at which its allowance is fully restored
 
-    def submit(self, write: codec.Write, mutation: model.Mutation, reply: Reply, actor: int) -> None:
+    def submit(self, write: codec.Write, mutation: model.Mutation, reply: Reply, credential_id: int) -> None:
         machine = self._machine()
-        caller, size_bytes = machine.access.caller(actor), max(len(write.request), _REQUEST_BYTES_MIN)
-        if not self._usage.allows(PENDING_BYTES_MAX, caller, size_bytes):
+        share_owner, size_bytes = machine.access.share_owner(credential_id), max(len(write.request), _REQUEST_BYTES_MIN)
+        if not self._usage.allows(PENDING_BYTES_MAX, share_owner, size_bytes):
             reply(self._failure(write.id, fair_share_error("pending writes")))
             return
-        reply = reserve_until_reply(self._usage, caller, size_bytes, reply)
-        if machine.authorize_write(mutation, actor) is None:
-            self._admit(write, mutation, reply, actor)
+        reply = reserve_until_reply(self._usage, share_owner, size_bytes, reply)
+        if machine.authorize_write(mutation, credential_id) is None:
+            self._admit(write, mutation, reply, credential_id)
         else:
-            self._denied.append((write, reply, actor))
+            self._denied.append((write, reply, credential_id))
             self._start_barrier()
 
-    def _admit(self, write: codec.Write, mutation: model.Mutation, reply: Reply, actor: int) -> None:
+    def _admit(self, write: codec.Write, mutation: model.Mutation, reply: Reply, credential_id: int) -> None:
         """Submit a write that has just been authorised, subject to the rate limit for read-only keys."""
         access = self._machine().access
-        permissions = access.rights(actor)
+        permissions = access.rights(credential_id)
         if permissions is not None and not permissions.puts:
             now = self._now()
             cost_s = (len(write.request) + _ENTRY_OVERHEAD_BYTES) / _READER_BYTES_PER_S
@@ -88,7 +88,7 @@ class AdmissionControl:
                 reply(self._failure(write.id, fair_share_error("the log space for read-only keys")))
                 return
             self._refilled_at[permissions.number] = refilled_at
-        self._batcher.submit(write, mutation, reply, actor, access.account(actor), permissions)
+        self._batcher.submit(write, mutation, reply, credential_id, access.cpu_account(credential_id), permissions)
 
     def _start_barrier(self) -> None:
         if self._barrier_in_flight or not self._denied:
@@ -101,10 +101,10 @@ class AdmissionControl:
         """Recheck one slice of the writes that waited for a barrier, and reschedule the rest."""
         size_bytes = 0
         while denied and (error is not None or size_bytes < _SLICE_BYTES):
-            write, reply, actor = denied.popleft()
+            write, reply, credential_id = denied.popleft()
             size_bytes += max(len(write.request), _REQUEST_BYTES_MIN)
             if error is None:
-                self._recheck(write, reply, actor)
+                self._recheck(write, reply, credential_id)
             else:
                 reply(self._failure(write.id, error))
         if denied:  # use a new barrier for the rest, which also detects a shutdown in the meantime
@@ -113,10 +113,10 @@ class AdmissionControl:
             self._barrier_in_flight = False
             self._start_barrier()
 
-    def _recheck(self, write: codec.Write, reply: Reply, actor: int) -> None:
+    def _recheck(self, write: codec.Write, reply: Reply, credential_id: int) -> None:
         machine, mutation = self._machine(), codec.decode_mutation(write.request)
-        rejection = machine.authorize_write(mutation, actor)
+        rejection = machine.authorize_write(mutation, credential_id)
         if rejection is None:
-            self._admit(write, mutation, reply, actor)
+            self._admit(write, mutation, reply, credential_id)
         else:
-            reply(codec.Answer(write.id, Raw(machine.stored_response(write, actor) or rejection)))
+            reply(codec.Answer(write.id, Raw(machine.stored_response(write, credential_id) or rejection)))

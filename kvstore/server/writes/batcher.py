@@ -86,9 +86,9 @@ def _count_operations(request: model.Mutation) -> int:
     return 1
 
 
-def _queue_id(request: model.Mutation, account: int) -> int:
+def _queue_id(request: model.Mutation, cpu_account: int) -> int:
     kind = type(request)
-    return keep_alive_account(account) if kind is model.KeepLease or kind is model.KeepSession else account
+    return keep_alive_account(cpu_account) if kind is model.KeepLease or kind is model.KeepSession else cpu_account
 
 
 class _Entry:
@@ -98,7 +98,7 @@ class _Entry:
 
     def __init__(self, created_at: float) -> None:
         self.created_at = created_at
-        self.items: list[codec.RawBatchItem | codec.RawActorItem] = []
+        self.items: list[codec.RawBatchItem | codec.RawAuthenticatedItem] = []
         self.decoded: list[codec.BatchItem] = []
         self.allowed_by: list[Rights | None] = []
         self.waiters: list[tuple[int, Reply]] = []
@@ -128,9 +128,9 @@ class Batcher:
         self._on_pressure = on_pressure
         self._slow_requests = slow_requests
         self._queues: dict[int, deque[_Entry]] = {}  # by access key; never empty, and writes join the last entry
-        self._last_turn: dict[int, int] = {}  # caller -> number of the last entry in which it went first
+        self._last_turn: dict[int, int] = {}  # CPU account -> number of the last entry in which it went first
         self._time_shares = time_shares
-        self._in_flight_by_caller = time_shares.in_flight  # entry counts
+        self._in_flight_by_account = time_shares.in_flight  # entry counts
         self._in_flight = 0
         self._waiting_requests = 0
         self._waiting_bytes = 0
@@ -163,13 +163,13 @@ class Batcher:
         write: codec.Write,
         mutation: model.Mutation,
         reply: Reply,
-        actor: int = NOBODY,
-        account: int = ADMINS,
+        credential_id: int = NOBODY,
+        cpu_account: int = ADMINS,
         allowed_by: Rights | None = None,
     ) -> None:
         """Queue a validated write. `mutation` must be its decoded request.
 
-        `actor` identifies the sender (`state/access/keys.py`), and `account` selects the queue (`Access.account`).
+        `credential_id` identifies the sender (`state/access/keys.py`), and `cpu_account` selects the queue.
         `allowed_by` holds the permissions under which the write has already been authorised, if any.
         """
         if self._shutdown_error is not None:
@@ -180,25 +180,26 @@ class Batcher:
             waiting = f"{self._waiting_requests} writes ({self._waiting_bytes} bytes) are already waiting"
             reply(self._failure(write.id, Unavailable(f"{waiting}; try again in a moment", code="overloaded")))
             return
-        caller, operations = _queue_id(mutation, account), _count_operations(mutation)
-        queue = self._queues.get(caller)
+        cpu_account = _queue_id(mutation, cpu_account)
+        operations = _count_operations(mutation)
+        queue = self._queues.get(cpu_account)
         if queue is None:
-            queue = self._queues[caller] = deque([_Entry(self._env.clock.monotonic())])
+            queue = self._queues[cpu_account] = deque([_Entry(self._env.clock.monotonic())])
         entry = queue[-1]
         if entry.items and (
             entry.size_bytes + size > ENTRY_BYTES_MAX or entry.operations + operations > ENTRY_OPERATIONS_MAX
         ):
-            if caller != ADMINS and self._should_shed(queue):
+            if cpu_account != ADMINS and self._should_shed(queue):
                 reply(self._failure(write.id, fair_share_error("pending writes")))
                 return
             queue.append(entry := _Entry(self._env.clock.monotonic()))
         session, seq, acked_below, request = write.session, write.seq, write.acked_below, write.request
-        if actor:
-            entry.items.append(codec.RawActorItem(session, seq, acked_below, request, actor))
+        if credential_id:
+            entry.items.append(codec.RawAuthenticatedItem(session, seq, acked_below, request, credential_id))
         else:
             entry.items.append(codec.RawBatchItem(session, seq, acked_below, request))
         if self._waiting_bytes + size <= DECODED_BYTES_MAX:
-            entry.decoded.append(codec.BatchItem(session, seq, acked_below, mutation, actor))
+            entry.decoded.append(codec.BatchItem(session, seq, acked_below, mutation, credential_id))
             entry.allowed_by.append(allowed_by)
         entry.waiters.append((write.id, reply))
         entry.size_bytes += size
@@ -261,57 +262,57 @@ class Batcher:
             self._hold()
             return
         self._held_since = None
-        while self._in_flight < IN_FLIGHT_MAX and self._raft.accepting and (callers := self._next_callers()):
-            self._propose(*self._build_entry(callers))
+        while self._in_flight < IN_FLIGHT_MAX and self._raft.accepting and (cpu_accounts := self._next_accounts()):
+            self._propose(*self._build_entry(cpu_accounts))
         while self._barriers and not self._in_flight and self._queues.keys() <= self._time_shares.waiting.keys():
             self._barriers.popleft()[1]()
         self._update_backpressure()
 
-    def _next_callers(self) -> list[int]:
-        """Return the callers whose requests may go into the next entry, in order."""
-        callers = list(self._queues)
-        if callers and (self._in_flight or self._time_shares.waiting):
-            callers = list(filter(self._is_eligible, callers))
-        if len(callers) > 1:
-            callers.sort(key=lambda caller: self._last_turn.get(caller, -1))
-        return callers
+    def _next_accounts(self) -> list[int]:
+        """Return the accounts whose requests may go into the next entry, in order."""
+        cpu_accounts = list(self._queues)
+        if cpu_accounts and (self._in_flight or self._time_shares.waiting):
+            cpu_accounts = list(filter(self._is_eligible, cpu_accounts))
+        if len(cpu_accounts) > 1:
+            cpu_accounts.sort(key=lambda cpu_account: self._last_turn.get(cpu_account, -1))
+        return cpu_accounts
 
-    def _is_eligible(self, caller: int) -> bool:
+    def _is_eligible(self, cpu_account: int) -> bool:
         time_shares = self._time_shares
         return not (
-            time_shares.must_wait(caller, self._schedule)
-            or (caller in self._in_flight_by_caller and time_shares.is_costly(caller))
+            time_shares.must_wait(cpu_account, self._schedule)
+            or (cpu_account in self._in_flight_by_account and time_shares.is_costly(cpu_account))
         )
 
-    def _build_entry(self, callers: list[int]) -> tuple[_Entry, list[int]]:
-        """Merge the head entries of the callers' queues, as many as fit. Return the entry and the callers in it."""
+    def _build_entry(self, cpu_accounts: list[int]) -> tuple[_Entry, list[int]]:
+        """Merge the head entries of the accounts' queues, as many as fit. Return the entry and the accounts in it."""
         if len(self._last_turn) > 4 * model.ACCESS_KEYS_MAX:  # most of these keys no longer exist
             self._last_turn.clear()
-        self._last_turn[callers[0]] = self.proposed_entries
-        entry, included_callers = self._pop(callers[0]), callers[:1]
-        for caller in callers[1:]:
-            part = self._queues[caller][0]
+        self._last_turn[cpu_accounts[0]] = self.proposed_entries
+        entry, included_accounts = self._pop(cpu_accounts[0]), cpu_accounts[:1]
+        for cpu_account in cpu_accounts[1:]:
+            part = self._queues[cpu_account][0]
             size_bytes, operations = entry.size_bytes + part.size_bytes, entry.operations + part.operations
             if size_bytes > ENTRY_BYTES_MAX or operations > ENTRY_OPERATIONS_MAX:
                 continue
-            self._pop(caller)
+            self._pop(cpu_account)
             entry.created_at = min(entry.created_at, part.created_at)
             entry.items += part.items
             entry.decoded += part.decoded
             entry.allowed_by += part.allowed_by
             entry.waiters += part.waiters
             entry.size_bytes, entry.operations = size_bytes, operations
-            included_callers.append(caller)
+            included_accounts.append(cpu_account)
         self._subtract_waiting(entry)
-        return entry, included_callers
+        return entry, included_accounts
 
-    def _pop(self, caller: int) -> _Entry:
-        queue = self._queues[caller]
+    def _pop(self, cpu_account: int) -> _Entry:
+        queue = self._queues[cpu_account]
         if len(queue) == 1:
-            del self._queues[caller]
+            del self._queues[cpu_account]
         return queue.popleft()
 
-    def _propose(self, entry: _Entry, callers: list[int]) -> None:
+    def _propose(self, entry: _Entry, cpu_accounts: list[int]) -> None:
         clocks, log_time_ms = self._command_clock.stamp(), self._log_clock.stamp()
         payload = codec.encode_batch(log_time_ms, entry.items, self.entry_version, clocks)
         number = self.proposed_entries
@@ -319,8 +320,8 @@ class Batcher:
             batch = codec.Batch(self.entry_version, log_time_ms, tuple(entry.decoded), clocks)
             self._proposed[number] = payload, (batch, entry.allowed_by)
         self._in_flight += 1
-        for caller in callers:
-            self._in_flight_by_caller[caller] += 1
+        for cpu_account in cpu_accounts:
+            self._in_flight_by_account[cpu_account] += 1
         waiters = entry.waiters
         proposed_at = self._env.clock.monotonic()
         self.proposed_entries += 1
@@ -330,10 +331,10 @@ class Batcher:
         def on_applied(results: Any, error: KvError | None) -> None:
             self._proposed.pop(number, None)
             self._in_flight -= 1
-            for caller in callers:
-                self._in_flight_by_caller[caller] -= 1
-                if not self._in_flight_by_caller[caller]:
-                    del self._in_flight_by_caller[caller]
+            for cpu_account in cpu_accounts:
+                self._in_flight_by_account[cpu_account] -= 1
+                if not self._in_flight_by_account[cpu_account]:
+                    del self._in_flight_by_account[cpu_account]
             now = self._env.clock.monotonic()
             self.commit_times.observe(now - proposed_at)
             if now - entry.created_at >= SLOW_THRESHOLD_S:

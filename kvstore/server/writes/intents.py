@@ -67,7 +67,7 @@ _KEYS_MAX, _ARGUMENTS_MAX = 10_000, 50_000
 # A gateway sends one read for each of its 8 script queues. Reads beyond this limit do not wait, and may be stale.
 _EARLY_READS_MAX = 16
 
-_RequestId = tuple[int, int, int]  # (actor, session, intent number or write sequence number)
+_RequestId = tuple[int, int, int]  # (credential_id, session, intent number or write sequence number)
 
 
 class _Waiter:
@@ -94,13 +94,18 @@ class _Waiter:
 
 class _Intent:
     def __init__(
-        self, request: IntentBegin, permissions: Rights, actor: int, grant: Callable[[_Intent], None], timer: Countdown
+        self,
+        request: IntentBegin,
+        permissions: Rights,
+        credential_id: int,
+        grant: Callable[[_Intent], None],
+        timer: Countdown,
     ) -> None:
         def is_permitted(start: bytes, end: bytes | None = None) -> bool:
             may_write = permissions.writes.contains(start, end) and not permissions.appends.overlaps(start, end)
             return may_write and permissions.reads.contains(start, end)
 
-        self.id = (actor, request.session, request.number)
+        self.id = (credential_id, request.session, request.number)
         self.hold_s = request.hold_ms / 1000
         self.reads = set(filter(is_permitted, request.reads))
         self.ranges = [(start, end) for start, end in request.ranges if is_permitted(start, end)]
@@ -114,7 +119,7 @@ class _Intent:
         self.blocked: dict[_Waiter, None] = {}  # in arrival order
         self.respond: Callable[[KvError | bool], None] | None = None  # None once the response is sent
         self.connection: ClientConnection | None = None
-        self.share = (0, 0)  # (caller, reserved bytes)
+        self.share = (0, 0)  # (share owner, reserved bytes)
         self.is_out_of_order = False  # overtook a conflicting intent, or was overtaken by one
         self.is_next = False  # granted or blocked only by granted intents, so it cannot be overtaken
 
@@ -162,9 +167,9 @@ class WriteIntents:
         """If this is empty, no write has to wait."""
 
     def handle(self, frame: codec.Intent, reply: Reply, connection: ClientConnection | None) -> None:
-        actor = NOBODY if connection is None else connection.actor
+        credential_id = NOBODY if connection is None else connection.credential_id
         access = self._machine().access
-        permissions = access.rights(actor)
+        permissions = access.rights(credential_id)
         try:
             request = decode_intent(frame.request)
             if permissions is None:
@@ -179,11 +184,11 @@ class WriteIntents:
             else:
                 reply(codec.Answer(frame.id, Raw(codec.encode_result(model.DoneResult(0, int(outcome))))))
 
-        existing = self._intents.get((actor, request.session, request.number))
+        existing = self._intents.get((credential_id, request.session, request.number))
         if isinstance(request, IntentEnd):
             was_needed = False
             if existing is not None:
-                commit = self._held.get((actor, request.session, request.seq))
+                commit = self._held.get((credential_id, request.session, request.seq))
                 was_needed = existing.has_deferred or any(waiter is not commit for waiter in existing.blocked)
                 if commit is not None and existing in self.granted and all(map(existing.includes, commit.blockers)):
                     commit.stop_waiting()
@@ -193,20 +198,22 @@ class WriteIntents:
             return
         if existing is not None:  # the client is retrying after a lost connection
             self._release([existing])
-        caller, size_bytes = access.caller(actor), max(len(frame.request), _INTENT_BYTES_MIN)
-        if not self._intents_usage.allows(ALL_INTENTS_BYTES_MAX, caller, size_bytes):
+        share_owner, size_bytes = access.share_owner(credential_id), max(len(frame.request), _INTENT_BYTES_MIN)
+        if not self._intents_usage.allows(ALL_INTENTS_BYTES_MAX, share_owner, size_bytes):
             respond(fair_share_error("write intents"))
             return
-        self._intents_usage.add(caller, size_bytes)
-        intent = _Intent(request, permissions, actor, self._grant, Countdown(self._call_later))
-        intent.respond, intent.connection, intent.share = respond, connection, (caller, size_bytes)
+        self._intents_usage.add(share_owner, size_bytes)
+        intent = _Intent(request, permissions, credential_id, self._grant, Countdown(self._call_later))
+        intent.respond, intent.connection, intent.share = respond, connection, (share_owner, size_bytes)
         conflicting = set() if intent.is_guard else set(filter(intent.conflicts_with, self._intents.values()))
         for earlier in conflicting:
             if earlier.waiter.foreign_blockers <= conflicting:
                 intent.waiter.wait_for(earlier)
             else:
                 intent.is_out_of_order = earlier.is_out_of_order = True
-        intent.waiter.foreign_blockers = {earlier for earlier in intent.waiter.blockers if earlier.id[0] != actor}
+        intent.waiter.foreign_blockers = {
+            earlier for earlier in intent.waiter.blockers if earlier.id[0] != credential_id
+        }
         self._intents[intent.id] = intent
         if not intent.waiter.blockers:
             self._grant(intent)
@@ -214,12 +221,12 @@ class WriteIntents:
             intent.timer.start(request.wait_ms / 1000, self._release, [intent])
 
     def delays_write(
-        self, write: codec.Write, mutation: model.Mutation, actor: int, resume: Callable[[], None]
+        self, write: codec.Write, mutation: model.Mutation, credential_id: int, resume: Callable[[], None]
     ) -> bool:
         """Return whether the write must wait for an intent. If so, `resume` is called once, later."""
         blockers: dict[_Intent, None] = {}
         if type(mutation) is model.RunCommands:
-            for _, key in self._conflicting_keys(mutation, actor):
+            for _, key in self._conflicting_keys(mutation, credential_id):
                 blockers.update(self._readers[key])
                 if len(blockers) >= GUARDS_MAX:
                     break
@@ -232,19 +239,22 @@ class WriteIntents:
                 break
         if not blockers:
             return False
-        machine, write_id = self._machine(), (actor, write.session, write.seq)
-        caller, size_bytes = machine.access.caller(actor), max(len(write.request), _DELAYED_WRITE_BYTES_MIN)
-        if not self._delayed_usage.allows(DELAYED_BYTES_MAX, caller, size_bytes):
+        machine, write_id = self._machine(), (credential_id, write.session, write.seq)
+        share_owner, size_bytes = (
+            machine.access.share_owner(credential_id),
+            max(len(write.request), _DELAYED_WRITE_BYTES_MIN),
+        )
+        if not self._delayed_usage.allows(DELAYED_BYTES_MAX, share_owner, size_bytes):
             return False
-        if machine.authorize_write(mutation, actor) is not None:
+        if machine.authorize_write(mutation, credential_id) is not None:
             return False  # a delay would reveal to an unauthorised client that the key is in use
 
         def release() -> None:
-            self._delayed_usage.add(caller, -size_bytes)
+            self._delayed_usage.add(share_owner, -size_bytes)
             self._held.pop(write_id, None)
             resume()
 
-        self._delayed_usage.add(caller, size_bytes)
+        self._delayed_usage.add(share_owner, size_bytes)
         waiter = self._held[write_id] = _Waiter(release, is_intent=False)
         for intent in blockers:
             waiter.wait_for(intent)
@@ -260,11 +270,11 @@ class WriteIntents:
         reads.append(resume)
         return True
 
-    def defer(self, request: model.RunCommands, actor: int) -> model.RunCommands:
+    def defer(self, request: model.RunCommands, credential_id: int) -> model.RunCommands:
         """Replace each block that would have to wait with a marker. Return `request` itself if there are none."""
         markers = {
             index: model.Block(0, model.DEFERRED_BLOCK, ((key,),))
-            for index, key in self._conflicting_keys(request, actor)
+            for index, key in self._conflicting_keys(request, credential_id)
         }
         if not markers:
             return request
@@ -275,9 +285,9 @@ class WriteIntents:
             request.root, tuple([markers.get(index, block) for index, block in enumerate(request.blocks)])
         )
 
-    def _conflicting_keys(self, request: model.RunCommands, actor: int) -> Iterator[tuple[int, bytes]]:
+    def _conflicting_keys(self, request: model.RunCommands, credential_id: int) -> Iterator[tuple[int, bytes]]:
         """Yield (block index, key) for each written key that a granted intent reads. Ranges are ignored."""
-        permissions, argument_count, key_count = self._machine().access.rights(actor), 0, 0
+        permissions, argument_count, key_count = self._machine().access.rights(credential_id), 0, 0
         for index, block in enumerate(request.blocks):
             argument_count += sum(map(len, block.commands))
             if permissions is None or argument_count > _ARGUMENTS_MAX:

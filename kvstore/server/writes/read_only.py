@@ -31,22 +31,22 @@ class ReadOnlyWrites:
         self._awaiting_timestamp: list[PendingRead] = []
         self._timestamp_in_flight = False
 
-    def only_reads(self, request: model.Mutation | model.Read, actor: int) -> bool:
+    def only_reads(self, request: model.Mutation | model.Read, credential_id: int) -> bool:
         """Return whether a validated write is guaranteed to change nothing."""
         if type(request) is model.Txn:
             return limits.is_read_only(request)
         if type(request) is not model.RunCommands:
             return type(request) is model.Range
         machine = self._machine()
-        return bool(request.blocks) and machine.extension.only_reads(request, machine.access.rights(actor))
+        return bool(request.blocks) and machine.extension.only_reads(request, machine.access.rights(credential_id))
 
-    def serve(self, write: codec.Write, actor: int, read: PendingRead) -> None:
+    def serve(self, write: codec.Write, credential_id: int, read: PendingRead) -> None:
         """Serve a request that passed `only_reads`. `write` and `read` are two forms of the same request."""
 
         def respond(response: codec.ServerFrame) -> None:
-            if (cached := self._machine().stored_response(write, actor)) is not None:
+            if (cached := self._machine().stored_response(write, credential_id)) is not None:
                 read.reply(codec.Answer(read.id, Raw(cached)))  # an earlier attempt ran while the key had write access
-            elif not self.only_reads(read.request, actor):
+            elif not self.only_reads(read.request, credential_id):
                 read.reply(_retry_response(read))  # the key has since been granted write access
             elif type(response) is codec.Answer and _contains_response(response, self._machine().extension.needs_log):
                 self._awaiting_timestamp.append(read)

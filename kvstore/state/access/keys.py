@@ -3,9 +3,9 @@
 A cluster without access keys is **open**: every client has full access. The first key must be an admin key, and the
 last admin key cannot be removed, so a cluster never becomes open again.
 
-Each request in a log entry identifies its sender by an **actor** number:
+Each request in a log entry identifies its sender by a **credential id**:
 
-| actor | meaning |
+| credential id | meaning |
 |---|---|
 | 0 | an anonymous client, with the permissions of the `model.ANYBODY` key if it exists |
 | 1 | the node itself (`NODE`): lease and session expiry, version upgrades, and the application that embeds a store |
@@ -67,7 +67,7 @@ AccessRequest = SetAccess | RemoveAccess | AddSecret | EndSecret | model.RevokeC
 class Access:
     """A snapshot of all access keys and certificate revocations.
 
-    - `last_number`: the highest actor number assigned so far.
+    - `last_number`: the highest credential id assigned so far.
     - `revoked`: maps a name to a Unix time in seconds. Its certificates issued before then are revoked.
     - `changed_at`: the revision and log time of each key's last change, used to tell whether the key predates a restore
       point. Keys that came from a backup or from release 1.0.0 have no entry.
@@ -107,18 +107,21 @@ class Access:
     def is_open(self) -> bool:
         return not self.by_name
 
-    def rights(self, actor: int) -> Rights | None:
-        """Return an actor's permissions, or None if it is unknown because its secret expired or its key was removed."""
-        return self._rights.get(actor, self._default_rights)
+    def rights(self, credential_id: int) -> Rights | None:
+        """Return a credential's permissions, or None if its secret expired or its key was removed."""
+        return self._rights.get(credential_id, self._default_rights)
 
-    def caller(self, actor: int) -> int:
-        """Return the fair-share identity of an actor (`kvstore/shares.py`), shared by all of a key's secrets."""
-        rights = self._rights.get(actor, self._default_rights)
+    def share_owner(self, credential_id: int) -> int:
+        """Return whose share of a pool (`Usage`) the client uses: its key's, or `ADMINS` for every admin key."""
+        rights = self._rights.get(credential_id, self._default_rights)
         return NOBODY if rights is None else ADMINS if rights.is_admin else rights.number
 
-    def account(self, actor: int) -> int:
-        """Return the CPU time account (`TimeShares`): the actor's key, or `ADMINS` for the node or an open cluster."""
-        rights = self._rights.get(actor, self._default_rights)
+    def cpu_account(self, credential_id: int) -> int:
+        """Return who is charged for the client's CPU time (`TimeShares`): its key, even if that is an admin key.
+
+        Only the node itself and the clients of an open cluster get `ADMINS`, which is never throttled.
+        """
+        rights = self._rights.get(credential_id, self._default_rights)
         return NOBODY if rights is None else ADMINS if rights is FULL_ACCESS else rights.number
 
     def is_removed(self, number: int) -> bool:
@@ -126,7 +129,7 @@ class Access:
         return number != NOBODY and self.rights(number) is None
 
     def authenticate(self, name: str, secret: str) -> int | None:
-        """Return the actor number for these credentials, or None if they are invalid."""
+        """Return the credential id for these credentials, or None if they are invalid."""
         key = self.by_name.get(name)
         digest = hash_secret(secret)
         for candidate in () if key is None else key.secrets:
@@ -134,8 +137,8 @@ class Access:
                 return candidate.number
         return None
 
-    def secret_hash(self, actor: int) -> bytes:
-        return self._hashes.get(actor, b"")
+    def secret_hash(self, credential_id: int) -> bytes:
+        return self._hashes.get(credential_id, b"")
 
     def list_keys(self, after: str) -> AccessList:
         """Return a page of keys in name order, starting after the name `after`."""

@@ -91,14 +91,17 @@ def _link_or_copy(source: str, target: str) -> None:
 
 
 def _prepare_apply(
-    machine: Machine, requests: list[Any], actor: int, now_ms: int = _NOW_MS
+    machine: Machine, requests: list[Any], credential_id: int, now_ms: int = _NOW_MS
 ) -> Callable[[], list[bytes]]:
-    items = [codec.RawActorItem(0, 0, 0, msgspec.Raw(codec.encode_request(request)), actor) for request in requests]
+    items = [
+        codec.RawAuthenticatedItem(0, 0, 0, msgspec.Raw(codec.encode_request(request)), credential_id)
+        for request in requests
+    ]
     payload = codec.encode_batch(now_ms, items, versions.VERSION, codec.ClockStamp(now_ms, now_ms, 0))
     return partial(machine.apply, machine.applied_index + 1, 1, DATA, payload)
 
 
-def _upload_if_oversized(machine: Machine, requests: list[Any], actor: int) -> list[Any]:
+def _upload_if_oversized(machine: Machine, requests: list[Any], credential_id: int) -> list[Any]:
     """Upload an oversized block as a gateway would, and return the request that runs it, or else `requests`."""
     request = requests[0]
     if not isinstance(request, model.RunCommands) or len(request.blocks) != 1:
@@ -110,25 +113,27 @@ def _upload_if_oversized(machine: Machine, requests: list[Any], actor: int) -> l
     with suppress(RequestRefused):  # the request then fails, because the upload is missing
         for command in uploads.build_commands(block, b"a"):
             if command[0] == registry.UPLOAD:
-                _prepare_apply(machine, [model.RunCommands(inputs.ROOT, (model.Block(0, 2, (command,)),))], actor)()
+                _prepare_apply(
+                    machine, [model.RunCommands(inputs.ROOT, (model.Block(0, 2, (command,)),))], credential_id
+                )()
     return [model.RunCommands(inputs.ROOT, (model.Block(0, 2, (command,)),))]
 
 
 def _measure(path: str, case: inputs.Input, scale: float) -> Cost:
     resource.setrlimit(resource.RLIMIT_CPU, (_CPU_LIMIT_S, _CPU_LIMIT_S))
     work.WORK_US_MAX = int(work.WORK_US_MAX * scale)
-    machine, actor = open_machine(RocksStorage, path), NOBODY if case.is_restricted else NODE
+    machine, credential_id = open_machine(RocksStorage, path), NOBODY if case.is_restricted else NODE
     if case.events:
         events = model.Block(0, 2, ((b"_SET_EVENTS", b"AKEn"),))
         _prepare_apply(machine, [model.RunCommands(inputs.ROOT, (events,))], NODE)()
-    case = case._replace(requests=_upload_if_oversized(machine, case.requests, actor))
+    case = case._replace(requests=_upload_if_oversized(machine, case.requests, credential_id))
     request = case.requests[0]
     encoded = codec.encode_request(request)
     jobs = []
     if isinstance(request, model.Read) and (not isinstance(request, model.Txn) or limits.is_read_only(request)):
-        jobs.append((codec.decode_read, limits.check_read, partial(_read, machine, request, actor)))
+        jobs.append((codec.decode_read, limits.check_read, partial(_read, machine, request, credential_id)))
     if isinstance(request, model.Mutation):
-        apply = _prepare_apply(machine, case.requests, actor, _NOW_MS + 2000)
+        apply = _prepare_apply(machine, case.requests, credential_id, _NOW_MS + 2000)
         jobs.append((codec.decode_mutation, limits.check_mutation, apply))
     gc.freeze()  # exclude the search's own objects, which a node would not have
     before_kib = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
@@ -154,12 +159,12 @@ def _measure(path: str, case: inputs.Input, scale: float) -> Cost:
     return Cost(1000 * blocking_s, 1000 * total_s, memory_kib / 1024, repr(response[4:44])[2:-1])
 
 
-def _read(machine: Machine, request: Any, actor: int) -> list[bytes]:
+def _read(machine: Machine, request: Any, credential_id: int) -> list[bytes]:
     machine.prefetch([request] * 2)
     if isinstance(request, model.RunCommands):
-        return [machine.run_commands(request, actor, _NOW_MS)]
+        return [machine.run_commands(request, credential_id, _NOW_MS)]
     if isinstance(request, model.ReadChanges):
         return [machine.changes_page(request, _NOW_MS, _NOW_MS)]
     if isinstance(request, model.Export):
         return [codec.encode_result(model.ExportPage(0, 0, 0, *machine.start_export().page(request.limit)))]
-    return [machine.authorize_read(request, actor) or machine.read(request)]
+    return [machine.authorize_read(request, credential_id) or machine.read(request)]

@@ -34,7 +34,7 @@ class ExactClockNode(Node):
 
     def __init__(self) -> None:
         super().__init__()
-        self.execute(Call(model.RaiseVersion(versions.VERSION), actor=NODE))
+        self.execute(Call(model.RaiseVersion(versions.VERSION), credential_id=NODE))
 
     def run(self, *blocks: Block) -> list[bytes]:
         item = codec.RawBatchItem(0, 0, 0, Raw(codec.encode_request(RunCommands(ROOT, blocks))))
@@ -102,7 +102,7 @@ def test_invalid_effects_are_rejected(invalid: Block) -> None:
 def test_effects_and_changes_require_full_access_to_redis_keys(access: SetAccess) -> None:
     node = ExactClockNode()
     node.run(block("SET a 1"))
-    node.apply(SetAccess("root", is_new=True, admin=True, secret=bytes(32)), Call(access, actor=NODE))
+    node.apply(SetAccess("root", is_new=True, admin=True, secret=bytes(32)), Call(access, credential_id=NODE))
     assert node.run(effects_block({A: None})) == [DENIED]
     assert node.run_read(block("_CHANGES 0 a")) == [b"_\r\n"]
 

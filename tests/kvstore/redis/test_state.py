@@ -40,7 +40,7 @@ class Node(StateNode):
     def restrict_access(self, read: tuple[bytes, ...], write: tuple[bytes, ...] = ()) -> None:
         """Enable access control, and limit anonymous clients to these prefixes."""
         self.apply(SetAccess("root", is_new=True, admin=True, secret=bytes(32)))
-        self.apply(Call(SetAccess(model.ANYBODY, is_new=True, read=read, write=write), actor=NODE))
+        self.apply(Call(SetAccess(model.ANYBODY, is_new=True, read=read, write=write), credential_id=NODE))
 
 
 def block(*commands: str, **options: Any) -> Block:
@@ -58,14 +58,14 @@ def node() -> Node:
 
 
 def test_time_calls_in_one_entry_return_increasing_microseconds(node: Node) -> None:
-    node.execute(Call(model.RaiseVersion(versions.VERSION), actor=NODE))
+    node.execute(Call(model.RaiseVersion(versions.VERSION), credential_id=NODE))
     microseconds = [int(reply.split()[4]) for reply in node.run(*[block("TIME")] * 1002)]
     assert microseconds == [*range(1000), 999, 999]
     assert node.run_read(block("TIME"), now_ms=node.now_ms) == [block_replies.NEEDS_LOG]  # a read would restart at 0
 
 
 def test_script_with_a_time_far_ahead_of_the_log_is_retried(node: Node) -> None:
-    node.execute(Call(model.RaiseVersion(versions.VERSION), actor=NODE))
+    node.execute(Call(model.RaiseVersion(versions.VERSION), credential_id=NODE))
     assert node.run(block("SET lock 1 PX 200", at_ms=node.now_ms + 3_600_000)) == [block_replies.CHANGED]
     assert node.run(block("SET lock 1 NX PX 200", at_ms=node.now_ms + 100), block("EXISTS lock")) == [b"", b":1\r\n"]
 

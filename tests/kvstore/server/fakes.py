@@ -86,10 +86,10 @@ class FakeMachine:
             self.leases_due -= 1
         return model.DoneResult(self.revision)
 
-    def authorize_read(self, request: model.Read, actor: int) -> bytes | None:
+    def authorize_read(self, request: model.Read, credential_id: int) -> bytes | None:
         return None
 
-    def stored_response(self, write: codec.Write, actor: int) -> bytes | None:
+    def stored_response(self, write: codec.Write, credential_id: int) -> bytes | None:
         return None
 
     def prefetch(self, requests: Iterable[model.Read]) -> None:

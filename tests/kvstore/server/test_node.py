@@ -628,7 +628,7 @@ def test_slow_reads_are_served_one_per_slice(setup: ReadSetup, monkeypatch: pyte
 
 def test_reads_of_congested_connection_are_postponed() -> None:
     class CongestedConnection:
-        actor = 0
+        credential_id = 0
         congested = True
         postponed: list[Callable[[], object]] = []  # noqa: RUF012
 
@@ -648,7 +648,7 @@ def test_reads_of_congested_connection_are_postponed() -> None:
 def test_postponed_read_is_not_served_from_reopened_state() -> None:
     """That state may be older than the read's barrier."""
     setup, postponed = ReadSetup(), list[Callable[[], object]]()
-    connection = SimpleNamespace(actor=0, congested=True, postpone=postponed.append)
+    connection = SimpleNamespace(credential_id=0, congested=True, postpone=postponed.append)
     setup.reads.linearizable(setup.pending_read(1, connection))
     setup.world.run_pending()
     setup.raft.confirm()

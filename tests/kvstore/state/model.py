@@ -65,7 +65,7 @@ class Call:
     session: int = 0
     seq: int = 0
     acked_below: int = 0
-    actor: int = 0
+    credential_id: int = 0
 
 
 def encode_entry(
@@ -75,12 +75,16 @@ def encode_entry(
     clocks: codec.ClockStamp | None = None,
 ) -> bytes:
     """Return a log entry's payload. Requests that are not wrapped in a `Call` have no session."""
-    items: list[codec.RawBatchItem | codec.RawActorItem] = []
+    items: list[codec.RawBatchItem | codec.RawAuthenticatedItem] = []
     for call in calls:
         call = call if isinstance(call, Call) else Call(call)
         request = Raw(codec.encode_request(call.request))
         fields = call.session, call.seq, call.acked_below, request
-        items.append(codec.RawActorItem(*fields, call.actor) if call.actor else codec.RawBatchItem(*fields))
+        items.append(
+            codec.RawAuthenticatedItem(*fields, call.credential_id)
+            if call.credential_id
+            else codec.RawBatchItem(*fields)
+        )
     return codec.encode_batch(log_time_ms, items, version, clocks)
 
 

@@ -177,13 +177,13 @@ def test_lease_and_key_listings_respect_limits(monkeypatch: pytest.MonkeyPatch) 
         assert "lease 99" in error.message
 
 
-def test_access_keys_are_paginated_and_secrets_found_by_actor(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_access_keys_are_paginated_and_secrets_found_by_credential_id(monkeypatch: pytest.MonkeyPatch) -> None:
     keys = tuple(
         AccessKey(name, number, (), (), True, (AccessSecret(number + 1, name.encode(), until_ms=1),))
         for name, number in (("a", 2), ("b", 4), ("c", 6))
     )
     access, size = Access({key.name: key for key in keys}, 7), len(layout.encode(keys[0]))
-    assert [access.secret_hash(actor) for actor in (2, 3, 5)] == [b"", b"a", b"b"]
+    assert [access.secret_hash(credential_id) for credential_id in (2, 3, 5)] == [b"", b"a", b"b"]
     assert [access.secret_expiry_request(now_ms) for now_ms in (0, 1)] == [None, EndSecret("a", 3)]
 
     def list_keys(after: str) -> object:

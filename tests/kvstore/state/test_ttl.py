@@ -97,9 +97,9 @@ def test_record_that_outgrows_shared_lease_keeps_its_expiry(monkeypatch: pytest.
     expiry_ms = node.machine.log_time_ms + node.read(model.DescribeLease(lease)).remaining_ms
     larger_put = Put(b"order/1", bytes(500), lease)
     assert error_code(node.send(Txn((), (larger_put,)) if in_txn else larger_put, node.shop)) == ""
-    node.execute(Call(ExpireLeases(), actor=NODE), at_ms=expiry_ms - 1)
+    node.execute(Call(ExpireLeases(), credential_id=NODE), at_ms=expiry_ms - 1)
     assert node.read(Range(b"order/1")).records[0].value == larger_put.value
-    node.execute(Call(ExpireLeases(), actor=NODE), at_ms=expiry_ms)
+    node.execute(Call(ExpireLeases(), credential_id=NODE), at_ms=expiry_ms)
     assert (node.keys(), lease_ids(node)) == ([], ())
 
 
@@ -118,9 +118,9 @@ def test_shared_lease_cannot_be_renewed_revoked_or_granted() -> None:
     node.send(Put(b"order/1", b"", MINUTE_LEASE), node.shop)
     node.send(Put(b"mail/1", b"", MINUTE_LEASE), node.mail)
     (lease,) = lease_ids(node)
-    for actor in (node.mail, node.ops):
+    for credential_id in (node.mail, node.ops):
         for request in (KeepLease(lease), RevokeLease(lease), GrantLease(1000, lease + 1)):
-            assert error_code(node.send(request, actor)) == "invalid_request"
+            assert error_code(node.send(request, credential_id)) == "invalid_request"
 
 
 def test_ordinary_lease_with_colliding_id_is_not_shared() -> None:

@@ -65,11 +65,11 @@ class Leader:
 
     def as_app(self, request: Any) -> Call:
         key = self.machine.access.by_name.get(APP.name)
-        return Call(request, actor=key.number if key else 0)
+        return Call(request, credential_id=key.number if key else 0)
 
     def apply(self, *requests: Any) -> list[Any]:
         """Apply one entry. Requests that are not wrapped in a `Call` come from an admin."""
-        calls = [request if isinstance(request, Call) else Call(request, actor=NODE) for request in requests]
+        calls = [request if isinstance(request, Call) else Call(request, credential_id=NODE) for request in requests]
         self.log.append(encode_entry(self.now_ms, calls, clocks=codec.ClockStamp(self.now_ms, self.now_ms, 0)))
         self.outcomes.append(apply_as_leader(self.machine, self.log[-1]))
         return decode_results(self.outcomes[-1]["responses"])
@@ -89,7 +89,7 @@ class Workload:
     def __init__(self, leader: Leader, seed: int) -> None:
         self.leader = leader
         self.rng = Random(seed)
-        self.sessions: list[tuple[int, int]] = []  # (id, actor)
+        self.sessions: list[tuple[int, int]] = []  # (id, credential_id)
 
     def pick(self, *options: Any) -> Any:
         return self.rng.choice(options)
@@ -105,16 +105,18 @@ class Workload:
         )
         calls = [self.call(self.pick(*sources)()) for _ in range(self.rng.randint(1, REQUESTS_PER_ENTRY_MAX))]
         if APP.name not in self.leader.machine.access.by_name:
-            calls[0] = Call(APP, actor=NODE)
+            calls[0] = Call(APP, credential_id=NODE)
         for call, result in zip(calls, self.leader.apply(*calls), strict=True):
             if isinstance(result, model.SessionResult):
-                self.sessions.append((result.session, call.actor))
+                self.sessions.append((result.session, call.credential_id))
 
     def call(self, request: Any) -> Call:
         if isinstance(request, Call):
             return request
-        call = self.leader.as_app(request) if self.rng.random() < 0.8 else Call(request, actor=NODE)
-        session = self.pick(0, *[session for session, actor in self.sessions[-2:] if actor == call.actor])
+        call = self.leader.as_app(request) if self.rng.random() < 0.8 else Call(request, credential_id=NODE)
+        session = self.pick(
+            0, *[session for session, credential_id in self.sessions[-2:] if credential_id == call.credential_id]
+        )
         seq = 8 * len(self.leader.log) + self.rng.randrange(16)
         return replace(call, session=session, seq=seq, acked_below=self.pick(0, seq - 8))
 
@@ -144,11 +146,11 @@ class Workload:
     def lease_request(self) -> Any:
         lease = self.pick(*LEASES)
         grant = model.GrantLease(self.pick(1000, 30_000, 100_000), self.pick(0, *LEASES * 2))
-        expire = Call(model.ExpireLeases(), actor=NODE)
+        expire = Call(model.ExpireLeases(), credential_id=NODE)
         return self.pick(*[grant, model.KeepLease(lease), expire] * 3, model.RevokeLease(lease))
 
     def session_request(self) -> Any:
-        expire = Call(model.ExpireSessions(), actor=NODE)
+        expire = Call(model.ExpireSessions(), credential_id=NODE)
         return self.pick(*[model.OpenSession(), expire] * 3, model.KeepSession(), model.CloseSession())
 
     def admin_request(self) -> Call:
@@ -160,7 +162,7 @@ class Workload:
             model.Compact(self.revision()),
             self.pick(model.SkipRevisions(), model.Delete(REDIS_ROOT + b"*members/", REDIS_ROOT + b"*members0")),
         )
-        return Call(request, actor=NODE)
+        return Call(request, credential_id=NODE)
 
     def redis_request(self) -> RunCommands:
         if self.rng.random() < 0.3:

@@ -76,7 +76,7 @@ def low_limits() -> Iterator[None]:
 def apply_as_leader(machine: Machine, payload: bytes) -> Outcome:
     entry = codec.decode_batch(payload)
     allowed_by = [
-        None if machine.authorize_write(item.request, item.actor) else machine.access.rights(item.actor)
+        None if machine.authorize_write(item.request, item.credential_id) else machine.access.rights(item.credential_id)
         for item in entry.items
     ]
     machine.proposed[0] = payload, (entry, allowed_by)

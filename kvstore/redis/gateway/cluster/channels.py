@@ -26,7 +26,7 @@ from kvstore.redis.gateway.cluster.store import Store
 from kvstore.redis.gateway.cluster.timing import run_metered, wait_for_turn
 from kvstore.redis.protocol.errors import CommandError
 from kvstore.redis.storage.database import MESSAGES
-from kvstore.shares import Caller, TimeShares, Usage
+from kvstore.shares import ShareOwner, TimeShares, Usage
 
 _log = logging.getLogger("kvstore")
 _decode = msgspec.msgpack.Decoder(list[tuple[bytes, bytes]]).decode
@@ -76,7 +76,7 @@ class Channels:
         self.patterns: dict[bytes, dict[Subscriber, None]] = {}
         self._compiled: dict[bytes, re.Pattern[bytes] | None] = {}  # compiled on first use
         self._weights = Usage()
-        self._pattern_owners: dict[bytes, Caller] = {}  # each pattern is charged to its first subscriber
+        self._pattern_owners: dict[bytes, ShareOwner] = {}  # each pattern is charged to its first subscriber
         self._match_time_s = 0.0  # time spent matching since the last yield
         self.pending_subscribes: set[asyncio.Future[None]] = set()
         """One future per SUBSCRIBE that is waiting for the store. More may be pipelined behind it."""
@@ -93,7 +93,7 @@ class Channels:
             for name in names:
                 check_patterns([name])
             weight = sum(pattern_weight(name) for name in names if name not in self.patterns)
-            if weight and not self._weights.allows(PATTERNS_WEIGHT_MAX, connection.store.caller, weight):
+            if weight and not self._weights.allows(PATTERNS_WEIGHT_MAX, connection.store.share_owner, weight):
                 raise CommandError("ERR too many patterns for this access key; use fewer or shorter patterns")
 
     def subscribe(self, connection: Subscriber, name: bytes, *, is_pattern: bool) -> _Feed:
@@ -107,8 +107,8 @@ class Channels:
                 feed.patterns[name] += 1
             connection.subscribed_bytes += _subscription_size(name, is_pattern)
         if is_pattern and name not in self.patterns:
-            self._compiled[name], self._pattern_owners[name] = None, connection.store.caller
-            self._weights.add(connection.store.caller, pattern_weight(name))
+            self._compiled[name], self._pattern_owners[name] = None, connection.store.share_owner
+            self._weights.add(connection.store.share_owner, pattern_weight(name))
         (self.patterns if is_pattern else self.channels).setdefault(name, {})[connection] = None
         return feed
 
@@ -154,7 +154,7 @@ class Channels:
                 if self._match_time_s > _TIME_SLICE_S:
                     self._match_time_s = 0.0
                     await asyncio.sleep(0)
-                    await wait_for_turn(self._time_shares, store.account)
+                    await wait_for_turn(self._time_shares, store.cpu_account)
         return matches
 
     async def _receive(self, feed: _Feed, from_revision: int) -> None:
@@ -169,8 +169,10 @@ class Channels:
                     from_revision = event.revision + 1
                     assert event.record is not None, "unexpected deletion event on the pub/sub watch"
                     for channel, payload in _decode(event.record.value):
-                        await wait_for_turn(self._time_shares, feed.store.account)
-                        await run_metered(self._time_shares, feed.store.account, self._deliver(feed, channel, payload))
+                        await wait_for_turn(self._time_shares, feed.store.cpu_account)
+                        await run_metered(
+                            self._time_shares, feed.store.cpu_account, self._deliver(feed, channel, payload)
+                        )
             except (KvError, msgspec.DecodeError) as failure:  # clients can write arbitrary bytes to the record
                 is_compacted = isinstance(failure, KvError) and failure.code == "revision_compacted"
                 if isinstance(failure, Refused) and not is_compacted:

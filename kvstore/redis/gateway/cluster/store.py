@@ -40,7 +40,7 @@ from kvstore.redis.protocol import block_replies
 from kvstore.redis.protocol.errors import RequestRefused
 from kvstore.redis.protocol.reply import encode_error
 from kvstore.redis.touched import written_records
-from kvstore.shares import ADMINS, Caller
+from kvstore.shares import ADMINS, ShareOwner
 
 # Redis clients time out after 5 s, and some then retry writes.
 TIMEOUT_S = 4.5
@@ -121,14 +121,19 @@ class PendingBlock:
 class Store:
     """The cluster as seen by the clients of one access key.
 
-    `caller` identifies their fair share of resources. CPU time is charged to `account`, which is the key's name even
-    for an admin key.
+    `share_owner` identifies their fair share of resources. CPU time is charged to `cpu_account`, which is the key's
+    name even for an admin key.
     """
 
     def __init__(
-        self, client: Client, root: bytes, rng: Random, caller: Caller = ADMINS, account: str = LOCAL_ACCOUNT
+        self,
+        client: Client,
+        root: bytes,
+        rng: Random,
+        share_owner: ShareOwner = ADMINS,
+        cpu_account: str = LOCAL_ACCOUNT,
     ) -> None:
-        self.caller, self.account = caller, account
+        self.share_owner, self.cpu_account = share_owner, cpu_account
         self.matching_lock = asyncio.Lock()
         """Held during pattern matching, which limits an access key to one time slice per event loop iteration."""
         self.client = client
@@ -146,11 +151,11 @@ class Store:
         self._key_lanes: dict[bytes, _Lane] = {}  # by record key
 
     async def verify_key(self, timeout_s: float) -> None:
-        """Update `caller` from the access key's current admin status. Raises `KvError`, or `Refused` if revoked."""
+        """Update `share_owner` from the key's current admin status. Raises `KvError`, or `Refused` if revoked."""
         status = await self.client.status(timeout=timeout_s)
-        caller = ADMINS if status.node_id else self.account  # only admin keys can see node IDs
-        if caller != self.caller:
-            self.caller, self.counts = caller, None
+        share_owner = ADMINS if status.node_id else self.cpu_account  # only admin keys can see node IDs
+        if share_owner != self.share_owner:
+            self.share_owner, self.counts = share_owner, None
 
     def run(
         self,

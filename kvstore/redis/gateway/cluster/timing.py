@@ -7,16 +7,16 @@ import types
 from collections.abc import Coroutine, Generator
 from typing import Any, TypeVar
 
-from kvstore.shares import Caller, TimeShares
+from kvstore.shares import CpuAccount, TimeShares
 
 _T = TypeVar("_T")
 
 
 @types.coroutine
 def run_metered(
-    time_shares: TimeShares, account: Caller, coroutine: Coroutine[Any, Any, _T]
+    time_shares: TimeShares, cpu_account: CpuAccount, coroutine: Coroutine[Any, Any, _T]
 ) -> Generator[Any, None, _T]:
-    """Await `coroutine` and charge its running time to `account`. Time spent suspended is not charged."""
+    """Await `coroutine` and charge its running time to `cpu_account`. Time spent suspended is not charged."""
     pending_error: BaseException | None = None
     while True:
         started_at = time_shares.now()
@@ -26,7 +26,7 @@ def run_metered(
             result: _T = stop.value
             return result
         finally:
-            time_shares.charge_step(account, started_at)
+            time_shares.charge_step(cpu_account, started_at)
         try:
             pending_error = yield awaited
         except GeneratorExit:
@@ -36,9 +36,9 @@ def run_metered(
             pending_error = error
 
 
-async def wait_for_turn(time_shares: TimeShares, account: Caller) -> None:
-    """Wait until `account` is no longer throttled. The caller must not hold resources that other accounts need."""
-    while account in time_shares.waiting:
+async def wait_for_turn(time_shares: TimeShares, cpu_account: CpuAccount) -> None:
+    """Wait until `cpu_account` is no longer throttled. The caller must not hold resources that other accounts need."""
+    while cpu_account in time_shares.waiting:
         resumed = asyncio.Event()
-        time_shares.must_wait(account, resumed.set)
+        time_shares.must_wait(cpu_account, resumed.set)
         await resumed.wait()

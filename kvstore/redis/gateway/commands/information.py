@@ -62,7 +62,7 @@ def render_info(connection: Connection, args: Command) -> bytes:
     """
     backend, connections, counts = connection.backend, connection.connections, connection.store.counts
     size_bytes = None if counts is None else counts.size_bytes
-    has_global_view = size_bytes is not None or connection.store.caller == ADMINS
+    has_global_view = size_bytes is not None or connection.store.share_owner == ADMINS
     stats = connections.all_statistics() if has_global_view else connection.statistics
     clients = [client for client in connections.by_id.values() if has_global_view or client.statistics is stats]
     uptime_s = int(backend.now() - backend.started_at)

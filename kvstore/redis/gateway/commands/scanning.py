@@ -19,11 +19,11 @@ from kvstore.redis.protocol.reply import encode_error
 @handler("ZSCAN", -3, Permission.KEYS)
 def scan(connection: Connection, args: Command) -> None:
     cursors, cursor_index = connection.backend.cursors, CURSOR_INDEXES[args[0].upper()]
-    caller = connection.store.caller
-    args[cursor_index] = cursors.to_name(caller, args[cursor_index])
+    share_owner = connection.store.share_owner
+    args[cursor_index] = cursors.to_name(share_owner, args[cursor_index])
     if not args[cursor_index]:
         raise CommandError(UNKNOWN_CURSOR)
-    connection.run(args, lambda reply, _: cursors.translate_reply(caller, reply), writes=False)
+    connection.run(args, lambda reply, _: cursors.translate_reply(share_owner, reply), writes=False)
 
 
 @handler("FLUSHDB", -1, Permission.KEYS)

@@ -65,7 +65,7 @@ from kvstore.redis.protocol import block_replies
 from kvstore.redis.protocol.errors import CommandError, wrong_arity
 from kvstore.redis.protocol.reply import encode, encode_error
 from kvstore.redis.run import find_public_command
-from kvstore.shares import Caller, Usage
+from kvstore.shares import CpuAccount, ShareOwner, Usage
 from kvstore.system.descriptors import allocate_shares, current_limit
 from kvstore.system.rate_limited_log import LOG_INTERVAL_S
 from kvstore.system.sockets import last_peer, unread_bytes
@@ -209,8 +209,8 @@ class Connection(asyncio.Protocol):
         self._time_shares = connections.backend.time
         self.id: int = connections.next_id()
         self._store: Store | None = None
-        self.caller: Caller = ""
-        """The store's caller at login, to which this connection's slot and memory are charged."""
+        self.share_owner: ShareOwner = ""
+        """The store's share owner at login, to which this connection's slot and memory are charged."""
         self.user = ""
         self.name: bytes = b""
         self.database = 0
@@ -293,11 +293,11 @@ class Connection(asyncio.Protocol):
         if is_idle and not self.is_closing:
             self._process_queue(started_at)
         else:
-            self._time_shares.charge_step(self._account, started_at)
+            self._time_shares.charge_step(self._cpu_account, started_at)
         # Keep reading after a throttled client's first commands, in case it closes before its BLPOP starts.
         may_throttle = self._time_shares.waiting and self.cancel_wait is None and not (is_idle and self._queue)
         self._update_reading(
-            is_throttled=bool(may_throttle) and self._time_shares.must_wait(self._account, self._update_reading)
+            is_throttled=bool(may_throttle) and self._time_shares.must_wait(self._cpu_account, self._update_reading)
         )
 
     def _receive(self, data: bytes) -> None:
@@ -343,10 +343,10 @@ class Connection(asyncio.Protocol):
 
     def admit(self, store: Store, user: str) -> None:
         self._leave_pools()
-        self._store, self.caller = store, store.caller
+        self._store, self.share_owner = store, store.share_owner
         if not self._is_released:
             self._has_slot = True
-            self.connections.slots.add(store.caller)
+            self.connections.slots.add(store.share_owner)
         self.user = user
         self.statistics = self.connections.statistics_for(
             LOCAL_ACCOUNT if store is self.backend.default_store else user
@@ -440,7 +440,7 @@ class Connection(asyncio.Protocol):
 
         async def run() -> None:
             try:
-                reply = await run_metered(self._time_shares, self._account, coroutine)
+                reply = await run_metered(self._time_shares, self._cpu_account, coroutine)
             except CommandError as failure:
                 reply = self.client_error(encode_error(failure.text))
             except KvError as failure:
@@ -461,7 +461,9 @@ class Connection(asyncio.Protocol):
         async def check_and_run() -> bytes | None:
             for permission in permissions:
                 await check_permission(permission, self.store, self.deadline)
-            await wait_for_turn(self._time_shares, self._account)  # many connections may finish their checks together
+            await wait_for_turn(
+                self._time_shares, self._cpu_account
+            )  # many connections may finish their checks together
             return b"" if self.is_closing else run()
 
         self.run_async(check_and_run())
@@ -497,8 +499,8 @@ class Connection(asyncio.Protocol):
         self.may_have_written = self.may_have_written or (self._may_write and not reply.startswith((LOADING, NOAUTH)))
 
     def check_memory(self, extra_bytes: int) -> None:
-        usage, limit, caller = self._pool
-        if not usage.allows(limit, caller, extra_bytes):
+        usage, limit, share_owner = self._pool
+        if not usage.allows(limit, share_owner, extra_bytes):
             raise CommandError("OOM this access key has exhausted its share of the gateway's memory")
 
     def reset_deadline(self) -> None:
@@ -582,18 +584,18 @@ class Connection(asyncio.Protocol):
         self._leave_pools()
 
     @property
-    def _account(self) -> Caller:
-        return (self.host,) if self._store is None else self._store.account
+    def _cpu_account(self) -> CpuAccount:
+        return (self.host,) if self._store is None else self._store.cpu_account
 
     def _process_queue(self, started_at: float = 0.0) -> None:
         """Run queued commands until one has to wait for its reply. CPU time is charged from `started_at`."""
-        queue, work, time_shares, account = self._queue, 0, self._time_shares, self._account
+        queue, work, time_shares, cpu_account = self._queue, 0, self._time_shares, self._cpu_account
         started_at = started_at or time_shares.now()
         while queue and not self.is_busy and not (self._is_writing_paused and self._unread_bytes > UNREAD_BYTES_MAX):
             if self._sent_loading:
                 self._output.append(_SKIPPED_AFTER_LOADING * len(queue))
                 queue.clear()
-            elif time_shares.waiting and time_shares.must_wait(account, self._resume):
+            elif time_shares.waiting and time_shares.must_wait(cpu_account, self._resume):
                 self.is_busy = True
             elif work and (work >= _SLICE_WORK_MAX or time_shares.now() - started_at > _TIME_SLICE_S):
                 self.is_busy = True
@@ -618,7 +620,7 @@ class Connection(asyncio.Protocol):
         is_drained = self.at_eof and not self._parser.has_more
         should_close = is_idle and (self._sent_loading or bool(self._parser.error) or is_drained)
         self._send_replies()
-        time_shares.charge_step(account, started_at)
+        time_shares.charge_step(cpu_account, started_at)
         # A half-closed client may be gone, so it must not stay blocked and pop a job that would then be lost.
         if should_close or (self.at_eof and self.cancel_wait is not None):
             self.close()
@@ -794,11 +796,11 @@ class Connection(asyncio.Protocol):
         return 0 if self._transport is None else self._transport.get_write_buffer_size()
 
     @property
-    def _pool(self) -> tuple[Usage, int, Caller]:
-        """The memory pool that this connection uses, the pool's size, and the caller to charge."""
+    def _pool(self) -> tuple[Usage, int, ShareOwner]:
+        """The memory pool that this connection uses, the pool's size, and the share owner to charge."""
         if self._store is None:
             return self.connections.anonymous_memory, ANONYMOUS_BYTES_MAX, self.host
-        return self.connections.memory, MEMORY_BYTES_MAX, self.caller
+        return self.connections.memory, MEMORY_BYTES_MAX, self.share_owner
 
     def _update_memory_usage(self) -> None:
         """Update the connection's memory usage, and abort the connection if it has outgrown its share."""
@@ -810,9 +812,9 @@ class Connection(asyncio.Protocol):
         delta = max(0, used_bytes - _GUARANTEED_BYTES) - self._counted_bytes
         if not delta:
             return
-        usage, limit, caller = self._pool
-        if delta < 0 or usage.allows(limit, caller, delta):
-            usage.add(caller, delta)
+        usage, limit, share_owner = self._pool
+        if delta < 0 or usage.allows(limit, share_owner, delta):
+            usage.add(share_owner, delta)
             self._counted_bytes += delta
         else:
             owner = f"the access key {self.user!r}" if self.is_authenticated else "its address"
@@ -821,9 +823,9 @@ class Connection(asyncio.Protocol):
 
     def _leave_pools(self) -> None:
         """Release the slot and memory charged to the connection's current identity."""
-        usage, _, caller = self._pool
-        usage.add(caller, -self._counted_bytes)
-        self.connections.slots.add(caller, -1 if self._has_slot else 0)
+        usage, _, share_owner = self._pool
+        usage.add(share_owner, -self._counted_bytes)
+        self.connections.slots.add(share_owner, -1 if self._has_slot else 0)
         self._counted_bytes, self._has_slot = 0, False
 
     def _update_reading(self, *, is_throttled: bool = False) -> None:
@@ -893,8 +895,8 @@ class Connections:
 
     def has_slot(self, connection: Connection, store: Store) -> bool:
         """Return whether the access key of `store` has a slot for this connection."""
-        is_counted = connection.is_authenticated and connection.caller == store.caller
-        return is_counted or self.slots.allows(allocate_shares(current_limit()).clients, store.caller)
+        is_counted = connection.is_authenticated and connection.share_owner == store.share_owner
+        return is_counted or self.slots.allows(allocate_shares(current_limit()).clients, store.share_owner)
 
     def _evict_anonymous(self) -> bool:
         while self._anonymous:

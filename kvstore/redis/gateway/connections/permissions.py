@@ -39,8 +39,8 @@ class Permission(Enum):
 def is_granted(permission: Permission, store: Store) -> bool:
     """Return whether the permission is known to be granted. If not, `check_permission` must decide."""
     if permission is Permission.REDIS:
-        return store.caller == ADMINS or asyncio.get_running_loop().time() < store.authorized_until
-    return store.caller == ADMINS if permission is Permission.ADMIN else permission is not Permission.MESSAGES
+        return store.share_owner == ADMINS or asyncio.get_running_loop().time() < store.authorized_until
+    return store.share_owner == ADMINS if permission is Permission.ADMIN else permission is not Permission.MESSAGES
 
 
 async def check_permission(permission: Permission, store: Store, deadline: float) -> None:

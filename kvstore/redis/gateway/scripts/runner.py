@@ -174,8 +174,10 @@ class Runner:
         intent = WriteIntent(self._store.client, self._store.rng, self._queues.record_contention)
         try:
             while queue.waiting and queue.worker is worker:
-                if self._store.account in self._time_shares.waiting:  # safe to wait here: no intent or sandbox is held
-                    await wait_for_turn(self._time_shares, self._store.account)
+                if (
+                    self._store.cpu_account in self._time_shares.waiting
+                ):  # safe to wait here: no intent or sandbox is held
+                    await wait_for_turn(self._time_shares, self._store.cpu_account)
                     continue
                 if queue.contended_keys:
                     await self._acquire_intent(queue, intent)
@@ -197,7 +199,7 @@ class Runner:
         # Warm up a sandbox first, so that the intent does not block writers during startup. If none is available,
         # `_run_in_sandbox` reports the error.
         with suppress(KvError):
-            async with self._sandboxes.acquire(self._store.caller, first.deadline):
+            async with self._sandboxes.acquire(self._store.share_owner, first.deadline):
                 pass
         remaining_s = first.deadline - asyncio.get_running_loop().time()
         await intent.acquire(
@@ -363,11 +365,11 @@ class Runner:
         self, task: Task, deadline: float, limit_s: float, source: _Source = None, batch: Batch | None = None
     ) -> Outcome:
         """Run a task in a sandbox, which is killed after `limit_s` or at `deadline`."""
-        loop, time_shares, account = asyncio.get_running_loop(), self._time_shares, self._store.account
+        loop, time_shares, cpu_account = asyncio.get_running_loop(), self._time_shares, self._store.cpu_account
         started_at = time_shares.now()
 
         def charge() -> None:  # sandboxes compete with the gateway for CPU
-            time_shares.charge(account, (now := time_shares.now()) - started_at, now)
+            time_shares.charge(cpu_account, (now := time_shares.now()) - started_at, now)
 
         async def send_query(query: Query) -> bytes | MoreParts:
             nonlocal started_at
@@ -379,8 +381,8 @@ class Runner:
 
         try:
             if batch is None:
-                await wait_for_turn(time_shares, account)
-            async with self._sandboxes.acquire(self._store.caller, deadline) as sandbox:
+                await wait_for_turn(time_shares, cpu_account)
+            async with self._sandboxes.acquire(self._store.share_owner, deadline) as sandbox:
                 remaining_s = deadline - loop.time()
                 if remaining_s < REMAINING_MIN_S:
                     return Failed(_TIMEOUT_ERROR)
@@ -413,9 +415,9 @@ class Runner:
             block = Block(query.database, 3, tuple(map(tuple, query.commands)), (), query.at_ms)
             return await self._store.read_with_intent(source, block, deadline)
         if query.kind == "name":
-            return self._cursors.to_name(self._store.caller, query.args[0])
+            return self._cursors.to_name(self._store.share_owner, query.args[0])
         if query.kind == "number":
-            return self._cursors.to_number(self._store.caller, query.args[0])
+            return self._cursors.to_number(self._store.share_owner, query.args[0])
         try:
             return msgpack.encode((await self._libraries.read(deadline))[1])
         except KvError as failure:

@@ -33,7 +33,7 @@ from kvstore.redis.gateway.scripts.lua import ScriptEngine
 from kvstore.redis.gateway.scripts.mirror import Mirror
 from kvstore.redis.gateway.scripts.runs import EVAL_COMMANDS, Failed, MoreParts, Outcome, Query, Run, Task, execute_task
 from kvstore.redis.protocol.reply import REPLY_BYTES_MAX, encode_error
-from kvstore.shares import Caller, Usage
+from kvstore.shares import ShareOwner, Usage
 
 # A non-admin key can use four. An idle sandbox takes about 40 MiB.
 SANDBOXES_MAX = 8
@@ -193,14 +193,14 @@ class Sandboxes:
         self._usage = Usage()
         self._idle: list[tuple[Sandbox, float]] = []  # (sandbox, idle since), newest last
         self._busy: set[Sandbox] = set()
-        self._waiting: list[tuple[Caller, asyncio.Future[None]]] = []
+        self._waiting: list[tuple[ShareOwner, asyncio.Future[None]]] = []
 
     @asynccontextmanager
-    async def acquire(self, caller: Caller, deadline: float) -> AsyncIterator[Sandbox]:
+    async def acquire(self, share_owner: ShareOwner, deadline: float) -> AsyncIterator[Sandbox]:
         """Borrow a sandbox from the pool. Raises `Unavailable` if none is available before `deadline`."""
         loop = asyncio.get_running_loop()
         permit: asyncio.Future[None] = loop.create_future()
-        self._waiting.append((caller, permit))
+        self._waiting.append((share_owner, permit))
         self._grant_permits()
         sandbox = None
         try:
@@ -225,16 +225,16 @@ class Sandboxes:
                 self._busy.remove(sandbox)
                 sandbox.close()
             if permit.done():
-                self._usage.add(caller, -1)
+                self._usage.add(share_owner, -1)
                 self._grant_permits()
             else:
-                self._waiting.remove((caller, permit))
+                self._waiting.remove((share_owner, permit))
 
     def _grant_permits(self) -> None:
-        for caller, permit in tuple(self._waiting):
-            if self._usage.allows(self._max_size, caller):
-                self._waiting.remove((caller, permit))
-                self._usage.add(caller)
+        for share_owner, permit in tuple(self._waiting):
+            if self._usage.allows(self._max_size, share_owner):
+                self._waiting.remove((share_owner, permit))
+                self._usage.add(share_owner)
                 permit.set_result(None)
 
     def trim(self) -> None:

@@ -212,8 +212,8 @@ class _StubConnection:
 
     congested = False
 
-    def __init__(self, actor: int) -> None:
-        self.actor = actor
+    def __init__(self, credential_id: int) -> None:
+        self.credential_id = credential_id
 
 
 class _InterruptibleReceivers:
@@ -1122,12 +1122,12 @@ class Nemesis:
             def on_response(response: codec.ServerFrame) -> None:
                 reply(response)
                 if isinstance(response, codec.Answer) or getattr(response, "code", "") == "outcome_unknown":
-                    saved.append((write, _StubConnection(actor)))
+                    saved.append((write, _StubConnection(credential_id)))
                     if len(saved) > SAVED_REQUESTS_MAX:
                         del saved[self.rng.randrange(SAVED_REQUESTS_MAX)]
 
             if type(frame) is codec.Write and frame.session:
-                write, actor = frame, rest[0].actor
+                write, credential_id = frame, rest[0].credential_id
                 handle(frame, on_response, *rest)
             else:
                 handle(frame, reply, *rest)
@@ -1209,7 +1209,9 @@ class Nemesis:
             return
         raft: Any = node.raft
         for frame, sender in self._saved_requests * times:
-            item = codec.RawActorItem(frame.session, frame.seq, frame.acked_below, frame.request, sender.actor)
+            item = codec.RawAuthenticatedItem(
+                frame.session, frame.seq, frame.acked_below, frame.request, sender.credential_id
+            )
             entry = codec.encode_batch(0, [item], versions.VERSION)  # does not change log time
             self.world.call_later(
                 0.3 * self.rng.random(), process.run, raft.propose, entry, lambda _result, _error: None

@@ -137,16 +137,16 @@ def test_upload_runs_with_the_permissions_of_its_client() -> None:
     node = Node()
     prefixes = (b"redis/0/mine:",)
     node.execute(SetAccess("root", is_new=True, admin=True, secret=bytes(32)))
-    node.execute(Call(SetAccess(model.ANYBODY, True, prefixes, prefixes), actor=NODE))
+    node.execute(Call(SetAccess(model.ANYBODY, True, prefixes, prefixes), credential_id=NODE))
     assert node.run(_upload(node, block("SET mine:1 1"))) == [b"+OK\r\n"]
     assert b"NOPERM" in node.run(_upload(node, block("SET mine:1 2", "SET other 1")))[0]
     run_block = _upload(node, block("SET mine:1 3"))  # no other caller can run it, not even an admin
     assert (
-        node.execute(Call(RunCommands(ROOT, (run_block,)), actor=NODE + 1))
+        node.execute(Call(RunCommands(ROOT, (run_block,)), credential_id=NODE + 1))
         .answers[0]
         .endswith(uploads.INCOMPLETE.encode())
     )
-    node.execute(Call(SetAccess(model.ANYBODY, False, prefixes, ()), actor=NODE))
+    node.execute(Call(SetAccess(model.ANYBODY, False, prefixes, ()), credential_id=NODE))
     assert b"NOPERM" in node.run(block("_UPLOAD a 0 x"))[0]
 
 

@@ -50,15 +50,15 @@ def test_custom_root_does_not_allow_writes_outside_the_prefix() -> None:
     for root in (b"tenant/", b"cart/"):
         assert node.execute(RunCommands(root, (commands,))).answers[0].startswith(DENIED)
     assert node.keys() == []
-    node.execute(Call(RunCommands(b"tenant/", (commands,)), actor=NODE))
+    node.execute(Call(RunCommands(b"tenant/", (commands,)), credential_id=NODE))
     written = node.keys()
     assert [key[:10] for key in written] == [b"tenant/*ex", b"tenant/*me", b"tenant/7/a"]
 
 
 def test_write_only_access_cannot_forge_a_key_to_read_another(node: Node) -> None:
-    node.apply(Call(SetAccess(ANYBODY, is_new=False, write=(ROOT,)), actor=NODE))
+    node.apply(Call(SetAccess(ANYBODY, is_new=False, write=(ROOT,)), credential_id=NODE))
     # The record is guessable, because it is derived from a revision.
     forged = Put(ROOT + b"0/own", node.value(ROOT + b"0/other") or b"")
     assert node.execute(forged).code == "access_denied"
-    node.execute(Call(forged, actor=NODE))
+    node.execute(Call(forged, credential_id=NODE))
     assert b"secret" in node.run_read(block("HGETALL own"))[0]

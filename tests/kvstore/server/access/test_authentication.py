@@ -32,7 +32,7 @@ class Setup:
 
         env, raft = virtual_environment(self.world), cast(RaftNode, self.raft)
         self.authenticator = Authenticator(env, raft, machine, needs_key=needs_key)
-        self.connection = SimpleNamespace(actor=NOBODY, certificate=None)
+        self.connection = SimpleNamespace(credential_id=NOBODY, certificate=None)
         self.responses: list[KvError | None] = []
 
     def admit(self, name: str = "", secret: str = SECRET) -> None:
@@ -47,7 +47,7 @@ def test_known_key_is_admitted_without_read_barrier() -> None:
     setup = Setup(ACCESS_WITH_KEY)
     setup.admit("ops")
     assert (setup.codes(), setup.raft.barriers) == ([""], [])
-    assert setup.connection.actor == ACCESS_WITH_KEY.authenticate("ops", SECRET)
+    assert setup.connection.credential_id == ACCESS_WITH_KEY.authenticate("ops", SECRET)
 
 
 def test_certificate_authenticates_key_of_same_name() -> None:
@@ -55,8 +55,8 @@ def test_certificate_authenticates_key_of_same_name() -> None:
     setup.connection.certificate = SimpleNamespace(name="ops")
     setup.admit()
     assert setup.codes() == [""]
-    assert setup.connection.actor == ACCESS_WITH_KEY.by_name["ops"].number
-    permissions = ACCESS_WITH_KEY.rights(setup.connection.actor)
+    assert setup.connection.credential_id == ACCESS_WITH_KEY.by_name["ops"].number
+    permissions = ACCESS_WITH_KEY.rights(setup.connection.credential_id)
     assert permissions is not None
     assert permissions.is_admin
 

@@ -32,12 +32,12 @@ class Node:
         self.requests: list[tuple[codec.ClientFrame, Reply, ClientConnection | None]] = []
         self.closed_connections: list[ClientConnection] = []
         self.is_starting = False
-        self.next_caller = ADMINS
+        self.next_share_owner = ADMINS
 
-    def caller(self, connection: ClientConnection) -> int:
-        return self.next_caller
+    def share_owner(self, connection: ClientConnection) -> int:
+        return self.next_share_owner
 
-    account = caller
+    cpu_account = share_owner
 
     def connection_closed(self, connection: ClientConnection) -> None:
         self.closed_connections.append(connection)

@@ -266,11 +266,11 @@ class Attacker:
     def closed(self, error: KvError) -> None:
         self.responses.append(error)
 
-    def send_write(self, cluster: Cluster, actor: int, secret: bytes) -> str:
-        """Send a write as `actor`, and return its error code, or "" on success."""
+    def send_write(self, cluster: Cluster, credential_id: int, secret: bytes) -> str:
+        """Send a write as `credential_id`, and return its error code, or "" on success."""
         write = codec.Write(1, 0, 0, 0, Raw(codec.encode_request(model.Put(b"a", b"1"))))
         assert self.stream is not None
-        self.stream.send(msgspec.msgpack.encode((1, actor, secret, write)))
+        self.stream.send(msgspec.msgpack.encode((1, credential_id, secret, write)))
         self.stream.flush()
         cluster.until(lambda: self.responses)
         _number, (kind, _id, result, *_) = self.responses.pop()
@@ -280,18 +280,18 @@ class Attacker:
 def test_peer_port_cannot_be_used_to_bypass_access_keys(cluster: Cluster) -> None:
     cluster.run(cluster.client("n1").access_add("ops", admin=True, secret=SECRET))
     access = cluster.nodes["n1"].machine.access
-    actor = access.authenticate("ops", SECRET)
-    assert actor is not None
+    credential_id = access.authenticate("ops", SECRET)
+    assert credential_id is not None
     attacker = Attacker(cluster)
-    for claimed_actor, secret_hash in (
-        (actor, b""),
-        (actor, b"x" * 32),
+    for claimed_credential_id, secret_hash in (
+        (credential_id, b""),
+        (credential_id, b"x" * 32),
         (NODE, b""),
         (access.by_name["ops"].number, b""),
     ):
-        assert attacker.send_write(cluster, claimed_actor, secret_hash) == "unavailable"
+        assert attacker.send_write(cluster, claimed_credential_id, secret_hash) == "unavailable"
     assert cluster.nodes["n1"].machine.revision == 0
-    assert attacker.send_write(cluster, actor, access.secret_hash(actor)) == ""  # as a real node would
+    assert attacker.send_write(cluster, credential_id, access.secret_hash(credential_id)) == ""  # as a real node would
     assert cluster.nodes["n1"].machine.revision == 1
 
 
@@ -299,7 +299,7 @@ def test_relay_over_tls_needs_no_secret(pki: Pki, monkeypatch: pytest.MonkeyPatc
     """This lets clients that authenticate by certificate, and so have no secret, use a relay."""
     with use_virtual_loop(Cluster(pki)) as cluster:
         cluster.run(cluster.client("n1").access_add("ops", admin=True, secret=SECRET))
-        monkeypatch.setattr(Access, "secret_hash", lambda _access, _actor: b"")
+        monkeypatch.setattr(Access, "secret_hash", lambda _access, _credential_id: b"")
         cluster.run(cluster.client("n2", name="ops").put(b"a", b"1"))
 
 
@@ -308,7 +308,7 @@ def test_leader_rejects_relayed_write_with_revoked_certificate(pki: Pki) -> None
         cluster.run(cluster.client("n1").certificates_revoke("thief", 100))
         responses: list[codec.ServerFrame] = []
         for issued_at in (99, 100):
-            client = SimpleNamespace(actor=0, certificate=SimpleNamespace(name="thief", issued_at=issued_at))
+            client = SimpleNamespace(credential_id=0, certificate=SimpleNamespace(name="thief", issued_at=issued_at))
             write = codec.Write(issued_at, 0, 0, 0, Raw(codec.encode_request(model.Put(b"a", b"1"))))
             cluster.nodes["n2"].handle(codec.Relayed(write), responses.append, cast(Any, client))
         cluster.until(lambda: len(responses) == 2)

@@ -503,7 +503,7 @@ def test_watch_revoked_during_fan_out_gets_no_later_events(setup: Setup) -> None
     setup.put(b"k", b"other")  # the hub yields during the first change, and the second is queued
     setup.apply(model.SetAccess("root", is_new=True, admin=True, secret=bytes(32)), notify=False)
     setup.hub.access_changed()
-    setup.apply(Call(Put(b"k", b"secret"), actor=NODE))
+    setup.apply(Call(Put(b"k", b"secret"), credential_id=NODE))
     setup.world.run_pending()
     assert setup.connection.received_changes(2000) == [(1, b"k")]
     assert setup.hub.count == 0

@@ -22,7 +22,7 @@ WINDOW_BYTES = model.WATCH_WINDOW_BYTES_MIN
 
 class FakeConnection:
     def __init__(self) -> None:
-        self.actor = NOBODY
+        self.credential_id = NOBODY
         self.congested = False
         self.postponed: list[Callable[[], object]] = []
         self.sent: list[Any] = []

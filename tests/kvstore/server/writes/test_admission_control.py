@@ -29,7 +29,7 @@ LARGE_VALUE = bytes(500_000)
 def send(cluster: SingleNodeCluster, name: str, request: Any, session: int = 0, seq: int = 0) -> asyncio.Future[Any]:
     """Submit a write as the access key `name`. Return a future for its result or `Failure`."""
     connection, future = FakeConnection(), asyncio.get_running_loop().create_future()
-    connection.actor = cluster.node.machine.access.by_name[name].number
+    connection.credential_id = cluster.node.machine.access.by_name[name].number
 
     def reply(response: codec.ServerFrame) -> None:
         future.set_result(codec.decode_result(response.result) if isinstance(response, codec.Answer) else response)

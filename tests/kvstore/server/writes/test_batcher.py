@@ -125,9 +125,9 @@ def test_one_access_key_cannot_starve_others() -> None:
     """Regression test: one key's expensive requests deferred all others indefinitely, even the key's removal."""
     setup, large = Setup(), b"x" * (batcher_module.ENTRY_BYTES_MAX // 2)
     for request_id in range(1, 10):
-        setup.batcher.submit(*put(request_id, value=large), setup.responses, account=7)
+        setup.batcher.submit(*put(request_id, value=large), setup.responses, cpu_account=7)
     setup.world.run_pending()
-    setup.batcher.submit(*put(20), setup.responses, account=8)
+    setup.batcher.submit(*put(20), setup.responses, cpu_account=8)
     setup.submit(30, 31)
     setup.raft.commit()
     setup.world.run_pending()
@@ -138,7 +138,7 @@ def test_one_access_key_cannot_starve_others() -> None:
 def test_access_key_is_limited_to_one_entry_in_flight_after_slow_entry() -> None:
     setup, large = Setup(), b"x" * (batcher_module.ENTRY_BYTES_MAX // 2)
     for request_id in range(1, 10):
-        setup.batcher.submit(*put(request_id, value=large), setup.responses, account=7)
+        setup.batcher.submit(*put(request_id, value=large), setup.responses, cpu_account=7)
     setup.world.run_pending()
     setup.world.advance(1.5)
     setup.time_shares.charge(7, 1.5, setup.world.now_s)
@@ -154,7 +154,7 @@ def test_access_key_is_limited_to_one_entry_in_flight_after_slow_entry() -> None
         setup.raft.commit()
     setup.world.advance(31)
     for request_id in (10, 11):
-        setup.batcher.submit(*put(request_id, value=large), setup.responses, account=7)
+        setup.batcher.submit(*put(request_id, value=large), setup.responses, cpu_account=7)
     setup.world.run_pending()
     assert setup.entry_sizes() == [1, 1]
 
@@ -168,14 +168,14 @@ def test_entry_holds_bounded_number_of_requests(setup: Setup) -> None:
 
 def test_transaction_operations_count_towards_entry_limit(setup: Setup) -> None:
     third = model.Txn(success=(model.Put(b"k", b"v"),) * (batcher_module.ENTRY_OPERATIONS_MAX // 3))
-    for request_id, caller in enumerate([7, 7, 7, 8, 8], 1):
-        setup.batcher.submit(*write(request_id, third), setup.responses, account=caller)
+    for request_id, cpu_account in enumerate([7, 7, 7, 8, 8], 1):
+        setup.batcher.submit(*write(request_id, third), setup.responses, cpu_account=cpu_account)
     setup.world.run_pending()
     assert setup.entry_sizes() == [2, 2, 1]
 
 
 def test_decoded_batch_cache_is_bounded_and_cleared_on_completion(setup: Setup) -> None:
-    setup.batcher.submit(*put(1), setup.responses, actor=7, account=7)
+    setup.batcher.submit(*put(1), setup.responses, credential_id=7, cpu_account=7)
     setup.submit(2)
     setup.world.run_pending()
     setup.batcher.submit(*put(3, value=bytes(batcher_module.DECODED_BYTES_MAX - 60)), setup.responses)

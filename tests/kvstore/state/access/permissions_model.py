@@ -44,7 +44,7 @@ from tests.support.fakes.storage import MemoryDisk
 LETTERS = (b"\x00", b"\x01", b"a", b"b", b"c", b"\xff")
 KEYSPACE = [b"", *LETTERS, *map(b"".join, product(LETTERS, LETTERS))]
 PREFIX_LETTERS = (b"\x00", b"a", b"b", b"\xff")
-ACTOR, ADMIN = 3, 5
+CREDENTIAL_ID, ADMIN = 3, 5
 
 
 def is_allowed(access_key: AccessKey, request: Any) -> bool:
@@ -92,7 +92,7 @@ class RequestGenerator:
         read, write = (tuple({self.key() for _ in range(rng.choice([0, 1, 1, 2, 4]))}) for _ in "rw")
         is_admin = rng.random() < 0.05
         append = () if is_admin else tuple({self.key(1) for _ in range(rng.choice([0, 0, 1, 3]))})
-        return AccessKey("shop", 2, read, write, is_admin, (model.AccessSecret(ACTOR, bytes(32)),), append)
+        return AccessKey("shop", 2, read, write, is_admin, (model.AccessSecret(CREDENTIAL_ID, bytes(32)),), append)
 
     def range(self) -> tuple[bytes, bytes | None]:
         start, end = self.key(), self._rng.choice([None, b"", self.key(), self.key(), model.prefix_end(self.key())])
@@ -142,12 +142,12 @@ def check_against_model(seed: int, count: int) -> tuple[int, int]:
             is_read = isinstance(request, (Range, ListLeases, ListAccess, Export, ReadChanges, Digest))
             context = f"seed {seed}: {request} with {key}"
             if is_read:
-                denial = machine.authorize_read(request, ACTOR)
+                denial = machine.authorize_read(request, CREDENTIAL_ID)
                 assert denial != UNAUTHENTICATED
                 assert (denial is None) is expected, context
             if not is_read or isinstance(request, Range):
                 before = machine.revision
-                payload = encode_entry(1, [Call(request, actor=ACTOR)])
+                payload = encode_entry(1, [Call(request, credential_id=CREDENTIAL_ID)])
                 [response] = decode_results(machine.apply(machine.applied_index + 1, 1, DATA, payload))
                 assert (error_code(response) != "access_denied") is expected, context
                 assert expected or machine.revision == before, f"{context} was denied but changed the store"

@@ -50,23 +50,23 @@ class AccessNode(StateNode):
         super().__init__()
         if not is_open:
             self.send(SetAccess("ops", admin=True, **NEW_KEY_ARGS))
-            self.ops = self.actor("ops")
+            self.ops = self.credential_id("ops")
             for name in ("shop", "mail"):
                 prefix = (b"order/" if name == "shop" else b"mail/",)
                 self.send(SetAccess(name, read=prefix, write=prefix, **NEW_KEY_ARGS), self.ops)
-            self.shop, self.mail = self.actor("shop"), self.actor("mail")
+            self.shop, self.mail = self.credential_id("shop"), self.credential_id("mail")
 
-    def actor(self, name: str, secret: str = SECRET) -> int:
-        actor = self.machine.access.authenticate(name, secret)
-        assert actor is not None
-        return actor
+    def credential_id(self, name: str, secret: str = SECRET) -> int:
+        credential_id = self.machine.access.authenticate(name, secret)
+        assert credential_id is not None
+        return credential_id
 
-    def send(self, request: Any, actor: int = NOBODY, session: int = 0, seq: int = 0) -> Any:
-        return self.apply(Call(request, session, seq, 1, actor))[0]
+    def send(self, request: Any, credential_id: int = NOBODY, session: int = 0, seq: int = 0) -> Any:
+        return self.apply(Call(request, session, seq, 1, credential_id))[0]
 
-    def read_error(self, request: Any, actor: int) -> str:
+    def read_error(self, request: Any, credential_id: int) -> str:
         """Return the error code with which a read is denied, or an empty string if it is allowed."""
-        denial = self.machine.authorize_read(request, actor)
+        denial = self.machine.authorize_read(request, credential_id)
         return "" if denial is None else error_code(decode_results([denial])[0])
 
 
@@ -101,11 +101,14 @@ def test_first_key_must_be_admin_and_takes_effect_immediately() -> None:
     assert error_code(node.send(SetAccess("shop", write=(b"",), **NEW_KEY_ARGS))) == "admin_key_needed"
     assert node.machine.access.is_open
     results = node.apply(
-        Put(b"a", b"1"), SetAccess("ops", admin=True, **NEW_KEY_ARGS), Put(b"a", b"2"), Call(Put(b"b", b""), actor=NODE)
+        Put(b"a", b"1"),
+        SetAccess("ops", admin=True, **NEW_KEY_ARGS),
+        Put(b"a", b"2"),
+        Call(Put(b"b", b""), credential_id=NODE),
     )
     assert [error_code(result) for result in results] == ["", "", "unauthenticated", ""]
     assert node.read_error(Range(b"a"), NOBODY) == "unauthenticated"
-    assert node.read_error(Range(b"a"), node.actor("ops")) == ""
+    assert node.read_error(Range(b"a"), node.credential_id("ops")) == ""
 
 
 @pytest.mark.parametrize(
@@ -180,9 +183,9 @@ def test_write_only_key_cannot_observe_existing_values(node: AccessNode) -> None
 
 
 def test_permission_change_applies_within_same_entry(node: AccessNode) -> None:
-    put = Call(Put(b"order/1", b""), actor=node.shop)
+    put = Call(Put(b"order/1", b""), credential_id=node.shop)
     revoke, grant = SetAccess("shop", False, write=()), SetAccess("shop", False, write=(b"o",))
-    results = node.apply(put, Call(revoke, actor=node.ops), put, Call(grant, actor=node.ops), put)
+    results = node.apply(put, Call(revoke, credential_id=node.ops), put, Call(grant, credential_id=node.ops), put)
     assert [error_code(result) for result in results] == ["", "", "access_denied", "", ""]
 
 
@@ -191,7 +194,7 @@ def test_removed_key_is_rejected_and_its_number_is_not_reused(node: AccessNode) 
     assert error_code(node.send(Put(b"order/1", b""), node.shop)) == "unauthenticated"
     node.restart()
     node.send(SetAccess("shop", read=(b"",), write=(b"",), **NEW_KEY_ARGS), node.ops)
-    assert node.actor("shop") > max(node.shop, node.mail)
+    assert node.credential_id("shop") > max(node.shop, node.mail)
     assert error_code(node.send(Put(b"order/1", b""), node.shop)) == "unauthenticated"
 
 
@@ -208,7 +211,7 @@ def test_last_admin_key_cannot_be_removed_or_demoted(node: AccessNode) -> None:
         assert error_code(node.send(request, node.ops)) == "admin_key_needed"
     node.send(SetAccess("boss", admin=True, **NEW_KEY_ARGS), node.ops)
     assert error_code(node.send(RemoveAccess("ops"), node.ops)) == ""
-    assert error_code(node.send(RemoveAccess("boss"), node.actor("boss"))) == "admin_key_needed"
+    assert error_code(node.send(RemoveAccess("boss"), node.credential_id("boss"))) == "admin_key_needed"
 
 
 def test_anonymous_clients_can_be_granted_permissions() -> None:
@@ -216,7 +219,7 @@ def test_anonymous_clients_can_be_granted_permissions() -> None:
     assert error_code(node.send(SetAccess(ANYBODY, True, admin=True))) == ""
     assert error_code(node.send(SetAccess("ops", admin=True, **NEW_KEY_ARGS))) == ""
     assert error_code(node.send(Put(b"a", b""))) == ""
-    node.send(SetAccess(ANYBODY, False, read=(b"public/",), admin=False), node.actor("ops"))
+    node.send(SetAccess(ANYBODY, False, read=(b"public/",), admin=False), node.credential_id("ops"))
     denial = node.send(Put(b"a", b""))
     assert denial.message == "a client without an access key may not write b'a'"
     assert node.read_error(Range(b"public/1"), NOBODY) == ""
@@ -226,22 +229,25 @@ def test_both_secrets_are_valid_during_rotation(node: AccessNode) -> None:
     rotate = AddSecret("shop", hash_secret(OTHER_SECRET), 5_000)
     assert error_code(node.send(rotate, node.ops)) == ""
     assert error_code(node.send(rotate, node.ops)) == "access_key_rotating"
-    new_actor = node.actor("shop", OTHER_SECRET)
+    new_credential_id = node.credential_id("shop", OTHER_SECRET)
     put = Put(b"order/1", b"")
-    assert [error_code(node.send(put, actor)) for actor in (node.shop, new_actor)] == ["", ""]
+    assert [error_code(node.send(put, credential_id)) for credential_id in (node.shop, new_credential_id)] == ["", ""]
     assert node.machine.access.secret_expiry_request(5_999) is None
     expiry = node.machine.access.secret_expiry_request(6_000)
     assert expiry == EndSecret("shop", node.shop)
     node.restart()
     assert error_code(node.send(expiry, NODE)) == ""
-    assert [error_code(node.send(put, actor)) for actor in (node.shop, new_actor)] == ["unauthenticated", ""]
+    assert [error_code(node.send(put, credential_id)) for credential_id in (node.shop, new_credential_id)] == [
+        "unauthenticated",
+        "",
+    ]
     assert node.machine.access.secret_expiry_request(10**15) is None, "the last secret must never expire"
-    assert error_code(node.send(EndSecret("shop", new_actor), node.ops)) == "invalid_request"
+    assert error_code(node.send(EndSecret("shop", new_credential_id), node.ops)) == "invalid_request"
 
 
 def test_ending_new_secret_cancels_rotation(node: AccessNode) -> None:
     node.send(AddSecret("shop", hash_secret(OTHER_SECRET), 5_000), node.ops)
-    assert error_code(node.send(EndSecret("shop", node.actor("shop", OTHER_SECRET)), node.ops)) == ""
+    assert error_code(node.send(EndSecret("shop", node.credential_id("shop", OTHER_SECRET)), node.ops)) == ""
     assert node.machine.access.authenticate("shop", OTHER_SECRET) is None
     assert node.machine.access.secret_expiry_request(10**15) is None
     assert error_code(node.send(Put(b"order/1", b""), node.shop)) == ""
@@ -286,7 +292,7 @@ def test_lease_is_hidden_from_other_non_admin_keys(node: AccessNode) -> None:
     for request in (KeepLease(7), RevokeLease(7), Put(b"mail/1", b"", 7)):
         assert error_code(node.send(request, node.mail)) == "lease_not_found"
     assert node.read_error(DescribeLease(7), node.mail) == "lease_not_found"
-    assert [node.read_error(DescribeLease(7), actor) for actor in (node.shop, node.ops)] == ["", ""]
+    assert [node.read_error(DescribeLease(7), credential_id) for credential_id in (node.shop, node.ops)] == ["", ""]
     # Another access key may keep a record's existing lease, provided that it can read the record.
     node.send(SetAccess("mail", False, read=(b"",), write=(b"",)), node.ops)
     assert error_code(node.send(Put(b"order/1", b"2", 7), node.mail)) == ""

@@ -107,19 +107,20 @@ def test_put_cannot_use_key_format_reserved_for_appends(node: AccessNode) -> Non
 
 def test_new_entry_is_protected_within_same_batch(node: AccessNode) -> None:
     requests = (GrantLease(RETENTION_MS, 3), Put(NEW_ENTRY, b"", 3), Put(NEW_ENTRY, b"x"), RevokeLease(3))
-    responses = node.apply(*[Call(request, actor=node.shop) for request in requests])
+    responses = node.apply(*[Call(request, credential_id=node.shop) for request in requests])
     assert [error_code(response) for response in responses] == ["", "", "record_exists", "access_denied"]
 
 
 def test_entry_lease_must_cover_retention_period(node: AccessNode) -> None:
     start_ms = node.now_ms
     assert (
-        error_code(node.apply(Call(Put(NEW_ENTRY, b"", LONG_LEASE), actor=node.shop), at_ms=start_ms + 5000)[0]) == ""
+        error_code(node.apply(Call(Put(NEW_ENTRY, b"", LONG_LEASE), credential_id=node.shop), at_ms=start_ms + 5000)[0])
+        == ""
     )
-    late = node.apply(Call(Put(LOG + b"3", b"", LONG_LEASE), actor=node.shop), at_ms=start_ms + 5001)[0]
+    late = node.apply(Call(Put(LOG + b"3", b"", LONG_LEASE), credential_id=node.shop), at_ms=start_ms + 5001)[0]
     assert error_code(late) == "access_denied"
     for after_ms, remaining in ((RETENTION_MS + 4999, 2), (RETENTION_MS + 5000, 0)):
-        node.apply(Call(ExpireLeases(), actor=NODE), at_ms=start_ms + after_ms)
+        node.apply(Call(ExpireLeases(), credential_id=NODE), at_ms=start_ms + after_ms)
         assert len(entries(node)) == remaining
 
 

@@ -26,15 +26,15 @@ def authorise_reads_on_arrival(patches: Patches) -> None:
         "linearizable",
         (
             "    self._next_round.append(read)",
-            "    actor = NOBODY if read.connection is None else read.connection.actor\n"
-            "    refused = self._machine().authorize_read(read.request, actor)\n"
+            "    credential_id = NOBODY if read.connection is None else read.connection.credential_id\n"
+            "    refused = self._machine().authorize_read(read.request, credential_id)\n"
             "    if refused is not None:\n"
             "        read.reply(codec.Answer(read.id, Raw(refused)))\n"
             "        return\n"
             "    self._next_round.append(read)",
         ),
     )
-    patches.rewrite(Reads, "_respond", ("self._machine().authorize_read(request, actor)", "None"))
+    patches.rewrite(Reads, "_respond", ("self._machine().authorize_read(request, credential_id)", "None"))
 
 
 @mutant("X17c", aim="changing rights")

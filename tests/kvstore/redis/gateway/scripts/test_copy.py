@@ -142,7 +142,7 @@ def test_wrong_guess_has_no_side_effects(source: str) -> None:
     sandbox = Sandbox("SET a 1", "SET k3 1", "SET secret 7", "RPUSH l 1")
     sandbox.node.apply(SetAccess("root", is_new=True, admin=True, secret=bytes(32)))
     readable = tuple(ROOT + b"0/" + name for name in (b"a", b"k", b"l"))
-    sandbox.node.apply(Call(SetAccess(ANYBODY, is_new=True, read=readable), actor=NODE))
+    sandbox.node.apply(Call(SetAccess(ANYBODY, is_new=True, read=readable), credential_id=NODE))
     done = sandbox.run_to_completion(script(source))
     assert (done.replies, done.commands) == ([b":1\r\n"], [])
     assert sandbox.node.run_read(Block(0, 3, (), done.watched)) == [b""]

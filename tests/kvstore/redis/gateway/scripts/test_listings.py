@@ -75,7 +75,7 @@ def test_listing_check_requires_read_access_to_the_database() -> None:
     prefixes = (ROOT + b"0/own",)
     sandbox.node.restrict_access(read=prefixes, write=prefixes)
     assert sandbox.run_read(checks)[0].startswith(block_replies.REFUSED + b"NOPERM")
-    sandbox.node.apply(Call(SetAccess(ANYBODY, is_new=False, read=(ROOT + b"0/",), write=prefixes), actor=NODE))
+    sandbox.node.apply(Call(SetAccess(ANYBODY, is_new=False, read=(ROOT + b"0/",), write=prefixes), credential_id=NODE))
     assert sandbox.commit(done) == b""
 
 

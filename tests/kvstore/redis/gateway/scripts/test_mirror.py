@@ -40,7 +40,7 @@ class Store(Node):
         self.mirror, self.hints = Mirror(), Hints()
         self.between_requests: Callable[[], object] = lambda: None
         self.requests = 0
-        self.execute(Call(RaiseVersion(versions.VERSION), actor=NODE))
+        self.execute(Call(RaiseVersion(versions.VERSION), credential_id=NODE))
         self.run(block("PING", *commands))
 
     def apply_raw(self, *calls: Any, at_ms: int | None = None, version: int = versions.VERSION) -> list[bytes]:
