@@ -23,7 +23,13 @@ from services.shared.store.sealing import DataKey, DecryptionError
 from services.users.records import User
 
 # Fields that `account.updated` reports under a different name, or omits (None).
-_EVENT_FIELD_NAMES: Final = {"password_hash": "password", "password_changed_ms": None, "role": None, "is_blocked": None}
+_EVENT_FIELD_NAMES: Final = {
+    "password_hash": "password",
+    "is_password_from_email_owner": "is_email_confirmed",
+    "password_changed_ms": None,
+    "role": None,
+    "is_blocked": None,
+}
 
 
 def account_created(user: User) -> RawEvent:

@@ -74,8 +74,10 @@ class User(Struct, frozen=True, tag_field="v", tag=1):
     """An account.
 
     `password_hash` never leaves the service, and is encrypted to prevent offline cracking of a stolen backup.
-    `is_email_confirmed` means that the password was set by someone with access to the mailbox. Without it, the account
-    may have been registered by an attacker who still knows the password.
+
+    `is_email_verified` means only that a link sent to `email` has been used. The account may still have been registered
+    by an attacker who knows the password. `is_password_from_email_owner` rules that out, so a higher role requires it:
+    the password was set with a link sent to the current `email`, or by the operator.
     """
 
     id: int
@@ -88,9 +90,9 @@ class User(Struct, frozen=True, tag_field="v", tag=1):
     is_blocked: bool = False
     blocked_reason: Personal[str] = ""
     password_changed_ms: int = 0
-    is_email_confirmed: bool = False
+    is_password_from_email_owner: bool = msgspec.field(default=False, name="is_email_confirmed")
     second_factor_ms: int = 0  # enrolment time, or 0 if there is no second factor
-    is_email_verified: bool = False  # a link sent to `email` has been used
+    is_email_verified: bool = False
     chosen_language: str = msgspec.field(default="en", name="language")  # empty if the operator created the account
 
     @property

@@ -121,7 +121,7 @@ class Accounts:
                 password_hash,
                 now,
                 password_changed_ms=now,
-                is_email_confirmed=role is not Role.CUSTOMER,
+                is_password_from_email_owner=role is not Role.CUSTOMER,
                 chosen_language=language,
             )
             index_key = await email_key(self._store, email)
@@ -319,7 +319,7 @@ class Accounts:
                 raise Problem("contended", "The account has just been erased; run the command again")
             before = (await read_user(self._store, txn, owner)).user
             user = msgspec.structs.replace(
-                before, name=name, age=age, is_blocked=False, blocked_reason="", is_email_confirmed=True
+                before, name=name, age=age, is_blocked=False, blocked_reason="", is_password_from_email_owner=True
             )
             user = await assign_role(txn, user, role)
             action = Action.PASSWORD_CHANGED

@@ -106,7 +106,7 @@ class Administration:
                 return before, []
             if before.is_blocked and role is Role.ADMIN:
                 raise Problem("account_blocked", "Unblock the account first")
-            if _ROLE_ORDER.index(role) > _ROLE_ORDER.index(before.role) and not before.is_email_confirmed:
+            if _ROLE_ORDER.index(role) > _ROLE_ORDER.index(before.role) and not before.is_password_from_email_owner:
                 detail = "Ask the user to reset their password by email, then grant the role"
                 raise Problem("email_not_confirmed", detail)
             user = await assign_role(txn, before, role)

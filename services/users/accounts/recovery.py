@@ -113,7 +113,7 @@ class Recovery:
         async def body(txn: kvstore.Transaction) -> list[str]:
             await self._check_token(txn, user_id, key, RESET)
             user = msgspec.structs.replace(
-                await self._token_owner(txn, user_id), is_email_confirmed=True, is_email_verified=True
+                await self._token_owner(txn, user_id), is_password_from_email_owner=True, is_email_verified=True
             )
             await remember_address(self._store, txn, user_id, origin)
             address = await ip_subject(self._store, origin.address)
@@ -190,7 +190,7 @@ class Recovery:
                 self._store,
                 txn,
                 msgspec.structs.replace(
-                    user, email=stored_token.email, is_email_confirmed=False, is_email_verified=True
+                    user, email=stored_token.email, is_password_from_email_owner=False, is_email_verified=True
                 ),
             )
             former_email = await codec.encode(EmailChange(user.email, self._clock_ms()), user_id)

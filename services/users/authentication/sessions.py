@@ -201,7 +201,7 @@ class Sessions:
         must_enrol = self._requires_second_factor and user.role is not Role.CUSTOMER and not user.has_second_factor
         token = f"{user.id}.{family}.{secret}"
         role = Role.CUSTOMER if must_enrol else user.role
-        is_verified = user.is_email_verified or user.is_email_confirmed
+        is_verified = user.is_email_verified or user.is_password_from_email_owner
         signed_in_s = session.created_ms // 1000
         return SessionGrant(
             user.id, role, session.id, token, session.expires_ms, must_enrol, user.email, is_verified, signed_in_s

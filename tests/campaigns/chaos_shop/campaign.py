@@ -641,7 +641,7 @@ async def _verify_emails(shop: Shop, accounts: Sequence[Account]) -> None:
     async def verify(txn: kvstore.Transaction) -> None:
         for account in accounts:
             user = (await read_user(store, txn, account.user_id)).user
-            await write_user(store, txn, msgspec.structs.replace(user, is_email_confirmed=True))
+            await write_user(store, txn, msgspec.structs.replace(user, is_password_from_email_owner=True))
 
     async with shop.clusters[Service.USERS].client() as store:
         await store.run_transaction(verify)

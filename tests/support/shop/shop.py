@@ -257,7 +257,7 @@ class Shop:
         async def body(txn: kvstore.Transaction) -> None:
             before = (await read_user(self.accounts_store, txn, user_id)).user
             user = await assign_role(txn, before, role)
-            await write_user(self.accounts_store, txn, msgspec.structs.replace(user, is_email_confirmed=True))
+            await write_user(self.accounts_store, txn, msgspec.structs.replace(user, is_password_from_email_owner=True))
             if role is not before.role:
                 audit, details = AuditLog(self.accounts_store, Service.USERS), {"from": before.role, "to": role}
                 write(txn, await audit.puts(Action.ROLE_CHANGED, OPERATOR, user_id, details, actor=0))
