@@ -1,7 +1,7 @@
-"""Places an order in one transaction, which is one round trip to the store.
+"""Places an order in one transaction. With cached products and no cart, a card order needs no other store request.
 
 `OrderPlacement._prepare` builds it in four steps: load, price, check, and build the transaction. If a comparison fails,
-`IdempotentRequest.run` calls it again. Attempts share no state.
+`IdempotentRequest.run` calls it again. It also records the response, even a rejection, and replays it to a retry.
 
 The transaction commits only if these conditions hold (its *comparisons*):
 
@@ -10,19 +10,20 @@ The transaction commits only if these conditions hold (its *comparisons*):
 - the customer's email address is not blocked. If it is, the order is placed on hold (`blocked_customers.py`);
 - each SKU's `Item`, the price tables and the coupons are unchanged. These are cached, and if the cache was stale they
   are reloaded and the order is priced again;
+- the customer has placed no other order in the meantime, if a product has a limit per customer;
 - the cart is unchanged, if the order is placed from one.
 
 It writes:
 
 - `Add(on_hand, -quantity, min=0)` for each stock-tracked product, so insufficient stock aborts the transaction;
 - `Add(reserved, +quantity)` for each, unless the order is free or includes an online payment (`records/stock.py`);
-- the long-reservation counters. If one would exceed its limit, the order is retried without a reservation, which checks
-  the stock but claims neither stock nor coupon (`unpaid_budget.py`);
+- the long-reservation counters, for a bank transfer or cash on delivery. If one would exceed its limit, the order is
+  retried without a reservation, which checks the stock but claims neither stock nor coupon (`unpaid_budget.py`);
 - `Add(uses, 1, max=limit)` for the coupon, if any;
 - the order, its address and index entries, and either its expiry job or its payment and payment job;
 - the cart's new state and the idempotency record. On a retry, the response is rebuilt from the order.
 
-A free order is confirmed immediately, and its stock is allocated.
+A free order has no payment or job: it is confirmed immediately, and its stock is allocated.
 
 Stock and coupon counters are updated with atomic `Add` and never compared. If two customers concurrently order one mug
 each and two are on hand, both transactions commit without a conflict. If only one is on hand, the second customer gets
@@ -204,7 +205,7 @@ class _Request(Struct, frozen=True, kw_only=True):
     buyer: Shopper
     is_staff: bool
     ship_to: ShipTo | None
-    is_proved: bool  # see `Order.is_proved`
+    is_proved: bool  # the email address is verified, or the shop sends no emails
     block_keys: list[bytes]  # one of these exists if the customer is blocked
     cached_terms: Terms
 
@@ -272,7 +273,7 @@ class OrderPlacement:
             with suppress(ReservationLimitExceeded):
                 prepare = partial(self._prepare, request, may_reserve=True)
                 return await command.run(self._store, prepare, self._original_response)
-            # Unpaid orders already hold too much of the stock, so accept this one without reserving any.
+            # Reserving would exceed the budget for unpaid stock or coupons, so accept the order without it.
             prepare = partial(self._prepare, request, may_reserve=False)
             return await command.run(self._store, prepare, self._original_response)
         except _InsufficientStock as problem:
@@ -286,14 +287,17 @@ class OrderPlacement:
         after_conflict = bool(conflict_reads)
         if after_conflict and conflict_reads[0].records:
             raise session_ended()
-        try:
-            loaded = await (self._load_current(request) if after_conflict else self._load_cached(request))
-            order, payment = self._price(request, loaded)
-        except Problem:
-            if after_conflict:
-                raise
-            loaded = await self._load_current(request)  # never reject an order because of a stale cache
-            order, payment = self._price(request, loaded)
+        if not after_conflict:
+            with suppress(Problem):  # the cache may be stale, so only current records can reject the order
+                loaded = await self._load_cached(request)
+                return await self._prepare_from(request, loaded, after_conflict=False, may_reserve=may_reserve)
+        loaded = await self._load_current(request)
+        return await self._prepare_from(request, loaded, after_conflict=after_conflict, may_reserve=may_reserve)
+
+    async def _prepare_from(
+        self, request: _Request, loaded: _Loaded, *, after_conflict: bool, may_reserve: bool
+    ) -> Attempt:
+        order, payment = self._price(request, loaded)
         checked = await self._check(
             request, loaded, order, payment, after_conflict=after_conflict, may_reserve=may_reserve
         )
@@ -332,7 +336,7 @@ class OrderPlacement:
         return _Loaded(requested, self._cached_products(requested), request.cached_terms)
 
     async def _load_current(self, request: _Request) -> _Loaded:
-        """Read everything from the store, which also refreshes the caches."""
+        """Load the current records, which also refreshes the caches."""
         body = request.body
         if body.lines is not UNSET:
             body = replace(body, lines=await self._with_canonical_skus(body.lines))
@@ -500,7 +504,7 @@ class OrderPlacement:
 
         flow = None if payment is None else payment.flow
         limits = await reservation_limits(self._store, order, flow) if may_reserve else None
-        if limits is None:
+        if limits is None:  # over the budget, or too many lines to reserve. An empty dict means no limits
             order = replace(order, reservation=None, is_unreserved=True, stock=StockHeld.NONE)
         return _Checked(order, comparisons, limits or {})
 

@@ -32,6 +32,18 @@ async def test_concurrent_unpaid_orders_cannot_exceed_the_limit(shop: Shop) -> N
     assert (await shop.on_hand("mug"), await shop.reserved("mug")) == (390, 10)
 
 
+async def test_limit_raised_through_another_process_applies_immediately(
+    shop: Shop, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await stock_limited_mug(shop, 40, 2)
+    ada = await shop.customer()
+    assert (await shop.order(ada, {"mug": 2})).status == 201
+    monkeypatch.setattr("services.orders.catalogue.catalogue.Catalogue.forget", lambda *_: None)
+    product = {"name": "A mug", "price": 100, "currency": "EUR", "customer_limit": 4}
+    assert (await shop.orders.put("/v1/products/mug", json=product, headers=(await shop.staff()).headers)).ok
+    assert (await shop.order(ada, {"mug": 2})).status == 201
+
+
 async def test_order_and_customer_limits_are_enforced(store: kvstore.Client) -> None:
     async with Shop(store, with_users=False, orders_settings=Settings(limits=Limits(order_units=50))) as shop:
         staff, ada = await shop.staff(), await shop.customer()
