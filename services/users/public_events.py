@@ -22,10 +22,9 @@ from services.shared.store.personal_data import personal_data
 from services.shared.store.sealing import DataKey, DecryptionError
 from services.users.records import User
 
-# Fields that `account.updated` reports under a different name, or omits (None).
+# `account.updated` reports fields by their stored names, apart from these, which it renames or omits (None).
 _EVENT_FIELD_NAMES: Final = {
     "password_hash": "password",
-    "is_password_from_email_owner": "is_email_confirmed",
     "password_changed_ms": None,
     "role": None,
     "is_blocked": None,
@@ -42,7 +41,8 @@ def account_changes(before: User, after: User, shop_key: DataKey) -> list[RawEve
     raw_events: list[RawEvent] = []
     if before.role is not after.role:
         raw_events.append((events.ROLE_CHANGED, subject, {**data, "role": after.role, "previous_role": before.role}))
-    changed = [name for name in User.__struct_fields__ if getattr(before, name) != getattr(after, name)]
+    names = zip(User.__struct_fields__, User.__struct_encode_fields__, strict=True)
+    changed = [stored_name for name, stored_name in names if getattr(before, name) != getattr(after, name)]
     if before.is_blocked is not after.is_blocked:
         raw_events.append(block_event(after, shop_key))
         changed = [name for name in changed if name != "blocked_reason"]

@@ -16,3 +16,5 @@ def test_account_updated_reports_published_field_names() -> None:
     after = replace(before, password_hash="new", is_password_from_email_owner=True, is_email_verified=True)
     [(_, _, data)] = account_changes(before, after, sentinel.shop_key)
     assert data["fields"] == ["password", "is_email_confirmed", "is_email_verified"]
+    [(_, _, data)] = account_changes(before, replace(before, chosen_language="de"), sentinel.shop_key)
+    assert data["fields"] == ["language"]
