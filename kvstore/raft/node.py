@@ -1,23 +1,26 @@
 """`RaftNode`, the interface through which the rest of kvstore uses consensus.
 
-The *engine* (`engine.py`) holds the term, the role and the commit index. The *guard* (`guard.py`) checks each received
+The *engine* (`engine.py`) holds the term, the role and the commit index. The *guard* (`guard.py`) checks each Raft
 message, and returns actions for `_run_actions`. The engine's own messages leave through `_emit`. The *outbox* holds
-each outgoing message until the log is synced up to a given position, where 0 means that it need not wait.
+each outgoing message until the log is synced up to a given byte position, where 0 means that it need not wait.
 
 An election:
 
 1. When a voter's election timeout expires, `Guard.tick` requests pre-votes, without raising the term. A peer grants one
-   if it has not recently heard from a leader, and the requester's log is at least as up to date as its own.
+   if it has neither just started nor recently heard from a leader, and the requester's log is at least as up to date.
 2. A majority of pre-votes yields the action `Campaign`. The engine raises its term, votes for itself and requests
    votes. Peers apply the same conditions, and vote once per term. Requests and votes are sent only after a sync.
 3. With a majority of votes, the engine becomes leader and appends a no-op entry. `_after_engine` notices the new role.
    A leader steps down when it learns of a higher term, or has not heard from a majority for an election timeout.
 
+A sole voter campaigns immediately. So does the target of a leadership transfer, for which peers vote despite a leader.
+
 A commit:
 
 1. `propose` queues an entry. `_propose_and_tick` passes it to the engine, which appends it and emits it to the peers.
 2. A follower appends it (`Deliver`), and acknowledges it after syncing (`_send_when_durable`).
-3. The leader counts the acknowledgement (`DeliverAck`), but only as far as it has synced its own log (`_after_sync`).
+3. The leader counts the acknowledgement (`DeliverAck`). The guard caps it at the leader's own synced index, and
+   `_after_sync` counts the rest later. A sole voter waits only for its own sync.
 4. Once a majority of the voters have an entry of the current term, `_tick` commits it and all earlier entries.
 5. `_apply` applies it and calls the proposer back. Followers learn of the commit from the next append or heartbeat.
 
@@ -27,7 +30,7 @@ performs these steps:
 1. Pass received messages through the guard.
 2. Run elections, append proposals and tick the engine.
 3. Send messages that need no sync, such as the leader's appends, so that all disks write in parallel.
-4. Sync the log.
+4. Sync the log. A slow or busy disk is synced in a thread, and step 5 then happens in a later iteration.
 5. Send the acknowledgements and votes that were waiting for the sync.
 6. Apply committed entries and respond. This comes last so that it does not delay acknowledgements.
 
@@ -664,7 +667,7 @@ class RaftNode:
             self._proposals.on_appended(self._wal.entries[old_last_index + 1 - self._wal.first_index :])
 
     def _tick(self, now: float) -> None:
-        """Tick the engine, unless this is a sole voter with unsynced entries, which it would commit (fault 16)."""
+        """Tick the engine, unless this is a sole voter with unsynced entries, which pysyncobj would commit."""
         if not self._must_wait_for_sync():
             self._engine.tick()
             self._after_engine(now)
@@ -777,7 +780,7 @@ class RaftNode:
             self._outbox.add(peer, message, wal.term_position)  # these depend only on the term
             return
         if self._sync.running and isinstance(message, AppendReply) and message.success:
-            # The disk is slow, so acknowledge the durable prefix now, which also shows that this node is alive.
+            # A sync is running, so acknowledge the durable prefix now, which also shows that this node is alive.
             durable = AppendReply(message.term, min(message.next_index - 1, wal.durable_index) + 1, True)
             self._outbox.add(peer, durable, wal.term_position)
         self._outbox.add(peer, message, wal.position)
@@ -922,7 +925,7 @@ class RaftNode:
         self._wake()
 
     def _log_covers(self, checkpoint: Checkpoint) -> bool:
-        """Return whether the log already covers the checkpoint, so that installing it could lose entries (fault 15)."""
+        """Return whether the log already covers the checkpoint, so that installing it could lose entries."""
         return self.committed >= checkpoint.index or self._wal.term_at(checkpoint.index) == checkpoint.term
 
     # --- storage and failures -----------------------------------------------------------------------------------------
