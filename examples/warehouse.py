@@ -62,7 +62,8 @@ def ship_all() -> None:
 
 if len(sys.argv) != 2 or not sys.argv[1].startswith(("http://", "https://")) or not os.environ.get("API_KEY"):
     sys.exit(__doc__)
-cursor, next_check_s = None, 0.0
+cursor = None
+next_check_s = 0.0
 try:
     while True:
         events = call("/v1/events", type="order.confirmed,order.attended", starting_after=cursor)

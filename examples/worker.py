@@ -27,7 +27,8 @@ def factorize(txn: kvstore.SyncTransaction, job: kvstore.TypedJob[int]) -> None:
 
 def factors(number: int) -> list[int]:
     """Return the prime factors of a number, smallest first."""
-    primes, factor = [], 2
+    primes = []
+    factor = 2
     while factor * factor <= number:
         while number % factor == 0:
             primes.append(factor)
@@ -49,7 +50,8 @@ def main(command: str = "show", *arguments: str) -> None:
                 print(record.parts[1], "=", record.text)
             for letter in numbers.dead_letters():
                 print(letter.value, "has failed:", letter.detail)
-            done, counts = kv.get("numbers done"), numbers.counts()
+            done = kv.get("numbers done")
+            counts = numbers.counts()
             print(done.text if done else 0, "done,", counts.due + counts.delayed, "to do")
         else:
             sys.exit(__doc__)

@@ -43,7 +43,9 @@ if TYPE_CHECKING:
 
 _ADDRESS = "embedded"
 # A single node has no peers to wait for, so use short timings. The election timeout must exceed three heartbeats.
-_HEARTBEAT_MS, _ELECTION_MIN_MS, _ELECTION_MAX_MS = 20, 70, 80
+_HEARTBEAT_MS = 20
+_ELECTION_MIN_MS = 70
+_ELECTION_MAX_MS = 80
 # Matches paths that were probably not meant as directories: SQLite's `:memory:`, a URL or `host:port`.
 _NON_PATH_PATTERN = re.compile(r":memory:|\w+://.*|[^/]+:\d+")
 

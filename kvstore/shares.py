@@ -211,7 +211,8 @@ class TimeShares:
         if cpu_account in self.waiting:
             return
         if self._is_contended(balance, now - _ACTIVITY_WINDOW_S, now):
-            self.waiting[cpu_account], balance.receive_s = balance, _RECEIVE_BUDGET_S
+            self.waiting[cpu_account] = balance
+            balance.receive_s = _RECEIVE_BUDGET_S
             self._call_later(
                 THROTTLE_CHECK_S, self._check_throttled, cpu_account, now, balance.used_s, 0.0, balance.paid_at - now
             )
@@ -297,7 +298,8 @@ class TimeShares:
         `since`, `used_s` and `idle_s` (how long the others had been idle) are from the previous check. `debt_s` is the
         peak debt during this wait.
         """
-        balance, now = self.waiting[cpu_account], self.now()
+        balance = self.waiting[cpu_account]
+        now = self.now()
         balance.waited_s += now - since
         # While the caller's earlier work is still running, the others may be blocked by it rather than idle.
         is_working = (balance.used_s - used_s) * _DEBT_FACTOR >= THROTTLE_CHECK_S
@@ -315,7 +317,9 @@ class TimeShares:
                 resume()
         else:
             del self.waiting[cpu_account]
-            waiters, balance.waiters, balance.receivers = balance.waiters | receivers, {}, {}
+            waiters = balance.waiters | receivers
+            balance.waiters = {}
+            balance.receivers = {}
             for resume in waiters:
                 resume()
 

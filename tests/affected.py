@@ -142,7 +142,8 @@ def main(arguments: list[str]) -> int:
     edited = [file for file, distance in distances.items() if distance == 0]
     slow = [file for file in distances if file not in edited and file.startswith(SLOW_PATHS)]
     quick = [file for file in distances if file not in edited and file not in slow]
-    files, distant = [*edited, *quick[: options.modules]], quick[options.modules :]
+    files = [*edited, *quick[: options.modules]]
+    distant = quick[options.modules :]
     print(f"{len(changed)} changed files affect {len(distances)} test modules")
     if not files:
         print("No tests selected. Run `make test` for the whole suite.")

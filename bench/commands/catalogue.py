@@ -53,7 +53,8 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def run(options: argparse.Namespace, console: Console) -> int:
-    shop, log = LargeShop(options.products), partial(console.out, highlight=False)
+    shop = LargeShop(options.products)
+    log = partial(console.out, highlight=False)
     with (
         tempfile.TemporaryDirectory(prefix="kvstore-bench-", dir=options.scratch) as scratch,
         sale.running(shop, sale.Run(has_documents=True), (), Path(scratch)),
@@ -100,7 +101,8 @@ class LargeShop(ShopWithStorefront):
         [orders], rows = self._roles["orders"], []
         orders.kill()
         orders.start()
-        started_at, cpu_before_s = time.monotonic(), self._cpu_s()
+        started_at = time.monotonic()
+        cpu_before_s = self._cpu_s()
         for name, url in (
             ("home page available", f"http://127.0.0.1:{self.port}/"),
             ("product lists ready", f"http://127.0.0.1:{self._setup.port}/v1/products"),
@@ -114,7 +116,8 @@ class LargeShop(ShopWithStorefront):
         self, session: aiohttp.ClientSession, path: str, headers: dict[str, str]
     ) -> tuple[str, str, str]:
         """Request a page once and return its table row, which therefore includes any first-request costs."""
-        cpu_before_s, size = self._cpu_s(), 0
+        cpu_before_s = self._cpu_s()
+        size = 0
         url = f"http://127.0.0.1:{self._setup.port if path.startswith('/v1/') else self.port}{path}"
         async with session.get(url, headers=headers, allow_redirects=False) as response:
             if response.status != 200:

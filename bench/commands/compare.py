@@ -142,7 +142,8 @@ def format_spread(values: Sequence[float]) -> str:
 
 def extract(commit: str, tree: Path) -> str:
     """Extract a commit into the new directory `tree`, and return its short hash. Raises BenchError."""
-    git, archive = ["git", "-C", str(ROOT)], f"{tree}.tar"
+    git = ["git", "-C", str(ROOT)]
+    archive = f"{tree}.tar"
     short_hash = run_tool(
         [*git, "rev-parse", "--verify", "--short", f"{commit}^{{commit}}"], timeout_s=_TIMEOUT_S
     ).strip()

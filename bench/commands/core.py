@@ -131,7 +131,8 @@ class _Runner:
                     yield self._log_and_label(round_index, result)
 
     def _measure_peer(self, round_index: int, name: str, all_points: bool) -> Iterator[Measurement]:
-        peer, directory = self._peers[name], self._scratch / f"{name}-{round_index}"
+        peer = self._peers[name]
+        directory = self._scratch / f"{name}-{round_index}"
         directory.mkdir()
         with ExitStack() as stack:
             stack.callback(peer.stop)

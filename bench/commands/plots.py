@@ -47,7 +47,8 @@ def cpu_time(measurements: Sequence[Measurement]) -> Figure:
     bars.sort(key=lambda bar: bar.workload)
     figure = Figure((_WIDTH_INCHES, 1.5 + 0.3 * len(bars)), layout="constrained")
     axes = figure.add_subplot(title="CPU time per operation, 64 connections", xlabel="µs")
-    names, totals = [f"{bar.workload}: {bar.system}" for bar in bars], [0.0] * len(bars)
+    names = [f"{bar.workload}: {bar.system}" for bar in bars]
+    totals = [0.0] * len(bars)
     for role in dict.fromkeys(role for bar in bars for role in bar.cpu_us_per_op if role != "generator"):
         widths = [bar.cpu_us_per_op.get(role, 0.0) for bar in bars]
         axes.barh(names, widths, left=totals, label=role)
@@ -74,7 +75,8 @@ def crowds(results: Sequence[Result]) -> Figure:
         crowd.P99_LATENCY,
         crowd.QUEUED_BUYERS,
     )
-    width, legend = 0.8 / len(systems), {}
+    width = 0.8 / len(systems)
+    legend = {}
     for position, name in enumerate(names, 1):
         axes = figure.add_subplot(2, 3, position, title=name.strip("*"))
         rounds: dict[tuple[int, int], list[float]] = {}

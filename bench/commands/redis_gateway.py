@@ -71,7 +71,8 @@ def run(options: argparse.Namespace, console: Console) -> int:
         redis = _start_redis(scratch, stack)
         table = Table("command", "kvstore redis", "p50 / p99 ms", "Redis", "p50 / p99 ms", "throughput ratio")
         for test in tests:
-            ours, theirs = [], []
+            ours = []
+            theirs = []
             for _ in range(options.rounds):
                 ours.append(_run_load(generator, gateways, options, test, replicas=0))
                 theirs.append(_run_load(generator, [redis], options, test, replicas=0 if test == "get" else 1))
@@ -113,7 +114,8 @@ def _start_gateway(cluster: MeasuredCluster, scratch: Path, stack: contextlib.Ex
 
 def _start_redis(scratch: Path, stack: contextlib.ExitStack) -> int:
     """Start a Redis server with two replicas, and return its port."""
-    program, ports = require("redis", "redis-server"), free_ports(3)
+    program = require("redis", "redis-server")
+    ports = free_ports(3)
     for port in ports:
         directory = scratch / f"redis-{port}"
         directory.mkdir()

@@ -38,7 +38,8 @@ class Variant(Struct, frozen=True):
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
-    add, defaults = parser.add_argument, Run()
+    add = parser.add_argument
+    defaults = Run()
     parser.description = "Buyers order, pay, and wait until the payment is captured. See bench/README.md."
     add("--provider-ms", type=between(0, 2000), default=0, help="latency of each payment provider call (default: 0)")
     add("--workers", type=between(1, 64), default=1, help="worker processes (default: 1)")
@@ -183,7 +184,8 @@ def rows(measurements: Sequence[Measurement]) -> Iterator[tuple[str, str, str, s
     baseline = shops[measurements[0].system]
     for shop, rounds in shops.items():
         for figure in rounds[0]:
-            values, ratio = [sample[figure] for sample in rounds], ""
+            values = [sample[figure] for sample in rounds]
+            ratio = ""
             if rounds is not baseline and all(base.get(figure) for base in baseline):
                 ratio = compare.format_spread(
                     [value / base[figure] for value, base in zip(values, baseline, strict=True)]

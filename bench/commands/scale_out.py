@@ -64,7 +64,8 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def run(options: argparse.Namespace, console: Console) -> int:
-    log, quota = partial(console.out, highlight=False), Quota(options.share)
+    log = partial(console.out, highlight=False)
+    quota = Quota(options.share)
     if options.leader:
         if options.bare:
             raise BenchError("--leader measures only whole purchases. Omit --bare")

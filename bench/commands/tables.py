@@ -79,7 +79,8 @@ def published_tables(summary: Summary) -> Iterator[tuple[Path, str, str]]:
 
 def with_table(page: str, name: str, table: str) -> str:
     """Return the page with `table` between the markers for `name`. Raises BenchError if a marker is missing."""
-    begin, end = f"<!-- {name}: begin -->", f"<!-- {name}: end -->"
+    begin = f"<!-- {name}: begin -->"
+    end = f"<!-- {name}: end -->"
     before, _, rest = page.partition(begin)
     _, end_marker, after = rest.partition(end)
     if not end_marker:

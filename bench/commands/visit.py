@@ -26,7 +26,8 @@ _CACHE_CHOICES = {"on": True, "off": False}
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
-    add, defaults = parser.add_argument, Run()
+    add = parser.add_argument
+    defaults = Run()
     parser.description = "Visitors browse the storefront, and a few of them buy. See bench/README.md."
     # Seed SKUs have five digits. Visitors are limited because each signs in before the run, which takes about 50 ms.
     add("--products", type=between(10, 99_999), default=defaults.products, help="catalogue size (default: %(default)s)")
@@ -51,7 +52,8 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def run(options: argparse.Namespace, console: Console) -> int:
-    log, warmup_s = partial(console.out, highlight=False), min(Run().warmup_s, options.window)
+    log = partial(console.out, highlight=False)
+    warmup_s = min(Run().warmup_s, options.window)
     if not options.cache:
         raise BenchError("--cache must be on, off, or on,off")
     load = Run(products=options.products, visitors=options.visitors, warmup_s=warmup_s, window_s=options.window)

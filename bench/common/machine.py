@@ -101,13 +101,15 @@ def _cpu_model() -> str:
 
 def _filesystem(path: Path) -> str:
     resolved = str(path.resolve())
-    best_mount, best_type = "", "unknown"
+    best_mount = ""
+    best_type = "unknown"
     with open("/proc/mounts") as file:
         for line in file:
             mount, mount_type = line.split()[1:3]
             contains_path = resolved == mount or resolved.startswith(mount.rstrip("/") + "/")
             if contains_path and len(mount) >= len(best_mount):
-                best_mount, best_type = mount, mount_type
+                best_mount = mount
+                best_type = mount_type
     return best_type
 
 

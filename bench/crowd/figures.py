@@ -8,9 +8,12 @@ from bench.common.results import percentile
 from bench.crowd.api_bots import ApiBot
 from bench.crowd.visitors import COMPLETED, GAVE_UP, SOLD_OUT, TURNED_AWAY, Observations, Visitor
 
-GOODPUT, DRAIN_GOODPUT = "goodput while people arrive, %", "goodput while the queue drains, %"
-UNCONFIRMED_CHARGES, P99_LATENCY = "**charged without confirmation**", "p99 of admitted requests, s"
-FAIRNESS, QUEUED_BUYERS = "winners who arrived earliest, %", "buyers who saw a waiting page"
+GOODPUT = "goodput while people arrive, %"
+DRAIN_GOODPUT = "goodput while the queue drains, %"
+UNCONFIRMED_CHARGES = "**charged without confirmation**"
+P99_LATENCY = "p99 of admitted requests, s"
+FAIRNESS = "winners who arrived earliest, %"
+QUEUED_BUYERS = "buyers who saw a waiting page"
 LONGEST_WAIT = "longest wait for a confirmation, s"
 TIMELINE_STEP_S = 10
 _DRAIN_MIN_S = 5.0  # a shorter phase contains too few purchases for a meaningful rate

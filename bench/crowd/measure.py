@@ -139,8 +139,12 @@ class _Round:
     def __init__(
         self, run: Run, shop: ShopBehindProxy, provider: ConnectionPool, auth_header: bytes, log: Callable[[str], None]
     ) -> None:
-        self._run, self._shop, self._pids = run, shop, shop.pids()
-        self._provider, self._provider_auth, self._log = provider, auth_header, log
+        self._run = run
+        self._shop = shop
+        self._pids = shop.pids()
+        self._provider = provider
+        self._provider_auth = auth_header
+        self._log = log
         self._catalogue = Catalogue(run.products)
         self._new_visitor = partial(Visitor, shop.port, has_tls=run.has_tls, via_cart=run.via_cart)
 
@@ -170,8 +174,10 @@ class _Round:
 
     async def _warm_up(self) -> str:
         """Sell a few units of a new product, and return the path of its page."""
-        path, observations = await self._shop.add_product("warm-up", STOCK), Observations()
-        count, timing = _WARMUP_BUYERS * self._run.page_processes, VisitorTiming(0, 60, reading_s=0.2)
+        path = await self._shop.add_product("warm-up", STOCK)
+        observations = Observations()
+        count = _WARMUP_BUYERS * self._run.page_processes
+        timing = VisitorTiming(0, 60, reading_s=0.2)
         await asyncio.gather(*(self._new_visitor(timing, observations).buy(path) for _ in range(count)))
         await self._check_and_drain(observations)
         return path
@@ -184,7 +190,8 @@ class _Round:
 
     async def _measure_capacity(self, path: str) -> Result:
         """Measure closed-loop purchases per second, and the CPU time per purchase, including its email and invoice."""
-        observations, window_start = Observations(), time.monotonic() + _RAMP_UP_S
+        observations = Observations()
+        window_start = time.monotonic() + _RAMP_UP_S
         window_end = window_start + self._run.window_s
 
         async def buy_in_loop() -> None:
@@ -221,7 +228,9 @@ class _Round:
 
     async def _run_scenario(self, scenario: Scenario, sku: str, capacity: float) -> tuple[Result, set[int]]:
         """Run a scenario, and return its result and the ids of the orders whose confirmation was seen."""
-        run, buyers, others = self._run, Observations(), Observations()
+        run = self._run
+        buyers = Observations()
+        others = Observations()
         path = await self._shop.add_product(sku, run.units if scenario.kind == SCARCE else STOCK)
         arrivals_s = scenario.arrivals_s or run.arrivals_s
         arrivals = _arrival_times(scenario.people / arrivals_s or scenario.multiple * capacity, arrivals_s)
@@ -250,7 +259,8 @@ class _Round:
                 await asyncio.wait([crowd], timeout=started_at + len(memory_mb) + 1 - time.monotonic())
                 memory_mb.append(machine.resident_bytes(self._pids["proxy"]) / 1e6)
             await crowd
-        seconds, lag_s = time.monotonic() - started_at, percentile(sorted(buyers.lags_s + others.lags_s), 0.99)
+        seconds = time.monotonic() - started_at
+        lag_s = percentile(sorted(buyers.lags_s + others.lags_s), 0.99)
         phases, steps = goodput(
             buyers.visitors, capacity, started_at + run.timing.typing_s + run.provider_s, arrivals_s
         )
@@ -298,7 +308,8 @@ class _Round:
             yield self._new_visitor(self._run.timing, observations, is_aggressive=number * percent % 100 < percent)
 
     async def _prepare_bots(self, sku: str, path: str, observations: Observations) -> list[Visitor]:
-        other_path, timing = await self._shop.add_product(f"decoy-{sku}", STOCK), replace(self._run.timing, typing_s=0)
+        other_path = await self._shop.add_product(f"decoy-{sku}", STOCK)
+        timing = replace(self._run.timing, typing_s=0)
         bots = [self._new_visitor(timing, observations, is_aggressive=True) for _ in range(self._run.bots)]
         for bot in bots:
             await bot.prepare(other_path, path)
@@ -308,11 +319,14 @@ class _Round:
     @contextmanager
     def _measure_cpu(self) -> Iterator[tuple[dict[str, float], list[str]]]:
         """Yield the CPU seconds by role and a list of warnings. Both are filled in when the block exits."""
-        roles, cpu_s, warnings = self._pids | {"generator": [os.getpid()]}, dict[str, float](), list[str]()
+        roles = self._pids | {"generator": [os.getpid()]}
+        cpu_s = dict[str, float]()
+        warnings = list[str]()
         gc.collect()
         gc.disable()  # with thousands of visitors, each collection would be a long pause
         before = {role: machine.cpu_seconds(pids) for role, pids in roles.items()}
-        busy_s, started_at = machine.busy_seconds(), time.monotonic()
+        busy_s = machine.busy_seconds()
+        started_at = time.monotonic()
         try:
             yield cpu_s, warnings
         finally:

@@ -50,8 +50,10 @@ class ShopBehindProxy(OurShop):
     def __init__(self, products: int, page_processes: int, proxy_name: str, cores: int, *, has_tls: bool) -> None:
         super().__init__()
         self.port = 0
-        self._products, self._page_processes = products, page_processes
-        self._proxy_name, self._cores = proxy_name, cores
+        self._products = products
+        self._page_processes = page_processes
+        self._proxy_name = proxy_name
+        self._cores = cores
         self._has_tls = has_tls
 
     @property
@@ -89,7 +91,8 @@ class ShopBehindProxy(OurShop):
 
     async def wait_until_idle(self, provider: ConnectionPool) -> bool:
         """Wait for all requests, payments, webhooks, invoices and emails to finish. Return False on timeout."""
-        pids, deadline_s = [pid for group in self.pids().values() for pid in group], time.monotonic() + _IDLE_TIMEOUT_S
+        pids = [pid for group in self.pids().values() for pid in group]
+        deadline_s = time.monotonic() + _IDLE_TIMEOUT_S
         unpaid_prefix = STATE_INDEX + f"{OrderState.PENDING_PAYMENT}/".encode()
         async with kvstore.connect(self._url(ADMIN)) as store, self.backlog() as backlog:
             while time.monotonic() < deadline_s:  # other processes do this work, so there is no event to wait for

@@ -27,7 +27,9 @@ from bench.visit.browser import Browser
 from bench.visit.visitors import PASSWORD, Catalogue, customer_email, search_words
 from services.pages.presentation.wording import LINE_PROBLEMS, REFUSALS
 
-COMPLETED, GAVE_UP, SOLD_OUT = "completed", "gave up", "sold out"
+COMPLETED = "completed"
+GAVE_UP = "gave up"
+SOLD_OUT = "sold out"
 TURNED_AWAY = "turned away"
 _AGGRESSIVE_RETRY_DELAY_S = 0.2
 _RETRY_DELAY_S = 2.0  # time to read an error page and click its button
@@ -127,7 +129,10 @@ class Visitor(Browser):
         self._via_cart = via_cart
         self._runs_scripts = True
         self._turned_away_at = 0.0
-        self.is_aggressive, self.has_waited, self.outcome, self.order_id = is_aggressive, False, "", 0
+        self.is_aggressive = is_aggressive
+        self.has_waited = False
+        self.outcome = ""
+        self.order_id = 0
         self.started_at = self.left_queue_at = self.ordered_at = self.ended_at = time.monotonic()
         self.has_ended = asyncio.Event()
         self._timing, self._observations, self._email = timing, observations, f"buyer-{source}@example.com"
@@ -177,7 +182,8 @@ class Visitor(Browser):
                 status, head = await self._load(path, form)
             if not (location := _LOCATION.search(head)):
                 break
-            path, form = self._resolve_url(path, location[1].decode()), form if status == 307 else None
+            path = self._resolve_url(path, location[1].decode())
+            form = form if status == 307 else None
         if kind != "sign in" and _NO_STOCK.search(self.page):  # signing in leads to a list of other products
             raise _VisitEnded(SOLD_OUT)
         if status != 200:
@@ -281,7 +287,8 @@ class Visitor(Browser):
         if match := _SHOWN_EVENT.search(self.page):
             path += f"{'&' if '?' in path else '?'}shown_event={match[1].decode()}"
         for delay_s in itertools.chain(_RECONNECT_DELAYS_S, itertools.repeat(_RECONNECT_DELAYS_S[-1])):
-            request, path = self._encode_request(path, "text/event-stream", None), self.path
+            request = self._encode_request(path, "text/event-stream", None)
+            path = self.path
             with suppress(OSError, EOFError):
                 async with aclosing(self._connection.events(self._port, request)) as events:
                     async for event in events:
@@ -331,7 +338,9 @@ class Visitor(Browser):
 
     async def _load(self, path: str, form: bytes | None) -> tuple[int, bytes]:
         """Send one request, update the page, and return the status and head. A broken connection counts as a 502."""
-        observations, started_at, kind = self._observations, time.monotonic(), ""
+        observations = self._observations
+        started_at = time.monotonic()
+        kind = ""
         try:
             try:
                 status, head, body = await self._request(path, "text/html", form)
@@ -339,7 +348,9 @@ class Visitor(Browser):
                 if "too many open files" in str(error).lower():
                     observations.responses["no descriptor"] += 1
                 self._connection.close()
-                status, head, body = 502, b"", b""
+                status = 502
+                head = b""
+                body = b""
             if _is_unavailable(status) or _WAITING_HEADER.search(head):
                 kind = "waiting" if _WAITING_HEADER.search(head) else "limited" if status == 429 else "error"
                 observations.responses[kind] += 1

@@ -40,7 +40,8 @@ class _Log:
 
 
 def _guard(is_leader: bool) -> Guard:
-    engine, log = cast(Engine, _Engine(is_leader)), cast(Wal, _Log())
+    engine = cast(Engine, _Engine(is_leader))
+    log = cast(Wal, _Log())
     guard = Guard("n1", engine, log, Elections(random.SystemRandom(), 0.5, 1.0, 0.0))
     guard.members = Configuration.of(Member(name, "", "", "", voter=True) for name in ("n1", "n2", "n3"))
     return guard

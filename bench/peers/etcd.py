@@ -28,7 +28,8 @@ NODES = 3
 # The largest recommended quota. By default etcd never compacts its history, which also saves it work.
 _QUOTA_BYTES = 8 << 30
 # The number of concurrent transactions in `fill`, and etcd's limit on operations per transaction.
-_FILL_CONCURRENCY, _PUTS_PER_TXN = 32, 128
+_FILL_CONCURRENCY = 32
+_PUTS_PER_TXN = 128
 _FILL_TIMEOUT_S = 60.0
 
 
@@ -71,7 +72,8 @@ class Etcd:
     def start(self, scratch: Path) -> None:
         self._scratch = scratch
         ports = free_ports(2 * NODES)
-        clients, peers = ports[:NODES], ports[NODES:]
+        clients = ports[:NODES]
+        peers = ports[NODES:]
         names = [f"e{index + 1}" for index in range(NODES)]
         cluster = ",".join(f"{name}=http://127.0.0.1:{port}" for name, port in zip(names, peers, strict=True))
         # Remove the caller's ETCD_… variables, because they would configure these nodes.

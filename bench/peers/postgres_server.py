@@ -33,7 +33,8 @@ def find_program(name: str) -> str:
 class PostgresServer:
     def __init__(self, settings: Sequence[str] = (), standbys: int = 0) -> None:
         """Configure the server. Each setting has the form `name=value`."""
-        self._settings, self._standbys = settings, standbys
+        self._settings = settings
+        self._standbys = standbys
         self._initdb, self._postgres, self._psql = map(find_program, ("initdb", "postgres", "psql"))
         self._user = _unprivileged_user()
         self._servers: list[Process] = []  # the primary comes first

@@ -30,7 +30,8 @@ _WAIT_QUERY = b"?wait=%d" % WAIT_MAX_S
 _PAYMENT = b'{"token":"tok_ok"}'
 # The poll delay shrinks if the first poll finds the order paid, and grows otherwise. With these factors, about three in
 # four first polls succeed.
-_SHRINK_FACTOR, _GROWTH_FACTOR = 0.8, 1.5
+_SHRINK_FACTOR = 0.8
+_GROWTH_FACTOR = 1.5
 _INITIAL_RATE_ESTIMATE = 1000  # sales per second
 _MOVING_AVERAGE_SPAN = 1 / 8  # of the poll delay, in sales per buyer
 _RETRY_DELAY_S = 1.0  # the API asks for this delay after a long poll without a result

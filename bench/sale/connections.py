@@ -134,4 +134,5 @@ def _decode_chunked(body: bytes) -> bytes | None:
             return None
         if not size:
             return content
-        content, body = content + body[:size], body[size + 2 :]
+        content = content + body[:size]
+        body = body[size + 2 :]

@@ -22,7 +22,8 @@ class _Connection(asyncio.Protocol):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._write = cast("asyncio.Transport", transport).write
-        self._received, self._is_in_email = b"", False
+        self._received = b""
+        self._is_in_email = False
         self._write(b"220 ready\r\n")
 
     def data_received(self, data: bytes) -> None:

@@ -156,7 +156,8 @@ class Load:
         backlog: Callable[[], Awaitable[int]] | None = None,
     ) -> None:
         self._run = run
-        self._count_backlog, self._backlog = backlog, 0
+        self._count_backlog = backlog
+        self._backlog = 0
         self._log = log
         self._shop = ConnectionPool(setup.port, min(run.buyers, CONNECTIONS) if run.polls else run.buyers)
         self._provider = ConnectionPool(provider_port, 1)
@@ -199,11 +200,9 @@ class Load:
                 for task in self._tasks:
                     task.cancel()
         total_cpu = {role: spent - cpu_before[role] for role, spent in cpu_seconds().items()}
-        busy_s, elapsed_s, sales = (
-            machine.busy_seconds() - busy_before,
-            time.monotonic() - started_at,
-            self.buyers.paid_count,
-        )
+        busy_s = machine.busy_seconds() - busy_before
+        elapsed_s = time.monotonic() - started_at
+        sales = self.buyers.paid_count
         delivered = self._webhooks.delivered - earlier.delivered
         if delivered < sales:
             raise BenchError(f"the shop accepted only {delivered:,} webhooks for {sales:,} sales")
@@ -239,11 +238,14 @@ class Load:
 
     async def _measure_window(self, cpu_seconds: Callable[[], dict[str, float]]) -> tuple[int, float, dict[str, float]]:
         """Warm up, measure the window, and stop new sales. Return (sales, seconds, CPU seconds by role)."""
-        run, buyers = self._run, self.buyers
+        run = self._run
+        buyers = self.buyers
         # All buyers start together, and take about two sales each to drift apart.
         warmup_end_s = time.monotonic() + run.warmup_s
         await self._monitor_until(lambda: time.monotonic() >= warmup_end_s and buyers.paid_count >= 2 * run.buyers)
-        cpu_before, paid_before, started_at = cpu_seconds(), buyers.paid_count, time.monotonic()
+        cpu_before = cpu_seconds()
+        paid_before = buyers.paid_count
+        started_at = time.monotonic()
         await self._monitor_until(
             lambda: time.monotonic() >= started_at + run.window_s and buyers.paid_count > paid_before
         )
@@ -257,7 +259,8 @@ class Load:
 
     async def _monitor_until(self, is_done: Callable[[], bool]) -> None:
         """Apply backpressure to the buyers until `is_done()` is true. Raises BenchError if they fail or stall."""
-        progress, last_progress_at = (0, 0), time.monotonic()
+        progress = (0, 0)
+        last_progress_at = time.monotonic()
         while True:
             await asyncio.sleep(_POLL_INTERVAL_S)
             self._webhooks = await count_webhooks(self._provider, self._provider_auth)
@@ -274,9 +277,11 @@ class Load:
                 self.buyers.may_order.set()
             if is_done():
                 return
-            now_s, paid = time.monotonic(), self.buyers.paid_count
+            now_s = time.monotonic()
+            paid = self.buyers.paid_count
             if progress != (paid, self._webhooks.delivered):
-                progress, last_progress_at = (paid, self._webhooks.delivered), now_s
+                progress = (paid, self._webhooks.delivered)
+                last_progress_at = now_s
             elif now_s > last_progress_at + _STALL_TIMEOUT_S:
                 raise BenchError(f"no order was paid for {_STALL_TIMEOUT_S:.0f} s, after {paid:,} sales")
             if self._run.sales and now_s > self._last_logged_at + _PROGRESS_INTERVAL_S:

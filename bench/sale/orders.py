@@ -15,7 +15,8 @@ from msgspec import Struct
 from bench.common.results import BenchError
 from bench.sale.system import Product
 
-PRICE, CURRENCY = 2995, "EUR"
+PRICE = 2995
+CURRENCY = "EUR"
 STOCK = 10**9  # more than any run sells, because a rejected order fails the run
 # Enough to keep a peer's stock rows from becoming a bottleneck.
 PRODUCTS = 100
@@ -73,7 +74,8 @@ def from_rows(rows: Iterable[Mapping[str, str]], lines_max: int) -> Demand:
             prices[sku][max(1, round(price * 100))] += 1
             names.setdefault(sku, row["Description"].strip() or sku)
             buyers[invoice] = row["CustomerID"] or f"guest {invoice}"
-    orders, skipped = [], Counter[str]()
+    orders = []
+    skipped = Counter[str]()
     customers: dict[str, int] = {}
     for invoice, lines in invoices.items():
         if not invoice.isdecimal():

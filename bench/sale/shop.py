@@ -125,7 +125,8 @@ class OurShop:
             for name in self._cluster.nodes:
                 self._cluster.stop(name)
                 self._cluster.start(name)
-        setup, options = self._setup, ("--json", "--declined-cards=0", SANDBOX_AUDIT_OPTION)
+        setup = self._setup
+        options = ("--json", "--declined-cards=0", SANDBOX_AUDIT_OPTION)
         command = python("services", "audit", "--endpoints", self._url("audit"), *options)
         environment = os.environ | setup.environment | sandbox_variables(setup.provider_url)
         result = subprocess.run(command, env=environment, cwd=setup.directory, capture_output=True, text=True)
@@ -152,7 +153,8 @@ class OurShop:
                 old_orders = (await store.range(ORDERS, end, limit=1, reverse=True)).records
                 if not old_orders:
                     raise BenchError(f"the run was too short to delete anything: it must last {age_s:.0f} s or more")
-                revision, remaining = old_orders[0].create_revision, []
+                revision = old_orders[0].create_revision
+                remaining = []
                 for name, prefix in _EXPIRING_PREFIXES.items():
                     if any([record.create_revision <= revision async for record in store.scan(prefix=prefix)]):
                         remaining.append(name)
@@ -213,7 +215,8 @@ class OurShop:
         setup, (port,) = self._setup, free_ports(1)
         server = Process(setup.directory / "mail.log", python("bench.sale.mail_server", str(port)))
         self._cleanup.callback(server.start().stop)
-        self._roles["mail server"], self._email_port = [server], port
+        self._roles["mail server"] = [server]
+        self._email_port = port
         setup.environment["MAIL_URL"] = f"smtp://127.0.0.1:{port}?from=Shop <shop@shop.example>"
         setup.environment["SHOP_URL"] = "https://shop.example"
         server.wait_for_port(port)

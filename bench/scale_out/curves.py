@@ -35,13 +35,20 @@ from tests.support.rig.cluster import free_ports, until
 from tests.support.rig.process import Process
 from tests.support.rig.shop import Shop
 
-PAGES, ORDERS, WORKER, REPLICA = "pages", "orders", "worker", "replica"
+PAGES = "pages"
+ORDERS = "orders"
+WORKER = "worker"
+REPLICA = "replica"
 # Clients per throttled process: enough to exhaust its quota, yet few enough that each completes many requests.
-_VISITORS, _BUYERS, _READERS, _READS_IN_FLIGHT = 2, 16, 16, 16
+_VISITORS = 2
+_BUYERS = 16
+_READERS = 16
+_READS_IN_FLIGHT = 16
 _KEYS = 2000
 _WARMUP_S = 1.0
 # The order service's approximate CPU time for a full and a bare sale. Used only to choose the number of sales.
-_SALE_CPU_S, _BARE_SALE_CPU_S = 0.003, 0.001
+_SALE_CPU_S = 0.003
+_BARE_SALE_CPU_S = 0.001
 
 
 class Settings(Struct, frozen=True, kw_only=True):
@@ -102,8 +109,10 @@ def _visit_curve(settings: Settings) -> Iterator[MeasurePoint]:
 
     Storefront processes share nothing, so an idle one does no work for the others.
     """
-    catalogue, visitors = Catalogue(settings.products), _VISITORS * settings.processes_max
-    shop, sales = _VisitShop(catalogue, customers=visitors), 0
+    catalogue = Catalogue(settings.products)
+    visitors = _VISITORS * settings.processes_max
+    shop = _VisitShop(catalogue, customers=visitors)
+    sales = 0
     with sale.running(shop, sale.Run(has_documents=True), (), settings.directory) as (setup, provider):
         pages = shop.add_pages(settings.processes_max - 1)
 
@@ -148,7 +157,8 @@ class _SaleShop(_ReplicatedShop):
 
     def start(self, setup: Setup) -> None:
         super().start(setup)
-        services, workers = self._replicate(ORDERS, [setup.port] * (setup.workers - 1)), self._roles.pop(WORKER)
+        services = self._replicate(ORDERS, [setup.port] * (setup.workers - 1))
+        workers = self._roles.pop(WORKER)
         self._roles |= _numbered_roles(WORKER, workers)
         self._cleanup.enter_context(self._quota.throttle(process.pid for process in (*services, *workers)))
 
@@ -163,7 +173,8 @@ def _sale_curve(settings: Settings) -> Iterator[MeasurePoint]:
     A throttled process completes sales in bursts, which makes a short window unreliable. Each point therefore runs a
     fixed number of sales per process, until the last webhook, invoice and email are done.
     """
-    is_full, demand = not settings.is_bare, orders.synthetic()
+    is_full = not settings.is_bare
+    demand = orders.synthetic()
     run = sale.Run(is_priced=is_full, has_documents=is_full)
     sales_per_process = max(
         _BUYERS, round(settings.window_s * settings.quota.share / (_SALE_CPU_S if is_full else _BARE_SALE_CPU_S))

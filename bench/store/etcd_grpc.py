@@ -19,13 +19,21 @@ from typing import Generic, TypeVar, cast
 from bench.common.results import BenchError
 from kvstore.protocol.addresses import split_address
 
-PUT, RANGE, TXN = b"/etcdserverpb.KV/Put", b"/etcdserverpb.KV/Range", b"/etcdserverpb.KV/Txn"
+PUT = b"/etcdserverpb.KV/Put"
+RANGE = b"/etcdserverpb.KV/Range"
+TXN = b"/etcdserverpb.KV/Txn"
 # A message and its five-byte prefix must fit in one frame, and every server accepts 16 KiB frames.
 MESSAGE_BYTES_MAX = 16_384 - 5
 
 _T = TypeVar("_T")
 _PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
-_DATA, _HEADERS, _RST_STREAM, _SETTINGS, _PING, _GOAWAY, _WINDOW_UPDATE = 0, 1, 3, 4, 6, 7, 8
+_DATA = 0
+_HEADERS = 1
+_RST_STREAM = 3
+_SETTINGS = 4
+_PING = 6
+_GOAWAY = 7
+_WINDOW_UPDATE = 8
 _ACK = _END_STREAM = 1
 _END_HEADERS = 4
 # Frame header: length (three bytes) and type, flags, stream id.
@@ -56,7 +64,8 @@ def txn(puts: Iterable[bytes]) -> bytes:
 
 def _field(number: int, content: bytes) -> bytes:
     """Encode a length-delimited protobuf field."""
-    head, size = bytearray((number << 3 | 2,)), len(content)
+    head = bytearray((number << 3 | 2,))
+    size = len(content)
     while size > 0x7F:
         head.append(size & 0x7F | 0x80)
         size >>= 7
@@ -76,7 +85,8 @@ class Channel(asyncio.Protocol, Generic[_T]):
     def __init__(
         self, method: bytes, on_success: Callable[[list[_T]], None], on_failure: Callable[[str], None]
     ) -> None:
-        self._on_success, self._on_failure = on_success, on_failure
+        self._on_success = on_success
+        self._on_failure = on_failure
         headers = {b":path": method, b":authority": b"etcd", b"content-type": b"application/grpc", b"te": b"trailers"}
         self._headers = _INDEXED_HEADERS[:2] + b"".join(
             b"\x40%c%b%c%b" % (len(name), name, len(value), value) for name, value in headers.items()
@@ -115,7 +125,8 @@ class Channel(asyncio.Protocol, Generic[_T]):
 
     def flush(self) -> None:
         """Send as many calls as flow control allows. The rest are sent when the window opens."""
-        out, unsent = self._out, self._queued_calls
+        out = self._out
+        unsent = self._queued_calls
         while unsent and (size := len(unsent[0][0]) + 5) <= self._send_window_bytes:
             self._send_window_bytes -= size
             self._stream = stream = self._stream + 2
@@ -134,11 +145,13 @@ class Channel(asyncio.Protocol, Generic[_T]):
     def data_received(self, data: bytes) -> None:
         if self._buffer:
             data = self._buffer + data
-        offset, end = 0, len(data)
+        offset = 0
+        end = len(data)
         completed: list[_T] = []
         while end - offset >= 9:
             head, flags, stream = _FRAME.unpack_from(data, offset)
-            frame_end, kind = offset + 9 + (head >> 8), head & 0xFF
+            frame_end = offset + 9 + (head >> 8)
+            kind = head & 0xFF
             if frame_end > end:
                 break
             if kind == _HEADERS:
@@ -182,7 +195,8 @@ async def connect(address: str, method: bytes, timeout_s: float) -> AsyncIterato
     """
     loop = asyncio.get_running_loop()
     pending_calls: set[asyncio.Future[None]] = set()
-    failure, response_count = "", 0
+    failure = ""
+    response_count = 0
 
     def wake_callers(calls: list[asyncio.Future[None]]) -> None:
         nonlocal response_count

@@ -49,7 +49,8 @@ _READ_BODY_BYTES = _READ.size - 4
 # length, array(3) and tag 2, uint32 id, the result's array header and its tag.
 _RESPONSE = struct.Struct(">IHBIBB")
 _RESPONSE_HEAD = 0x9302
-_UINT32, _UINT64 = 0xCE, 0xCF
+_UINT32 = 0xCE
+_UINT64 = 0xCF
 
 _now = time.monotonic_ns
 
@@ -108,7 +109,8 @@ class Generator:
 
     async def run(self, start_ns: int, end_ns: int) -> None:
         """Send requests until `end_ns`, recording latencies from `start_ns`, and wait for the last response."""
-        self.start_ns, self.end_ns = start_ns, end_ns
+        self.start_ns = start_ns
+        self.end_ns = end_ns
         self._active_count = len(self._connections)
         for connection in self._connections:
             connection.start()
@@ -221,14 +223,19 @@ class Connection(asyncio.Protocol):
         now = _now()
         if self._buffer:
             data = self._buffer + data
-        offset, end = 0, len(data)
+        offset = 0
+        end = len(data)
         completed_count = 0
         while end - offset >= 4:
             # Anything shorter than the fixed layout is left to the codec.
             if end - offset >= _RESPONSE.size:
                 size, head, kind, request_id, _, tag = _RESPONSE.unpack_from(data, offset)
             else:
-                size, head, kind, request_id, tag = int.from_bytes(data[offset : offset + 4], "big"), 0, 0, 0, 0
+                size = int.from_bytes(data[offset : offset + 4], "big")
+                head = 0
+                kind = 0
+                request_id = 0
+                tag = 0
             frame_end = offset + 4 + size
             if frame_end > end:
                 break
@@ -325,7 +332,8 @@ class EtcdConnection:
         self.channel.close()
 
     def _on_success(self, send_times: list[int]) -> None:
-        now, generator = _now(), self._generator
+        now = _now()
+        generator = self._generator
         if now < generator.end_ns:
             for sent_at in send_times:
                 if generator.start_ns <= now:

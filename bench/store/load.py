@@ -52,7 +52,8 @@ def measure(
         # Divide the connections evenly, with at least one per generator.
         count = min(load.generators, point.connections)
         shares = [point.connections // count + (index < point.connections % count) for index in range(count)]
-        children, addresses = [], address.split(",")
+        children = []
+        addresses = address.split(",")
         for index, share in enumerate(shares):
             spec = Spec(
                 address=addresses[index % len(addresses)],

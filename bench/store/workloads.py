@@ -25,7 +25,9 @@ STOCK = 10**12
 # Stands in for the order id during encoding. It is as long as an id, and occurs nowhere else in the request.
 _ID_PLACEHOLDER = b"@@@@/@@@@@@@@@@"
 # The tags of successful results, from `kvstore.protocol.model`.
-_PUT_RESULT, _RANGE_RESULT, _TXN_RESULT = 1, 3, 5
+_PUT_RESULT = 1
+_RANGE_RESULT = 3
+_TXN_RESULT = 5
 
 
 class Kind(StrEnum):

@@ -19,7 +19,8 @@ from urllib.parse import urlencode, urljoin
 from bench.common.results import BenchError
 from bench.sale.connections import Connection
 
-IMAGE, STYLESHEET = "image", "stylesheet"
+IMAGE = "image"
+STYLESHEET = "stylesheet"
 _ASSET_PATTERNS = {
     IMAGE: re.compile(rb'<img [^>]*?src="(/[^"]+)"'),
     STYLESHEET: re.compile(rb'<link rel="stylesheet"[^>]*? href="(/[^"]+)"'),
@@ -47,8 +48,12 @@ class Browser:
         cookies: dict[bytes, bytes],
         latencies: defaultdict[str, list[float]],
     ) -> None:
-        self.page, self.path = b"", "/"
-        self._connection, self._port, self._cookies, self._latencies = connection, port, cookies, latencies
+        self.page = b""
+        self.path = "/"
+        self._connection = connection
+        self._port = port
+        self._cookies = cookies
+        self._latencies = latencies
         self._origin = f"http://127.0.0.1:{port}"
         self._headers = (
             f"Host: 127.0.0.1:{port}\r\nX-Forwarded-For: {address}\r\nAccept-Language: en\r\nAccept-Encoding: gzip\r\n"
@@ -63,7 +68,8 @@ class Browser:
             status, head, body = await self._request(path, "text/html", form)
             if not (location := _LOCATION.search(head)):
                 break
-            path, form = self._resolve_url(path, location[1].decode()), form if status == 307 else None
+            path = self._resolve_url(path, location[1].decode())
+            form = form if status == 307 else None
         self._latencies[kind].append(time.perf_counter() - started_at)
         self.path, self.page = path, gzip.decompress(body) if b"\r\ncontent-encoding: gzip" in head.lower() else body
         if status != 200:
@@ -90,7 +96,8 @@ class Browser:
             raise self._failure(f"has no button {button!r}")
         if missing := values.keys() - form.fields.keys():
             raise self._failure(f"has no fields {sorted(missing)}")
-        path, fields = self._resolve_url(self.path, form.action), urlencode({**form.fields, **values})
+        path = self._resolve_url(self.path, form.action)
+        fields = urlencode({**form.fields, **values})
         if form.is_post:
             await self.open(kind, path, fields.encode())
         else:
@@ -155,8 +162,10 @@ class _Form(HTMLParser):
     def __init__(self, html: str, button: str) -> None:
         super().__init__()
         self.fields: dict[str, str] = {}
-        self.action, self.is_post = "", False
-        self._button, self._select = button, ""
+        self.action = ""
+        self.is_post = False
+        self._button = button
+        self._select = ""
         self.feed(html)
 
     def handle_starttag(self, tag: str, attrs: list[tuple[str, str | None]]) -> None:

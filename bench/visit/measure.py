@@ -55,7 +55,8 @@ class Run(Struct, frozen=True, kw_only=True):
 
 
 def measure(run: Run, directory: Path, log: Callable[[str], None]) -> Measurement:
-    catalogue, started_at = Catalogue(run.products), time.monotonic()
+    catalogue = Catalogue(run.products)
+    started_at = time.monotonic()
     with ExitStack() as stack:
         files = Path(stack.enter_context(tempfile.TemporaryDirectory(dir="/dev/shm")))  # a tmpfs, as on a server
         file_cache = files if run.has_file_cache else None
@@ -103,8 +104,12 @@ class Load:
         log: Callable[[str], None],
         shop: Storefront = OUR_STOREFRONT,
     ) -> None:
-        self.sales, self._shop = 0, shop
-        self._run, self._catalogue, self._ports, self._log = run, catalogue, ports, log
+        self.sales = 0
+        self._shop = shop
+        self._run = run
+        self._catalogue = catalogue
+        self._ports = ports
+        self._log = log
         # One cookie jar per visitor slot, so that concurrent visits never share an account.
         self._accounts: list[dict[bytes, bytes]] = [{} for _ in range(run.visitors)]
         self._latencies = defaultdict[str, list[float]](list)
@@ -119,11 +124,14 @@ class Load:
         await self._run_visits(-(10**6) * VISITS_PER_CYCLE, self._run.warmup_s, 0)
         await with_timeout("the background work", wait_until_idle())
         self._latencies.clear()
-        cpu_before, busy_before, started_at = cpu_seconds(), machine.busy_seconds(), time.monotonic()
+        cpu_before = cpu_seconds()
+        busy_before = machine.busy_seconds()
+        started_at = time.monotonic()
         visits = await self._run_visits(0, self._run.window_s, self._run.visits_min)
         await with_timeout("the background work", wait_until_idle())
         cpu_s = {role: spent - cpu_before[role] for role, spent in cpu_seconds().items()}
-        busy_s, seconds = machine.busy_seconds() - busy_before, time.monotonic() - started_at
+        busy_s = machine.busy_seconds() - busy_before
+        seconds = time.monotonic() - started_at
         by_kind = {kind: sorted(samples) for kind, samples in self._latencies.items()}
         page_latencies = sorted(
             latency for kind, samples in by_kind.items() if kind not in (IMAGE, STYLESHEET) for latency in samples
@@ -156,7 +164,8 @@ class Load:
         async def visit_in_loop(slot: int) -> None:
             nonlocal count
             while count < count_min or time.monotonic() < deadline:
-                visit_plan, count = plan_visit(first + count), count + 1
+                visit_plan = plan_visit(first + count)
+                count = count + 1
                 cookies = self._accounts[slot] if visit_plan.is_signed_in else {}
                 with self._browser(slot, visit_plan.number, cookies) as browser:
                     await with_timeout("a visit", visit(browser, self._shop, self._catalogue, visit_plan))
@@ -172,7 +181,8 @@ class Load:
 
     @contextmanager
     def _browser(self, slot: int, number: int, cookies: dict[bytes, bytes]) -> Iterator[Browser]:
-        address, port = client_address(number), self._ports[slot % len(self._ports)]
+        address = client_address(number)
+        port = self._ports[slot % len(self._ports)]
         with closing(Connection(address)) as connection:
             yield Browser(connection, port, address, cookies, self._latencies)
 

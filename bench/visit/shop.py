@@ -27,17 +27,18 @@ class ShopWithStorefront(OurShop):
         self, catalogue: Catalogue, customers: int, *, has_cache: bool = True, file_cache: Path | None = None
     ) -> None:
         super().__init__()
-        self.port, self._file_cache = 0, file_cache
-        self._catalogue, self._customers, self._has_cache = catalogue, customers, has_cache
+        self.port = 0
+        self._file_cache = file_cache
+        self._catalogue = catalogue
+        self._customers = customers
+        self._has_cache = has_cache
 
     def _set_up_shop(self, is_new: bool) -> None:
         setup, (self.port, users_port) = self._setup, free_ports(2)
         asyncio.run(provision_access_keys(self._url(ADMIN), ("users", "pages"), setup.directory / "access"))
         setup.environment["SHOP_URL"] = f"http://127.0.0.1:{self.port}"
-        users_option, orders_option = (
-            f"--users-url=http://127.0.0.1:{users_port}",
-            f"--orders-url=http://127.0.0.1:{setup.port}",
-        )
+        users_option = f"--users-url=http://127.0.0.1:{users_port}"
+        orders_option = f"--orders-url=http://127.0.0.1:{setup.port}"
         shop = self._start_services(users_option, *_PROXY_OPTIONS)
         asyncio.run(self._populate_catalogue())
         # Start the storefront last, so that it cannot cache pages of the empty shop.

@@ -23,7 +23,9 @@ _BESTSELLER_COUNT = 100
 # Ten pages: the home page, a category and its subcategory, two searches, and five products.
 _PRODUCT_ROUTES = ("category", "link", "search", "link", "search")
 _ADDRESS = {"name": "Anna Weber", "line1": "Lindenstraße 1", "postal_code": "10115", "city": "Berlin"}
-_CART_COUNT, _ACCOUNT_LINK, _PAID_MARKER = b'<span class="count">', b'href="/account"', b"<dt>Paid</dt>"
+_CART_COUNT = b'<span class="count">'
+_ACCOUNT_LINK = b'href="/account"'
+_PAID_MARKER = b"<dt>Paid</dt>"
 _RELOAD_INTERVAL_S = 1.0  # rarely needed, because the checkout already waits for the payment
 
 
@@ -61,7 +63,8 @@ class Catalogue:
 
     def choose_products(self, plan: Plan) -> list[tuple[str, SeedProduct]]:
         """Return (route, product) for each product that a visitor views. Only the first may be added to the cart."""
-        rng, weights = random.Random(plan.number), self._weights
+        rng = random.Random(plan.number)
+        weights = self._weights
         products = rng.choices(self.products, cum_weights=weights, k=len(_PRODUCT_ROUTES))
         if plan.has_cart:
             products[:1] = rng.choices(self.bestsellers, cum_weights=weights[:_BESTSELLER_COUNT])
@@ -106,7 +109,8 @@ async def _sign_in(browser: Browser, email: str) -> None:
 
 async def visit(browser: Browser, shop: Storefront, catalogue: Catalogue, plan: Plan) -> None:
     """Perform one visit. Raises BenchError if a page is wrong, or shows another visitor's cart or account."""
-    has_cart, search_count = False, 0
+    has_cart = False
+    search_count = 0
 
     def check(*fragments: bytes) -> None:
         for fragment in fragments:
@@ -123,7 +127,8 @@ async def visit(browser: Browser, shop: Storefront, catalogue: Catalogue, plan: 
                 await browser.follow(route, category)
                 check(f"<h1>{shop.escape(category)}</h1>".encode(), shop.list_marker)
         elif route == "search":
-            words, search_count = search_words(seed, is_narrow=search_count > 0), search_count + 1
+            words = search_words(seed, is_narrow=search_count > 0)
+            search_count = search_count + 1
             await browser.press(route, "Search", {"q": words}, page=home)
             check(shop.search_marker % shop.escape(words).encode(), shop.list_marker)
         await browser.open("product", shop.product(seed, plan.has_cart and not has_cart))

@@ -101,7 +101,8 @@ class DemoControls:
 
     async def _run_sale(self, crowd_url: str) -> None:
         """Run the child and track its progress. The final state is published only after the child exits."""
-        sale, failure = Sale(), "the sale was stopped"
+        sale = Sale()
+        failure = "the sale was stopped"
         try:
             child = await self._start_child(crowd_url)
             try:

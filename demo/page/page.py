@@ -98,11 +98,13 @@ class DemoPage:
         return View("demo_emails.html", emails=messages[:_EMAIL_DISPLAY_LIMIT], paragraphs_of=split_paragraphs)
 
     async def _show(self, visit: Visit) -> View:
-        nodes, sale = await self._controls.nodes(), await self._controls.sale()
+        nodes = await self._controls.nodes()
+        sale = await self._controls.sale()
         return View("demo.html", nodes=nodes, sale=sale, sale_plot=self._plot(sale) if sale and sale.stock else None)
 
     def _plot(self, sale: Sale) -> plots.Plot:
-        start_s, end_s = sale.stock[0][0], sale.stock[-1][0]
+        start_s = sale.stock[0][0]
+        end_s = sale.stock[-1][0]
         return plots.curve(
             sale.stock, start_s, max(end_s, start_s + _PLOT_SPAN_MIN_S), self._kill_times_s, top=sale.units
         )

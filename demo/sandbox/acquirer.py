@@ -87,7 +87,8 @@ class Acquirer:
             operation = Operation(key, fingerprint, kind, refusal.http_status, Raw(refusal.body))
             self._books.commit(Change(operation=operation))
             return operation
-        charge, refund = outcome.charge, outcome.refund
+        charge = outcome.charge
+        refund = outcome.refund
         if charge is None:
             operation = Operation(key, fingerprint, kind, 201, Raw(encode(OperationBody(key, kind, 201, None, None))))
             self._books.commit(Change(operation=operation, barred=outcome.barred))
@@ -108,9 +109,11 @@ class Acquirer:
             raise Refusal(409, "voided", "This payment was voided before it arrived")
         token = body.token or "tok_requires_action"  # the customer pays on the sandbox's page
         plan = plan_for(token)
-        status, decline_code = plan.first, plan.decline
+        status = plan.first
+        decline_code = plan.decline
         if status is ChargeStatus.AUTHORISED and self._failures.should_decline(key):
-            status, decline_code = ChargeStatus.DECLINED, "declined"
+            status = ChargeStatus.DECLINED
+            decline_code = "declined"
         charge = Charge(
             id=self._books.next_charge_id(),
             key=key,

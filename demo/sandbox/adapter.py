@@ -304,7 +304,8 @@ class SandboxProvider:
 
 
 async def _read_limited(response: aiohttp.ClientResponse) -> bytes:
-    chunks, size = [], 0
+    chunks = []
+    size = 0
     async for chunk in response.content.iter_any():
         chunks.append(chunk)
         size += len(chunk)
@@ -349,7 +350,8 @@ def _to_charge(charge: _Charge) -> Charge:
 
 
 def _to_result(operation: _Operation) -> Result:
-    charge, refund = operation.charge, operation.refund
+    charge = operation.charge
+    refund = operation.refund
     if charge is None and operation.kind == "void":  # the void arrived before its payment
         return Succeeded(Charge("", "", 0, 0, 0, is_voided=True))
     if charge is None or (operation.kind == "refund") != (refund is not None):

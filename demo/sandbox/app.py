@@ -77,7 +77,8 @@ def create_app(
     """
     faults = ConnectionFaults()
     operations = Operations(books, failures, acquirer, faults, public_url)
-    read_endpoints, customer = ReadEndpoints(books, operations), CustomerEndpoints(books, acquirer)
+    read_endpoints = ReadEndpoints(books, operations)
+    customer = CustomerEndpoints(books, acquirer)
     control = ControlEndpoints(books, failures, acquirer, webhooks, operations)
     middlewares = [*tracing.server_middlewares(), _create_middleware(books, api_key)]
     app = web.Application(middlewares=middlewares, client_max_size=BODY_BYTES_MAX)

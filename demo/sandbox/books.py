@@ -103,7 +103,8 @@ class Books:
         return _format_id("evt", self._event_count + 1)
 
     def _check(self, change: Change) -> None:
-        charge, operation = change.charge, change.operation
+        charge = change.charge
+        operation = change.operation
         if charge is not None:
             charge.check()
             before = self.charges.get(charge.id)

@@ -86,7 +86,8 @@ class Plan(Struct, frozen=True):
 
 
 def _build_tokens() -> dict[str, Plan]:
-    declined, pending = ChargeStatus.DECLINED, ChargeStatus.PENDING
+    declined = ChargeStatus.DECLINED
+    pending = ChargeStatus.PENDING
     tokens = {
         "tok_ok": Plan(),
         "tok_requires_action": Plan(first=ChargeStatus.REQUIRES_ACTION),

@@ -97,7 +97,8 @@ class Journal:
             self._writer = None
 
     async def _flush(self) -> None:
-        lines, record_count = self._buffer, self._appended_count
+        lines = self._buffer
+        record_count = self._appended_count
         self._buffer = []
         try:
             await asyncio.get_running_loop().run_in_executor(None, self._write, b"".join(lines))

@@ -106,7 +106,8 @@ class Operations:
         operation = self._books.find(key)
         if operation is None:
             raise Refusal(404, "not_found", "No operation found for this key")
-        charge, refund = self._books.charges.get(operation.charge), self._books.refunds.get(operation.refund)
+        charge = self._books.charges.get(operation.charge)
+        refund = self._books.refunds.get(operation.refund)
         body = charge_body(charge, self.actions_url(request)) if charge is not None else None
         return json_response(encode(OperationBody(key, operation.kind, operation.http_status, body, refund)))
 
@@ -130,8 +131,10 @@ class Operations:
         plan: Plan,
         decide: Callable[[], Outcome],
     ) -> web.Response:
-        failure, settings = self._failures.for_request(key, kind, plan), self._failures.settings
-        charge_id, actions_url = request.match_info.get("charge", ""), self.actions_url(request)
+        failure = self._failures.for_request(key, kind, plan)
+        settings = self._failures.settings
+        charge_id = request.match_info.get("charge", "")
+        actions_url = self.actions_url(request)
 
         def execute() -> web.Response:
             is_replay = self._books.is_replay(key)

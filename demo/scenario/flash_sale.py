@@ -161,7 +161,9 @@ class FlashSale:
         await self._staff.request("PUT", "/v1/products/{}", sku, body={**PRODUCT, "is_active": False})
 
     async def _sell(self) -> None:
-        units, requested, self._started_at = self._options.units, 0, time.monotonic()
+        units = self._options.units
+        requested = 0
+        self._started_at = time.monotonic()
         self._update(state="selling")
         # Add headroom, because the last few buyers fall back to ordering a single unit.
         demand = max(units * _DEMAND_FACTOR, units + _QUANTITY_MAX**2)
@@ -194,7 +196,8 @@ class FlashSale:
 
     async def _poll(self) -> None:
         stock = (await self._staff.request("GET", "/v1/products/{}/stock", self._sku)).body
-        left, curve = stock["on_hand"], self._sale.stock
+        left = stock["on_hand"]
+        curve = self._sale.stock
         sold = self._options.units - left
         self._update(
             left=left,
@@ -230,7 +233,8 @@ class FlashSale:
         return await self._fetch_all("/v1/orders", f"sku={self._sku}&placed_from={self._created_at}")
 
     async def _fetch_all(self, path: str, filters: str) -> list[Any]:
-        items, cursor = [], ""
+        items = []
+        cursor = ""
         while True:
             page = (await self._staff.request("GET", path, query=f"?{filters}&limit=100{cursor}")).body
             items += page["data"]
@@ -254,7 +258,8 @@ def reconcile(sale: Sale, orders: Sequence[Any], acknowledged: dict[int, int], b
         for order in orders
         if order["state"] not in _RELEASED_STATES
     ]
-    sold, deducted = sum(units for _, units in active_orders), sale.units - sale.left
+    sold = sum(units for _, units in active_orders)
+    deducted = sale.units - sale.left
     paid = sum(units for order, units in active_orders if order["captured"])
     stored_quantities = {order["id"]: count_units(order) for order in orders if order["user_id"] in buyers}
     failure = ""

@@ -55,7 +55,8 @@ async def _run(endpoints: str, options: dict[str, Any], *, with_parent: bool) ->
         sale = FlashSale(
             store, session, SaleOptions(**options), lambda progress: click.echo(msgspec.json.encode(progress))
         )
-        sale_task, stop_task = asyncio.create_task(sale.run()), asyncio.create_task(stop.wait())
+        sale_task = asyncio.create_task(sale.run())
+        stop_task = asyncio.create_task(stop.wait())
         await asyncio.wait((sale_task, stop_task), return_when=asyncio.FIRST_COMPLETED)
         stop_task.cancel()
         if sale_task.cancel():

@@ -195,7 +195,9 @@ class _Scenario:
 
     async def run(self, users_url: str, orders_url: str, psp_url: str, pages_url: str) -> str:
         """Run the steps and return the staff password."""
-        report, rng, tally = self._report, Random(), Tally()
+        report = self._report
+        rng = Random()
+        tally = Tally()
         users, orders = (
             ServiceClient(self._session, [url], tally, rng, _RETRY_TIMEOUT_S, _RETRY_DELAY_S)
             for url in (users_url, orders_url)
@@ -206,7 +208,8 @@ class _Scenario:
                 "services", "create-staff", "--email", STAFF_EMAIL, "--name", "Demo Staff", "--role", "admin",
                 "--replace", KVSTORE_URL=self._users_store.url("users"), STAFF_PASSWORD=staff_password,
             )  # fmt: skip
-        email, password = f"demo-{secrets.token_hex(4)}@example.com", secrets.token_urlsafe(12)
+        email = f"demo-{secrets.token_hex(4)}@example.com"
+        password = secrets.token_urlsafe(12)
         customer = Account(rng.randrange(_IP_POOL_SIZE), email, password, users, orders, rng)
         staff = Account(rng.randrange(_IP_POOL_SIZE), STAFF_EMAIL, staff_password, users, orders, rng)
         with report.step("register a customer") as step:
@@ -226,7 +229,8 @@ class _Scenario:
             await post(staff, f"/v1/products/{SKU}/stock", {"delta": 10, "reason": "demo delivery"})
             before = await fetch_stock(staff, SKU)
             step.detail = f"{SKU}: {before['on_hand']} on hand, {before['reserved']} reserved"
-        key, two_cups = uuid.uuid4().hex, {"lines": [{"sku": SKU, "quantity": 2}]}
+        key = uuid.uuid4().hex
+        two_cups = {"lines": [{"sku": SKU, "quantity": 2}]}
         with report.step("place an order") as step:
             first_order = (await customer.command("/v1/orders", key=key, body=two_cups)).body
             step.detail = f"{first_order['number']}, {first_order['state']}, {first_order['total']} cents"
@@ -275,7 +279,8 @@ class _Scenario:
         report.print_plain(f"  {pages_url}/demo/emails")
 
     async def _demonstrate_failover(self, customer: Account, first_order: dict[str, object]) -> None:
-        report, statistics = self._report, self._report.statistics
+        report = self._report
+        statistics = self._report.statistics
         with report.step("kill the store's leader") as step:
             killed = await self._cluster.kill_leader()
             killed_at = time.perf_counter()
@@ -331,9 +336,11 @@ class _Scenario:
                 raise DemoFailed(f"{url} is not responding: {error or type(error).__name__}") from None
 
     def _print_next_steps(self, users_url: str, orders_url: str, email: str, password: str, order_id: int) -> None:
-        report, statistics = self._report, self._report.statistics
+        report = self._report
+        statistics = self._report.statistics
         statistics.addresses = [f"{users_url}/docs", f"{orders_url}/docs"]
-        cwd, bin_dir = Path.cwd(), Path(sys.executable).parent
+        cwd = Path.cwd()
+        bin_dir = Path(sys.executable).parent
         if bin_dir.is_relative_to(cwd):
             bin_dir = bin_dir.relative_to(cwd)
         curl = r"curl -s -w '\n'"

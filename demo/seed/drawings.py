@@ -89,16 +89,22 @@ def motif_for(name: str, colour_index: int) -> Motif:
 
 
 def draw(motif: Motif) -> Image.Image:
-    side, inks, polygons = _IMAGE_SIZE * _SUPERSAMPLING, _inks(motif.colour), parse_drawing(motif.drawing)
+    side = _IMAGE_SIZE * _SUPERSAMPLING
+    inks = _inks(motif.colour)
+    polygons = parse_drawing(motif.drawing)
     points = [point for polygon in polygons if polygon.ink != "back" for point in polygon.points]
-    xs, ys = [point.real for point in points], [point.imag for point in points]
-    width, height = max(xs) - min(xs), max(ys) - min(ys)
+    xs = [point.real for point in points]
+    ys = [point.imag for point in points]
+    width = max(xs) - min(xs)
+    height = max(ys) - min(ys)
     centre = complex(min(xs) + width / 2, min(ys) + height / 2)
     # Square shapes look larger than slim ones, so draw them slightly smaller.
     scale = side * _FILL_RATIO / max(width, height, 0.56 * (width + height))
     image = Image.new("RGB", (side, side), inks["back"])
     pen = ImageDraw.Draw(image)
-    floor, radius_x, radius_y = side / 2 + height * scale / 2, width * scale * 0.52, side * 0.018
+    floor = side / 2 + height * scale / 2
+    radius_x = width * scale * 0.52
+    radius_y = side * 0.018
     pen.ellipse((side / 2 - radius_x, floor - radius_y, side / 2 + radius_x, floor + radius_y), inks["shadow"])
     for ink, outline in polygons:
         transformed = ((point - centre) * scale + complex(side, side) / 2 for point in outline)
@@ -116,7 +122,8 @@ def _last_match(phrases: Iterable[str], name: str) -> str:
 
 def _inks(colour: Colour) -> dict[str, Rgb]:
     inks: dict[str, Rgb] = {name: ImageColor.getrgb(code) for name, code in (_INKS | colour._asdict()).items()}
-    main, dark = inks["main"], inks["ink"]
+    main = inks["main"]
+    dark = inks["ink"]
     is_pale = min(main) > 230  # lighter tones and white would be invisible
     return inks | {
         "dark": _blend(main, (20, 20, 35), 0.07 if is_pale else 0.24),

@@ -84,11 +84,14 @@ class LoadCounts(Struct):
 
 async def load_products(store: kvstore.Client, seed: int, count: int, on_progress: ProgressCallback) -> LoadCounts:
     """Create any of a seed's first `count` products that are missing. Raises `Problem` or `KvError`."""
-    counts, ids, categories = LoadCounts(), IdGenerator(), Categories(store)
+    counts = LoadCounts()
+    ids = IdGenerator()
+    categories = Categories(store)
     category_ids = {category.path: await categories.ensure(category.path, None) for category in CATEGORIES[:count]}
 
     def build_write(item: SeedProduct) -> ProductWrite:
-        now, product_input = now_ms(), replace(item.product, category_ids=(category_ids[item.category],))
+        now = now_ms()
+        product_input = replace(item.product, category_ids=(category_ids[item.category],))
         adjustments = [Adjustment(ids.next(), sku, delta, reason, NOBODY, now) for sku, delta, reason in item.stock]
         new_product = with_confirmed_prices(build_product(product_input, None, ids.next(), now, NOBODY))
         return product_write(new_product, None, adjustments=adjustments)
@@ -153,7 +156,8 @@ async def load_images(store: kvstore.Client, seed: int, count: int, on_progress:
 
     async def build_write(before: StoredProduct, motifs: dict[str, Motif]) -> ProductWrite:
         files = {sku: await render(motif) for sku, motif in motifs.items()}
-        product_input, hashes = to_input(before.product), dict.fromkeys(file.hash for file in files.values())
+        product_input = to_input(before.product)
+        hashes = dict.fromkeys(file.hash for file in files.values())
         variants = tuple(
             replace(variant, picture=files[variant.sku].hash) if variant.sku in files else variant
             for variant in product_input.variants
@@ -203,7 +207,9 @@ async def load_users(
 ) -> LoadCounts:
     """Create any of a seed's first `count` customers that are missing. Raises `Problem` or `KvError`."""
     check_length(password)
-    counts, ids, address_ids = LoadCounts(), IdGenerator(), IdGenerator()
+    counts = LoadCounts()
+    ids = IdGenerator()
+    address_ids = IdGenerator()
     audit = AuditLog(store, Service.USERS)
     with closing(Passwords()) as passwords:
         password_hash = await passwords.hash_new(password, "")

@@ -72,7 +72,9 @@ def _parse_shape(kind: str, args: list[str]) -> list[Points]:
         case "box", [left, top, right, bottom, radius]:
             return [_box(left, top, right, bottom, radius)]
         case "oval", [left, top, right, bottom]:
-            centre, width, height = complex(left + right, top + bottom) / 2, right - left, bottom - top
+            centre = complex(left + right, top + bottom) / 2
+            width = right - left
+            height = bottom - top
             return [[centre + complex(point.real * width, point.imag * height) for point in _circle(0, 0.5)]]
         case "dot", [x, y, radius]:
             return [_circle(complex(x, y), radius)]
@@ -115,7 +117,10 @@ def _circle(centre: complex, radius: float) -> Points:
 
 def _box(left: float, top: float, right: float, bottom: float, radius: float) -> Points:
     radius = min(radius, (right - left) / 2, (bottom - top) / 2)
-    left, top, right, bottom = left + radius, top + radius, right - radius, bottom - radius
+    left = left + radius
+    top = top + radius
+    right = right - radius
+    bottom = bottom - radius
     corners = (complex(right, bottom), complex(left, bottom), complex(left, top), complex(right, top))
     return [
         corner + cmath.rect(radius, math.pi / 2 * (quarter + step / _CURVE_SEGMENTS))

@@ -95,7 +95,8 @@ def generate_user(seed: int, number: int, password: str) -> SeedUser:
     """Return customer `number` of a seed, counting from 1."""
     rng = random.Random(f"user {seed} {number}")
     locale = rng.choice(_LOCALES)
-    first, last = rng.choice(locale.first_names.split()), rng.choice(locale.last_names.split())
+    first = rng.choice(locale.first_names.split())
+    last = rng.choice(locale.last_names.split())
     local_part = ".".join((_to_ascii(first), _to_ascii(last), f"{seed_tag(seed).lower()}-{number}"))
     account = {
         "email": f"{local_part}@example.com",

@@ -56,7 +56,8 @@ def generate_product(seed: int, number: int) -> SeedProduct:
     category = CATEGORIES[category_index]
     combinations = _shuffled_combinations(seed, category_index)
     product_type, brand, series = combinations[position % len(combinations)]
-    name, sku = f"{brand} {series} {product_type.noun}", f"{category.code}-{seed_tag(seed)}-{number:05d}"
+    name = f"{brand} {series} {product_type.noun}"
+    sku = f"{category.code}-{seed_tag(seed)}-{number:05d}"
     shared_fields = {
         "tax_class": REDUCED_TAX_CLASS if category.code in _REDUCED_TAX_CATEGORIES else STANDARD_CLASS,
         "weight_g": 10 * (product_type.min_price + product_type.max_price),
@@ -82,7 +83,8 @@ def generate_product(seed: int, number: int) -> SeedProduct:
 @functools.cache
 def _shuffled_combinations(seed: int, category_index: int) -> tuple[tuple[ProductType, str, str], ...]:
     """Return a category's 300 or so (type, brand, series) combinations, cycling through the types."""
-    category, rng = CATEGORIES[category_index], random.Random(f"order {seed} {category_index}")
+    category = CATEGORIES[category_index]
+    rng = random.Random(f"order {seed} {category_index}")
     brands = list(itertools.product(category.brands, SERIES))
     product_types = rng.sample(category.product_types, len(category.product_types))
     shuffles = [rng.sample(brands, len(brands)) for _ in product_types]
@@ -96,7 +98,8 @@ def _shuffled_combinations(seed: int, category_index: int) -> tuple[tuple[Produc
 def _variants(rng: random.Random, product_type: ProductType, sku: str) -> list[dict[str, Any]]:
     """Return one variant per combination of option values."""
     options = [OPTIONS[key] for key in product_type.options]
-    base_price, is_on_offer = _price(rng, product_type), rng.random() < _ON_OFFER_PROBABILITY
+    base_price = _price(rng, product_type)
+    is_on_offer = rng.random() < _ON_OFFER_PROBABILITY
     variants = []
     for indexes in itertools.product(*(range(len(option.values)) for option in options)):
         selection = list(zip(options, indexes, strict=True))
@@ -111,7 +114,8 @@ def _variants(rng: random.Random, product_type: ProductType, sku: str) -> list[d
 
 def _price(rng: random.Random, product_type: ProductType) -> int:
     """Return a realistic price in cents, such as 1299, skewed towards the low end of the range."""
-    low, high = math.log(product_type.min_price), math.log(product_type.max_price)
+    low = math.log(product_type.min_price)
+    high = math.log(product_type.max_price)
     euros = round(math.exp(rng.triangular(low, high, low + (high - low) / 3)))
     return euros * 100 - rng.choice((1, 5, 10, 0, 50))
 

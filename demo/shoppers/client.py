@@ -178,7 +178,8 @@ class ServiceClient:
                         )
                     return
                 self._tally.record(endpoint, "200", _elapsed_ms(started_at))
-                seq, type_ = 0, ""
+                seq = 0
+                type_ = ""
                 async for line in response.content:
                     name, _, value = line.rstrip(b"\n").partition(b": ")
                     if name == b"id":

@@ -136,7 +136,8 @@ class Customer:
     # --- browsing and ordering ----------------------------------------------------------------------------------------
 
     async def _browse(self) -> None:
-        rng, account = self._rng, self._account
+        rng = self._rng
+        account = self._account
         requests: list[tuple[str, tuple[object, ...], str]] = [
             ("/v1/products", (), "?limit=20"),
             ("/v1/products", (), f"?q={rng.choice(SEARCH_TERMS)}&limit=20"),
@@ -302,7 +303,8 @@ class Customer:
         `is_started` means that the first payment was submitted with the order.
         """
         for number in range(PAYMENT_ATTEMPTS_MAX):
-            attempt, is_manual = 1, False
+            attempt = 1
+            is_manual = False
             if number or not is_started:
                 is_manual = self._with_probability(0.25) and (
                     not self._preferred_method or self._preferred_method["flow"] == "redirect"
@@ -337,7 +339,8 @@ class Customer:
         if is_late:
             await self._wait_for_payment(tracked, payment["attempt"], False, ignore_state="requires_action")
             self._ledger.paid_late.add((tracked.id, payment["attempt"]))
-        path, body = "/v1/orders/{}/payments/{}/mark-paid", {"amount": payment["amount"], "reference": "statement 1"}
+        path = "/v1/orders/{}/payments/{}/mark-paid"
+        body = {"amount": payment["amount"], "reference": "statement 1"}
         if is_accepted:
             self._ledger.reopened.add(tracked.id)
             accept_path = "/v1/orders/{}/payments/{}/accept-late"

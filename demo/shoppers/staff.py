@@ -147,7 +147,8 @@ class Staff:
 
     async def _change_tables(self) -> None:
         """Change every tax and shipping rate, and switch randomly between gross and net prices."""
-        tax_delta, shipping_delta = self._rng.choice((-1500, 0, 1000)), self._rng.choice((0, 1, 100))
+        tax_delta = self._rng.choice((-1500, 0, 1000))
+        shipping_delta = self._rng.choice((0, 1, 100))
         body = TABLES | {
             "prices": self._rng.choice(("gross", "net")),
             "tax_rates": [row | {"rate": row["rate"] + tax_delta} for row in TABLES["tax_rates"]],
@@ -265,7 +266,8 @@ class Staff:
         if not rows:
             return
         row = self._rng.choice(rows)
-        order, address = row["order"], (row["contact"] or {}).get("ship_to", {})
+        order = row["order"]
+        address = (row["contact"] or {}).get("ship_to", {})
         terms = [order["number"][-6:], address.get(self._rng.choice(("name", "postal_code")), "")]
         query = "?" + urlencode({"q": " ".join(terms), "limit": 100})
         results = (await self._account.request("GET", "/v1/staff-orders", query=query)).body
@@ -311,7 +313,8 @@ class Staff:
 
     async def _record_cash_payment(self, order_id: int) -> None:
         for action in await self._actions(order_id, "mark_paid"):
-            path, body = "/v1/orders/{}/payments/{}/mark-paid", {"amount": action["amount"], "reference": "receipt 1"}
+            path = "/v1/orders/{}/payments/{}/mark-paid"
+            body = {"amount": action["amount"], "reference": "receipt 1"}
             await self._update_part(
                 "payment", path, order_id, action["number"], body=body, allowed=(*_CONFLICT_CODES, "amount_not_due")
             )
@@ -376,16 +379,19 @@ class Staff:
             if not (shipment["state"] == "shipped" or (shipment["state"] == "lost" and self._with_probability(0.3))):
                 continue
             if not shipment["tracking"]:
-                path, label = "/v1/orders/{}/shipments/{}/tracking", {"carrier": "Post", "tracking": f"L{order_id}"}
+                path = "/v1/orders/{}/shipments/{}/tracking"
+                label = {"carrier": "Post", "tracking": f"L{order_id}"}
                 await self._command(path, order_id, shipment["number"], body=label)
             missing = {line["sku"]: line["quantity"] for line in shipment["missing"]}
             remaining = [line for line in shipment["lines"] if line["quantity"] > missing.get(line["sku"], 0)]
             action = "deliver"
             body: dict[str, Any] | None = None
             if self._with_probability(0.05):
-                action, body = "take-back", {"reason": "moved", "restocked": [{**remaining[0], "quantity": 1}]}
+                action = "take-back"
+                body = {"reason": "moved", "restocked": [{**remaining[0], "quantity": 1}]}
             elif shipment["state"] == "shipped" and self._with_probability(0.05):
-                action, body = "lose", {"reason": "nobody has seen it"}
+                action = "lose"
+                body = {"reason": "nobody has seen it"}
                 if self._with_probability(0.3):
                     body = {"reason": "the box was open", "lines": [{**remaining[0], "quantity": 1}]}
             path = f"/v1/orders/{{}}/shipments/{{}}/{action}"
@@ -446,11 +452,15 @@ class Staff:
         retriable_grants = {action["number"] for action in await self._actions(order_id, "retry_refund")}
         path = "/v1/orders/{}/grants/{}/"
         for action in await self._actions(order_id, "settle_outside"):
-            kind, verb, body = "refund", "pay", {"via": "outside", "note": "by transfer"}
+            kind = "refund"
+            verb = "pay"
+            body = {"via": "outside", "note": "by transfer"}
             if action["number"] in retriable_grants and self._with_probability(0.3):
                 body = {"via": "provider"}
             elif self._with_probability(0.1):
-                kind, verb, body = "grant", "withdraw", {"note": "you took a replacement"}
+                kind = "grant"
+                verb = "withdraw"
+                body = {"note": "you took a replacement"}
             await self._update_part(kind, path + verb, order_id, action["number"], body=body)
 
     async def _retry_dead_letters(self) -> None:
@@ -483,7 +493,8 @@ class Staff:
                 self._ledger.check_state(tracked, snapshot, ("grant", received_return["grant"]), "approved")
             if received_return["state"] == "received":
                 return
-        action, body = ("close", {"note": "it never came"})
+        action = "close"
+        body = {"note": "it never came"}
         if self._with_probability(0.5):
             action = "receive"
             body = {"note": "the rest", **await self._refund_amount_field(tracked.id, "receive_return")}

@@ -185,7 +185,8 @@ def draw() -> str:
 
 
 def _draw_panel(panel: Panel) -> list[str]:
-    machine, positions = panel.machine, panel.positions
+    machine = panel.machine
+    positions = panel.positions
     states = {str(transition.target) for transition in machine.transitions}
     if states != set(positions):
         raise ValueError(
@@ -198,7 +199,8 @@ def _draw_panel(panel: Panel) -> list[str]:
     parts = [
         f'<text class="title" x="{panel.x + MARGIN}" y="{panel.y + TITLE_HEIGHT}">{machine.noun.capitalize()}</text>'
     ]
-    arrows, labels = [], []
+    arrows = []
+    labels = []
     for (source, target), names in events.items():
         path, anchor = _arrow(panel, source, target)
         arrows.append(f'<path class="arrow" d="{path}" marker-end="url(#head)"/>')
@@ -233,7 +235,8 @@ def _arrow(panel: Panel, source: str, target: str) -> tuple[str, tuple[float, fl
         (x, y), _ = _border_point(target_centre, "t", 0)
         return f"M{x:.0f},{y - 40:.0f} L{x:.0f},{y:.0f}", (x + 32, y - 20)
     if not source:
-        x, y = target_centre[0] - BOX_W / 2, target_centre[1]
+        x = target_centre[0] - BOX_W / 2
+        y = target_centre[1]
         return f"M{x - 80:.0f},{y:.0f} L{x:.0f},{y:.0f}", (x - 42, y - 7)
     source_centre = _centre(panel, panel.positions[source])
     exit_side, exit_offset, entry_side, entry_offset, label_t = _ROUTES.get(
@@ -244,7 +247,8 @@ def _arrow(panel: Panel, source: str, target: str) -> tuple[str, tuple[float, fl
     handle_length = max(abs(x2 - x1), abs(y2 - y1)) * 0.45
     if exit_side == entry_side:  # keep the arc clear of the panel above
         handle_length = min(handle_length, 55)
-    c1, c2 = (x1 + dx1 * handle_length, y1 + dy1 * handle_length), (x2 + dx2 * handle_length, y2 + dy2 * handle_length)
+    c1 = (x1 + dx1 * handle_length, y1 + dy1 * handle_length)
+    c2 = (x2 + dx2 * handle_length, y2 + dy2 * handle_length)
     points = ((x1, y1), c1, c2, (x2, y2))
     x, y = (_bezier([point[axis] for point in points], label_t) for axis in (0, 1))
     is_horizontal = abs(y2 - y1) < 1

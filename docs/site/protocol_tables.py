@@ -31,7 +31,8 @@ _LIMITS = {
 def _format_type(hint: Any, nested_types: dict[Any, None]) -> str:
     """Return a type's wire name, and collect the structs and enums that it uses in `nested_types`."""
     hint = get_args(hint)[0] if get_origin(hint) is Annotated else hint
-    origin, arguments = get_origin(hint), [argument for argument in get_args(hint) if argument is not ...]
+    origin = get_origin(hint)
+    arguments = [argument for argument in get_args(hint) if argument is not ...]
     if hint in _PRIMITIVES or hint in _UNIONS:
         return _PRIMITIVES.get(hint) or _UNIONS[hint]
     if origin is None:

@@ -26,7 +26,8 @@ from tests.support.imports import ROOT
 
 def commands() -> str:
     """Return tables of the commands that behave as in Redis, and of those that lack subcommands."""
-    groups, supported = command_groups(), asyncio.run(probe_support())
+    groups = command_groups()
+    supported = asyncio.run(probe_support())
     differing_commands = documented_commands("A little different")
     identical_by_group: dict[str, list[str]] = {group: [] for group in groups.values()}
     incomplete_rows = []

@@ -31,7 +31,9 @@ class Loyalty:
 
     async def on_event(self, txn: kvstore.Transaction, event: Event) -> None:
         await self.sessions.on_event(txn, event)
-        balances, erased, rewarded = self.balances.within(txn), self.erased.within(txn), self.rewarded.within(txn)
+        balances = self.balances.within(txn)
+        erased = self.erased.within(txn)
+        rewarded = self.rewarded.within(txn)
         match event["type"], event["data"]:
             case "order.confirmed", {"currency": "EUR", "is_guest": False, "order_id": order_id, "user_id": user_id}:
                 if not await rewarded.get(order_id) and not await erased.get(user_id):  # orders can be reconfirmed

@@ -98,8 +98,11 @@ class Replay:
         `access_steps(warn)` yields `(step, is_same_chain)` for every step from the base to the end of the backup.
         """
         self.ancestors = ancestors
-        self._base, self._steps, self._access_steps = base, steps, access_steps
-        self._target_revision, self._at_ms = revision, at_ms
+        self._base = base
+        self._steps = steps
+        self._access_steps = access_steps
+        self._target_revision = revision
+        self._at_ms = at_ms
         self.revision = base_revision
         self.time_ms = 0
         self.log_time_ms = 0
@@ -116,7 +119,9 @@ class Replay:
 
         Raises `Refused`: `backup_damaged`, `backup_time_unclear`.
         """
-        target, at_ms, base_revision = self._target_revision, self._at_ms, self.revision
+        target = self._target_revision
+        at_ms = self._at_ms
+        base_revision = self.revision
         yield from self._base
         last_step: Step | None = None
         with closing(self._steps):
@@ -150,7 +155,8 @@ class Replay:
 
         Raises `Refused`: `backup_damaged`, `access_key_unknown`.
         """
-        access, is_first = RestoredAccess(), True
+        access = RestoredAccess()
+        is_first = True
         for count, (step, is_same_chain) in enumerate(self._access_steps(self.warnings.append)):
             if step.access is not None:
                 predates = partial(self._predates_restore, step, is_first) if is_same_chain else lambda name: False
@@ -200,7 +206,8 @@ class Replay:
 
     def leases(self, renewals: Mapping[int, Renewal | None]) -> tuple[SavedLease, ...]:
         """Return the leases to restore, sorted by id, given the last known renewal of each."""
-        leases, unknown_expiry_count = [], 0
+        leases = []
+        unknown_expiry_count = 0
         for lease, renewal in sorted(renewals.items()):
             remaining_ms = 0 if renewal is None else renewal.log_time_ms + renewal.ttl_ms - self.log_time_ms
             if renewal is None or remaining_ms < -_EXPIRY_GRACE_MS:

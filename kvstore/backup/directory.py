@@ -204,7 +204,8 @@ class DirectoryWriter:
         """
         self.path = path
         self._is_segment_closed = False
-        self.keys, self.recipients = keys, tuple(sorted({key.recipient for key in keys}))
+        self.keys = keys
+        self.recipients = tuple(sorted({key.recipient for key in keys}))
         self._encrypt = encrypter(keys) if keys else bytes
         with ExitStack() as stack:
             try:
@@ -228,7 +229,8 @@ class DirectoryWriter:
                 message = f"another `kvstore backup --follow` is using {path}: stop it, or use another directory"
                 raise StartupError(message, code="data_dir_in_use")
             stack.callback(release)
-            self.manifest, self.is_trusted = Manifest(FORMAT, (), self.recipients, []), True
+            self.manifest = Manifest(FORMAT, (), self.recipients, [])
+            self.is_trusted = True
             if MANIFEST in os.listdir(self.dir_fd):
                 self.manifest, self.is_trusted = read_manifest(path, keys)
             if self.manifest.recipients and not keys:
@@ -257,7 +259,8 @@ class DirectoryWriter:
             sync_parent_directory(MANIFEST, target)
         finally:
             os.close(target)
-        self.manifest, self.is_trusted = Manifest(FORMAT, (), self.recipients, []), True
+        self.manifest = Manifest(FORMAT, (), self.recipients, [])
+        self.is_trusted = True
         return subdirectory
 
     def remove_quarantined(self, time_ms: int) -> None:
@@ -291,7 +294,9 @@ class DirectoryWriter:
         """Write and sync a step. Readers see it only after the next `commit`."""
         chain = self.chain
         if self._is_segment_closed or chain.size_bytes >= SEGMENT_BYTES:
-            chain.segment, chain.size_bytes, self._is_segment_closed = chain.segment + 1, 0, False
+            chain.segment = chain.segment + 1
+            chain.size_bytes = 0
+            self._is_segment_closed = False
         body = self._encrypt(isal_zlib.compress(msgspec.msgpack.encode(step), 1))
         if chain.salt:
             body = sign(self.keys, "step", chain.salt, _segment_name(chain.segment), chain.link, body) + b"\n" + body
@@ -325,7 +330,8 @@ class DirectoryWriter:
 
         Returns whether anything was dropped. If so, call `commit` and then `remove_unused`.
         """
-        chains, dropped_any = self.manifest.chains, False
+        chains = self.manifest.chains
+        dropped_any = False
         while chains and chains[0].bases:
             oldest, bases = chains[0], chains[0].bases
             later_base_times = [base.time_ms for chain in chains[1:] for base in chain.bases]
@@ -416,7 +422,8 @@ class DirectoryReader:
 
     def __init__(self, path: str, identity: Identity | None, trusted: Sequence[WriteKey]) -> None:
         """Load the manifest. If `trusted` is not empty, only data signed by one of its keys is accepted."""
-        self._path, self._identity = path, identity
+        self._path = path
+        self._identity = identity
         self.manifest, is_accepted = read_manifest(path, trusted)
         if not is_accepted:
             raise unauthenticated_error(path)
@@ -459,7 +466,8 @@ class DirectoryReader:
             description = "a base backup for its newest changes"
             candidates = [(c, base) for c in chains[-1:] for base in c.bases]
             if candidates:
-                revision, at_ms = chains[-1].revision, chains[-1].time_ms
+                revision = chains[-1].revision
+                at_ms = chains[-1].time_ms
         if not candidates:
             raise self._incomplete_error(description)
         selected_chain, base = candidates[-1]
@@ -545,7 +553,8 @@ class DirectoryReader:
 
         Returns whether all content was read. Without the private key, encrypted data is checked only by its hash.
         """
-        is_fully_read, done_bytes = True, 0
+        is_fully_read = True
+        done_bytes = 0
         for chain in self.manifest.chains:
             for base in chain.bases:
                 path = os.path.join(self._path, _base_name(base.segment))
@@ -562,7 +571,8 @@ class DirectoryReader:
                 done_bytes += len(body)
                 progress(done_bytes)
                 if self._identity is None and body.startswith(MAGIC):
-                    is_fully_read, revision = False, None
+                    is_fully_read = False
+                    revision = None
                     continue
                 step = self._decode_step(name, body, Step)
                 revisions = sorted({timed.commit.revision for timed in step.commits})
@@ -642,7 +652,8 @@ class DirectoryReader:
 
     def _frames(self, chain: Chain, base: Base) -> Iterator[tuple[str, bytes]]:
         """Yield the segment name and body of each frame from the start of a base to the end of its chain."""
-        link, name = base.link, ""
+        link = base.link
+        name = ""
         base_links = {other.segment: other.link for other in chain.bases}
         for segment in range(base.segment, chain.segment + 1):
             previous, name = name, _segment_name(segment)

@@ -37,7 +37,8 @@ class Identity:
             keys = []
         if not keys:
             raise _key_error(f"{path} contains no age private key (a line starting with AGE-SECRET-KEY-)")
-        self.path, self.keys = path, keys
+        self.path = path
+        self.keys = keys
         self.write_keys = [WriteKey.derive(str(key.to_public()), str(key)) for key in keys]
         self._requires_signatures = SIGNED_ONLY_LINE in lines
 
@@ -63,7 +64,8 @@ class Identity:
 
 def encrypter(recipients: Sequence[WriteKey]) -> Callable[[bytes], bytes]:
     """Return a function that encrypts one message. See `encrypting` for the arguments and errors."""
-    pyrage, keys = _import_pyrage(), _public_keys(recipients)
+    pyrage = _import_pyrage()
+    keys = _public_keys(recipients)
     return lambda message: pyrage.encrypt(message, keys)
 
 
@@ -84,7 +86,8 @@ def is_encrypted(file: BufferedReader) -> bool:
 @contextmanager
 def encrypting(file: BinaryIO, recipients: Sequence[WriteKey]) -> Iterator[BinaryIO]:
     """Yield a stream that encrypts to `file`. Raises `StartupError` if a recipient is not a valid age public key."""
-    pyrage, keys = _import_pyrage(), _public_keys(recipients)
+    pyrage = _import_pyrage()
+    keys = _public_keys(recipients)
     with _pipe_to_thread("wb", lambda source: pyrage.encrypt_io(source, file, keys)) as stream:
         yield stream
 
@@ -92,7 +95,8 @@ def encrypting(file: BinaryIO, recipients: Sequence[WriteKey]) -> Iterator[Binar
 @contextmanager
 def decrypting(file: BinaryIO, identity: Identity) -> Iterator[BinaryIO]:
     """Yield a stream of the plaintext of `file`. Raises `StartupError` if no key matches, or `OSError`."""
-    pyrage, keys = _import_pyrage(), identity.keys
+    pyrage = _import_pyrage()
+    keys = identity.keys
 
     def decrypt(target: BinaryIO) -> None:
         try:

@@ -75,8 +75,11 @@ class Follower:
     def __init__(
         self, client: FollowerClient, writer: DirectoryWriter, log: Log, *, keep_s: float, base_every_s: float
     ) -> None:
-        self._client, self._writer, self._log = client, writer, log
-        self._retention_ms, self._base_interval_ms = int(keep_s * 1000), int(base_every_s * 1000)
+        self._client = client
+        self._writer = writer
+        self._log = log
+        self._retention_ms = int(keep_s * 1000)
+        self._base_interval_ms = int(base_every_s * 1000)
         self._id = secrets.randbits(62)
         self._pending_base: _PendingBase | None = None
         self._is_cluster_verified = False
@@ -119,7 +122,8 @@ class Follower:
 
         Raises `Unavailable` in addition to the errors of `run`.
         """
-        writer, now = self._writer, asyncio.get_running_loop().time
+        writer = self._writer
+        now = asyncio.get_running_loop().time
         if not writer.is_trusted:
             await self._quarantine()
         if not self._is_cluster_verified:
@@ -134,7 +138,8 @@ class Follower:
             await self.cancel_base()
             page, requested_at_ms = await self._fetch_page(_METADATA_ONLY)
             writer.start_chain((page.revision, page.checksum), requested_at_ms, page.lag_ms)
-            self._needs_chain, self._retry_base_at = False, 0.0
+            self._needs_chain = False
+            self._retry_base_at = 0.0
         if self._pending_base is None and now() >= self._retry_base_at and self._is_base_due():
             self._start_base()
         try:
@@ -167,7 +172,8 @@ class Follower:
 
     async def _check_cluster(self) -> None:
         await self._fetch_page(_METADATA_ONLY)
-        status, manifest = await self._client.status(), self._writer.manifest
+        status = await self._client.status()
+        manifest = self._writer.manifest
         manifest.ancestors = manifest.ancestors or (status.cluster_id, *status.ancestors)
         self._check_id(status.cluster_id)
         self._is_cluster_verified = True
@@ -178,7 +184,8 @@ class Follower:
         subdirectory = await _run_in_thread(self._writer.quarantine)
         reason = f"the earlier backups are not signed with the current write keys, and were moved to {subdirectory}"
         self._log.error("starting a new base backup", why=reason)
-        self._writer.manifest.problem, self._needs_chain = reason, True
+        self._writer.manifest.problem = reason
+        self._needs_chain = True
 
     def _check_id(self, cluster_id: str) -> None:
         for expected_id in self._writer.manifest.ancestors[:1]:
@@ -216,7 +223,8 @@ class Follower:
             after=format_time(self._writer.chain.time_ms),
         )
         self._writer.manifest.problem = f"the backup has a gap: {reason}"
-        self._needs_chain, self._next_report_at = True, 0.0
+        self._needs_chain = True
+        self._next_report_at = 0.0
 
     # --- changes ------------------------------------------------------------------------------------------------------
 
@@ -226,7 +234,8 @@ class Follower:
             chain.revision + 1, chain.skip, chain.renewed_ms, 0, chain.fingerprint, chain.access_fingerprint
         )
         page, requested_at_ms = await self._fetch_page(request)
-        renewals, renewed_ms = list(page.renewals), page.log_time_ms
+        renewals = list(page.renewals)
+        renewed_ms = page.log_time_ms
         while page.more_renewals:  # terminates, because pages are read faster than leases can be renewed
             last = renewals[-1]
             page, requested_at_ms = await self._fetch_page(
@@ -236,9 +245,12 @@ class Follower:
         if page.clock_ms < chain.time_ms - _CLOCK_SKEW_MS_MAX:
             self._break_chain("the cluster's clock went backwards")
             return False
-        access, fingerprint, access_fingerprint = None, (page.revision, page.checksum), page.access_fingerprint
+        access = None
+        fingerprint = (page.revision, page.checksum)
+        access_fingerprint = page.access_fingerprint
         if page.access_digest != chain.access_digest:
-            keys, revoked = await self._client.access_list(), await self._client.certificates_revoked()
+            keys = await self._client.access_list()
+            revoked = await self._client.certificates_revoked()
             # Read the change times after the keys, so that a concurrently changed key looks too new, never too old.
             metadata, _ = await self._fetch_page(replace(_METADATA_ONLY, fingerprint=fingerprint))
             access = SavedAccess(keys, revoked, metadata.access_changes)
@@ -261,8 +273,10 @@ class Follower:
         if is_caught_up and page.lag_ms - chain.lag_ms > _CLOCK_SKEW_MS_MAX:
             chain.leaps += ((chain.time_ms, until_ms),)
         chain.revision, chain.skip = step.revision, page.next_skip
-        chain.time_ms, chain.renewed_ms = until_ms, renewed_ms
-        chain.fingerprint, chain.access_fingerprint = fingerprint, access_fingerprint
+        chain.time_ms = until_ms
+        chain.renewed_ms = renewed_ms
+        chain.fingerprint = fingerprint
+        chain.access_fingerprint = access_fingerprint
         if is_caught_up:
             chain.lag_ms = page.lag_ms
         if access is not None:
@@ -294,13 +308,15 @@ class Follower:
     # --- bases --------------------------------------------------------------------------------------------------------
 
     def _is_base_due(self) -> bool:
-        writer, chain = self._writer, self._writer.chain
+        writer = self._writer
+        chain = self._writer.chain
         if not chain.bases or writer.recipients != writer.manifest.recipients:
             return True
         return chain.time_ms - chain.bases[-1].time_ms >= self._base_interval_ms
 
     def _start_base(self) -> None:
-        writer, chain = self._writer, self._writer.chain
+        writer = self._writer
+        chain = self._writer.chain
         segment, name = writer.start_base()
         chain.renewed_ms, chain.access_digest = 0, b""  # include all leases and access keys in the next step
 
@@ -320,7 +336,8 @@ class Follower:
 
         Raises `Refused` (`history_diverged`) if they belong to different histories.
         """
-        writer, chain = self._writer, self._writer.chain
+        writer = self._writer
+        chain = self._writer.chain
         try:
             result, sha256 = pending_base.task.result()
         except (Refused, Unavailable) as error:
@@ -337,15 +354,19 @@ class Follower:
         chain.bases.append(
             Base(pending_base.segment, pending_base.link, result.revision, chain.time_ms, sha256, result.digest)
         )
-        writer.manifest.recipients, self._base_failure_count = writer.recipients, 0
-        self._pending_base, self._next_report_at, self._next_prune_at = None, 0.0, 0.0
+        writer.manifest.recipients = writer.recipients
+        self._base_failure_count = 0
+        self._pending_base = None
+        self._next_report_at = 0.0
+        self._next_prune_at = 0.0
         await self._commit()
         await _run_in_thread(writer.remove_unused)
         self._log.info("base backup complete", revision=result.revision, time=format_time(chain.time_ms))
 
     async def cancel_base(self) -> None:
         if self._pending_base is not None:
-            task, self._pending_base = self._pending_base.task, None
+            task = self._pending_base.task
+            self._pending_base = None
             task.cancel()
             await asyncio.gather(task, return_exceptions=True)
 

@@ -156,7 +156,8 @@ class BackupWriter:
 
     def _flush_records(self) -> None:
         self._write_chunk(Records(tuple(self._records)))
-        self._records, self._records_bytes = [], 0
+        self._records = []
+        self._records_bytes = 0
 
     def _write_chunk(self, chunk: Chunk) -> None:
         body = isal_zlib.compress(msgspec.msgpack.encode(chunk), _COMPRESSION_LEVEL)

@@ -123,7 +123,8 @@ class StateBuilder:
         time, or None if the backup lacks it. The cluster version is set to `OLDEST`, because members may be restored by
         different releases.
         """
-        index, start_revision = first_index(revision), revision + RESTORED_AHEAD
+        index = first_index(revision)
+        start_revision = revision + RESTORED_AHEAD
         epoch = Epoch(0, start_revision + 1, log_time_ms)
         position = Position(
             FORMAT,
@@ -155,4 +156,6 @@ class StateBuilder:
 
     def _write_batch(self) -> None:
         self._storage.write(self._batch)
-        self._batch, self._batch_count, self._batch_bytes = self._storage.batch(), 0, 0
+        self._batch = self._storage.batch()
+        self._batch_count = 0
+        self._batch_bytes = 0

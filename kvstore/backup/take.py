@@ -192,7 +192,9 @@ class _ForwardOnly:
 
 class _Tee:
     def __init__(self, file: BinaryIO, copy: Callable[[bytes], object]) -> None:
-        self._file, self._copy, self.flush = file, copy, file.flush
+        self._file = file
+        self._copy = copy
+        self.flush = file.flush
 
     def write(self, block: bytes) -> int:
         self._copy(block)

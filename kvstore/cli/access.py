@@ -371,7 +371,8 @@ def rescue(data_dir: str, output: str, connection: Connection) -> None:
     from kvstore.server.access.admin_keys import write_rescue_file
     from kvstore.system.env import SystemClock, SystemFiles
 
-    name, secret = f"rescue-{secrets.token_hex(3)}", new_secret()
+    name = f"rescue-{secrets.token_hex(3)}"
+    secret = new_secret()
     if not SystemFiles().exists(f"{data_dir}/META"):
         raise click.UsageError(f"{data_dir} is not a node's data directory")
     try:

@@ -42,7 +42,8 @@ from kvstore.system.files.private import check_private
 if TYPE_CHECKING:
     from kvstore.server.offline import RestoreResult
 
-EXIT_DIFFERS, EXIT_NOT_COMPARED = 1, 3
+EXIT_DIFFERS = 1
+EXIT_NOT_COMPARED = 3
 # Clock skew between machines that is tolerated without a warning.
 _CLOCK_SKEW_S_MAX = 60
 # The aliases are recognised so that --force does not replace a link in /dev with a regular file.
@@ -453,7 +454,8 @@ def restore(
         if is_directory:
             reader = DirectoryReader(file, keys, trusted)
             source = reader.replay(revision=revision, at_ms=at_ms, chain=chain or 0)
-            source.take_keys, source.ignore_later = taken_keys, ignored
+            source.take_keys = taken_keys
+            source.ignore_later = ignored
         else:
             source = stack.enter_context(open_plaintext(stack.enter_context(_open(file)), keys))
         restored = offline.restore(
@@ -598,7 +600,8 @@ def _replica_json(replica: ReplicaDigest) -> dict[str, Any]:
 
 
 def _replica_row(replica: ReplicaDigest) -> tuple[str, ...]:
-    member, error = replica.member, ""
+    member = replica.member
+    error = ""
     if replica.error is not None:
         error = f": {replica.error.message if replica.status == 'another node' else replica.error.code}"
     if replica.status == "same":

@@ -20,7 +20,8 @@ if TYPE_CHECKING:
     from kvstore.redis.importer.transfer import Server, Transfer
 
 # URLs that contain a password must be passed in these environment variables.
-_SOURCE_ENV, _TARGET_ENV = "REDIS_URL", "KVSTORE_REDIS_URL"
+_SOURCE_ENV = "REDIS_URL"
+_TARGET_ENV = "KVSTORE_REDIS_URL"
 _EXIT_INCOMPLETE = 1
 
 

@@ -132,7 +132,8 @@ _LEVELS: dict[str, tuple[int, Route]] = {
 # A write intent normally lets the second attempt commit. The rest cover transactions whose read set keeps changing.
 TRANSACTION_ATTEMPTS = 32
 # The minimum is about one commit's latency. The maximum spreads hundreds of writers over as many commits.
-TRANSACTION_BACKOFF_MIN_S, TRANSACTION_BACKOFF_MAX_S = 0.002, 0.250
+TRANSACTION_BACKOFF_MIN_S = 0.002
+TRANSACTION_BACKOFF_MAX_S = 0.250
 # A thousand small records take about 100 KiB. Pages of large records are truncated at the 1 MiB result limit.
 SCAN_PAGE_RECORDS = 1000
 _COMPACT_RETRY_DELAY_S = 0.1  # a continuous backup polls five times a second
@@ -1365,7 +1366,8 @@ class Client(Traceable):
         """
         call: Call
         if writes and on_late is not None:
-            body, noop = _encode(request), _encode(model.RunCommands(request.root, ()))
+            body = _encode(request)
+            noop = _encode(model.RunCommands(request.root, ()))
             limits.check_mutation(request, len(body))
             state = self._loop_state()
             deadline = state.loop.time() + self._timeout(timeout)

@@ -21,7 +21,8 @@ _OTHERS = b""
 async def count_sizes(
     read: Callable[[CountSizes], Awaitable[SizesPage]], prefix: bytes, records_max: int
 ) -> tuple[PrefixSize, ...]:
-    records, size_bytes = Counter[bytes](), Counter[bytes]()
+    records = Counter[bytes]()
+    size_bytes = Counter[bytes]()
     pending = deque([(_OTHERS, prefix)])  # (unfinished group, next key)
 
     def largest() -> list[bytes]:
@@ -48,7 +49,8 @@ async def count_sizes(
         pending.append((page.next_group or group, page.next_key))
         merge_others({*largest(), *(group for group, _ in pending)})
 
-    top_groups, unfinished = largest(), {group for group, _ in pending}
+    top_groups = largest()
+    unfinished = {group for group, _ in pending}
     merge_others(set(top_groups))
     return (
         *(

@@ -840,7 +840,8 @@ class SyncTypedQueue(Generic[T]):
         """
         check_callback("handler", handler)
         thread, queue = self._unwrap()
-        threads, worker_tasks = HandlerThreads(at_once), set[asyncio.Task[Any]]()
+        threads = HandlerThreads(at_once)
+        worker_tasks = set[asyncio.Task[Any]]()
 
         def handle(txn: Transaction, job: TypedJob[T]) -> None:
             check_callback_result("handler", handler(SyncTransaction(thread, txn), job))

@@ -165,7 +165,8 @@ class _Console:
             token = await self._sessions.sign_in(key, request.remote or "::")
         except KvError as error:
             return await self._show_sign_in(request, error)
-        prefix, cookie = f"/{token[:_PATH_TOKEN_LENGTH]}/", token[_PATH_TOKEN_LENGTH:]
+        prefix = f"/{token[:_PATH_TOKEN_LENGTH]}/"
+        cookie = token[_PATH_TOKEN_LENGTH:]
         response = _redirect(prefix)
         is_secure = request.headers["Origin"].startswith("https:")  # true behind a TLS-terminating proxy too
         response.set_cookie(_COOKIE_NAME, cookie, path=prefix, httponly=True, samesite="Strict", secure=is_secure)

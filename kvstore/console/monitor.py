@@ -168,7 +168,9 @@ class _Node:
         return None if self.probe.error else self.probe.response
 
     def view(self, leader: NodeStatus | None) -> NodeView:
-        member, status, last_status = self.member, self.status, self.probe.response
+        member = self.member
+        status = self.status
+        last_status = self.probe.response
         role = _ACTIVE_ROLES.get(status.role, "down") if status is not None else "down"
         if role == "leader" and status is not leader:  # superseded by a newer term, so this status is stale
             role = "down" if self.probe.is_in_flight else "follower"
@@ -226,7 +228,8 @@ class _Sampler:
             self._update_members(newest_status)
         statistics = self._writes_per_s(leader), self._write.take_latency_ms(), self._read.take_latency_ms()
         self._samples.append(Sample(time.time(), *statistics, name))
-        samples, latest = list(self._samples), self._latest_status
+        samples = list(self._samples)
+        latest = self._latest_status
         error = "" if statuses else self._any_node.error or "timeout"
         if any(node.probe.error == "unauthenticated" for node in self._nodes.values()):
             error = "unauthenticated"  # one rejection is enough, because a partitioned node may still accept the key
@@ -258,7 +261,8 @@ class _Sampler:
 
     def _update_members(self, status: NodeStatus) -> None:
         if self._latest_status is not None and self._latest_status.cluster_id != status.cluster_id:  # after a restore
-            self._nodes, self._last_revision = {}, None
+            self._nodes = {}
+            self._last_revision = None
         self._latest_status = status
         self._nodes = {m.name: self._nodes.get(m.name) or _Node(self._store, m) for m in status.members}
         for member in status.members:

@@ -101,8 +101,11 @@ async def _slow_requests_page(visit: Visit) -> Context:
 
 
 async def _keys_page(visit: Visit) -> Context:
-    prefix, after, is_reverse = visit.key("prefix"), visit.key("after"), "reverse" in visit.query
-    start, end = prefix, prefix_end(prefix)
+    prefix = visit.key("prefix")
+    after = visit.key("after")
+    is_reverse = "reverse" in visit.query
+    start = prefix
+    end = prefix_end(prefix)
     if after and not after.startswith(prefix):
         raise Refused("this page belongs to another prefix; go to the first page")
     if after:

@@ -427,7 +427,8 @@ def _check_part_count(request: Buffer) -> None:
     """Raise `Refused` if an encoded request has far too many parts, without decoding the parts themselves."""
     if len(request) > model.REQUEST_BYTES_MAX:
         raise request_too_large(len(request))
-    count, stack = 0, [(request, 1)]
+    count = 0
+    stack = [(request, 1)]
     try:
         while stack and count <= _PARTS_MAX:
             encoded, depth = stack.pop()
@@ -570,7 +571,9 @@ class FrameReader:
                 return
             data = bytes(self._buffer)
             self._buffer.clear()
-        offset, end, self._need_bytes = 0, len(data), 0
+        offset = 0
+        end = len(data)
+        self._need_bytes = 0
         try:
             while end - offset >= 4:
                 (size,) = _LENGTH.unpack_from(data, offset)

@@ -55,7 +55,8 @@ def combine(first: Add, second: Add) -> Add:
     high1 = INT64_MAX if first.max is None else first.max
     low2 = INT64_MIN if second.min is None else second.min
     high2 = INT64_MAX if second.max is None else second.max
-    low, high = max(low1 + second.delta, low2), min(high1 + second.delta, high2)
+    low = max(low1 + second.delta, low2)
+    high = min(high1 + second.delta, high2)
     if low > high:
         raise Refused(
             "the two additions to this key have incompatible min and max bounds", code="out_of_range", key=first.key

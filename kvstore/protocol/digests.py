@@ -65,7 +65,8 @@ class PagedHash:
 
     def _end_page(self) -> None:
         self.add_page(self._page.digest(), self._page_records)
-        self._page, self._page_records = RecordsHash(), 0
+        self._page = RecordsHash()
+        self._page_records = 0
 
 
 def access_digest(keys: Iterable[AccessKey], revoked: Mapping[str, int]) -> bytes:

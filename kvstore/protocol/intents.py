@@ -20,7 +20,9 @@ HOLD_MS_MAX = 2_000
 # The maximum timeout of a client call.
 WAIT_MS_MAX = 3_600_000
 # Limited because the leader compares each new intent with all others. A larger transaction declares only some keys.
-INTENT_KEYS_MAX, INTENT_RANGES_MAX, INTENT_BYTES_MAX = 256, 8, 64 * 1024
+INTENT_KEYS_MAX = 256
+INTENT_RANGES_MAX = 8
+INTENT_BYTES_MAX = 64 * 1024
 
 _Keys = Annotated[tuple[bytes, ...], Meta(max_length=INTENT_KEYS_MAX)]
 

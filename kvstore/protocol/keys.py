@@ -52,7 +52,9 @@ Key = bytes | str | tuple[KeyPart, ...]
 Value = bytes | str
 """A value: bytes, or a string, which is stored as UTF-8."""
 
-_BYTES_TAG, _TEXT_TAG, _INTEGER_TAG = b"\xf9", b"\xfa", b"\xfb"
+_BYTES_TAG = b"\xf9"
+_TEXT_TAG = b"\xfa"
+_INTEGER_TAG = b"\xfb"
 _UUID_TAG = _TEXT_TAG + b"\xff"
 _LENGTH_BIAS = 0x80
 _END_OF_PART, _SEPARATOR = re.compile(b"\0"), re.compile(b"[/:]")

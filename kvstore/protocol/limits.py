@@ -307,20 +307,24 @@ def _check_txn(txn: Txn, path: tuple[int, ...], depth: int) -> int:
     for branch in (txn.success, txn.failure):
         for position, part in enumerate(branch):
             if type(part) is Add:
-                key, maximum = part.key, INT64_MAX if part.max is None else part.max
+                key = part.key
+                maximum = INT64_MAX if part.max is None else part.max
                 is_simple = 0 <= (part.min or 0) <= maximum <= INT64_MAX and INT64_MIN <= part.delta <= INT64_MAX
             elif type(part) is Put:
                 key, is_simple = part.key, not part.lease and len(part.value) <= model.VALUE_BYTES_MAX
             elif type(part) is Range:
-                key, is_simple = part.start, part.end is None and part.limit >= 0 and part.revision >= 0
+                key = part.start
+                is_simple = part.end is None and part.limit >= 0 and part.revision >= 0
             elif type(part) is Delete:
-                key, is_simple = part.start, part.end is None
+                key = part.start
+                is_simple = part.end is None
             elif type(part) is Txn:
                 count += _check_txn(part, (*path, position), depth + 1)
                 _check_count(count, path)
                 continue
             else:
-                key, is_simple = b"", False
+                key = b""
+                is_simple = False
             if not (is_simple and 0 < len(key) <= KEY_BYTES_MAX):
                 _check_operation(part, (*path, position))
     return count

@@ -50,7 +50,8 @@ LEASE_ID_MAX = 2**63 - 1
 LEASES_PER_PAGE_MAX = 10_000
 # The flow control window of a watch: how many bytes of events a node may send before the client consumes them. The
 # maximum bounds the client memory used by an abandoned watch.
-WATCH_WINDOW_BYTES_MIN, WATCH_WINDOW_BYTES_MAX = 64 * 1024, 16 * 1024 * 1024
+WATCH_WINDOW_BYTES_MIN = 64 * 1024
+WATCH_WINDOW_BYTES_MAX = 16 * 1024 * 1024
 # How much one request may scan across all its ranges and compares (`state/budget.py`). This takes about 0.1 s, at 1 us
 # per record and 1 to 2 ms per MiB read from disk. The results of `apply` depend on these limits and the following ones,
 # so changing them requires a new cluster version.

@@ -58,7 +58,8 @@ class Clocks:
 
     def start_round(self, now: float, wall_ms: int) -> int:
         """Start a round and return its id: the monotonic time in microseconds, so that restarts do not reuse ids."""
-        round_id, own_offset = int(now * 1e6), wall_ms - now * 1000
+        round_id = int(now * 1e6)
+        own_offset = wall_ms - now * 1000
         self._rounds.setdefault(round_id, {self._name: (own_offset, own_offset)})
         if len(self._rounds) > _ROUNDS_MAX:
             del self._rounds[next(iter(self._rounds))]
@@ -68,8 +69,10 @@ class Clocks:
         readings = self._rounds.get(round_id)
         if readings is None or peer in readings:
             return
-        at_ms, own_offset = round_id / 1000, readings[self._name][0]
-        low, high = wall_ms - now * 1000, wall_ms - at_ms
+        at_ms = round_id / 1000
+        own_offset = readings[self._name][0]
+        low = wall_ms - now * 1000
+        high = wall_ms - at_ms
         is_equal = high - low <= _ROUND_TRIP_MAX_MS and low - TOLERANCE_MS <= own_offset <= high + TOLERANCE_MS
         readings[peer] = (own_offset, own_offset) if is_equal else (low, high)
         votes = [reading for name, reading in readings.items() if name in self.voters]
@@ -95,11 +98,13 @@ class Clocks:
         """
         if len(self.voters) == 1 and self._name in self.voters:
             return Bounds(wall_ms, wall_ms)
-        estimate, now_ms = self._estimate, now * 1000
+        estimate = self._estimate
+        now_ms = now * 1000
         if estimate is None or now_ms - estimate.at_ms > _ESTIMATE_TTL_MS:
             return None
         drift_ms = (now_ms - estimate.at_ms) * DRIFT_RATE_MAX
-        low_ms, high_ms = now_ms + estimate.low - drift_ms, now_ms + estimate.high + drift_ms
+        low_ms = now_ms + estimate.low - drift_ms
+        high_ms = now_ms + estimate.high + drift_ms
         if high_ms - TOLERANCE_MS <= wall_ms <= low_ms + TOLERANCE_MS:
             return Bounds(wall_ms, wall_ms)
         if wall_ms > now_ms + estimate.own + drift_ms + TOLERANCE_MS:

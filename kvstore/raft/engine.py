@@ -62,7 +62,9 @@ APPEND_BYTES_MAX = 2 * 1024 * 1024
 # much staleness to a replica's local reads, or twice as much if its appends are deferred.
 NOTICE_DELAY_S = 0.005
 
-_FOLLOWER, _CANDIDATE, _LEADER = 0, 1, 2
+_FOLLOWER = 0
+_CANDIDATE = 1
+_LEADER = 2
 
 
 class PickleDisabled(Exception):
@@ -286,7 +288,8 @@ class Engine:
         last_index = self.wal.last_index
         self._deferred_peers = self._deferrable_peers() if last_index != self._sent_index else set()
         if last_index != self._sent_index:
-            self._sent_index, self._fastest_voters = last_index, []
+            self._sent_index = last_index
+            self._fastest_voters = []
         connected -= self._deferred_peers
         self._send_to_connected()
         if self._deferred_peers:
@@ -297,8 +300,10 @@ class Engine:
 
     def _deferrable_peers(self) -> set[Node]:
         """Return the peers that can receive the new entry later, which excludes any that are catching up."""
-        core, now = self._core, self._clock.monotonic()
-        connected, next_indexes = core._SyncObj__connectedNodes, core._SyncObj__raftNextIndex
+        core = self._core
+        now = self._clock.monotonic()
+        connected = core._SyncObj__connectedNodes
+        next_indexes = core._SyncObj__raftNextIndex
         acks_needed = (len(core._SyncObj__otherNodes) + 1) // 2
         fastest = self._fastest_voters[:acks_needed]
         if now >= self._next_broadcast_at or not 0 < len(fastest) == acks_needed or not connected.issuperset(fastest):
@@ -392,9 +397,12 @@ class Engine:
         An acknowledgement never lowers the next index. pysyncobj allows that, and so keeps resending entries that are
         in flight (fault 2). Pass `is_fresh=False` for a replayed acknowledgement, which does not prove liveness.
         """
-        core, node = self._core, self._node(peer)
-        next_indexes, response_times = core._SyncObj__raftNextIndex, core._SyncObj__lastResponseTime
-        old_next_index, last_response_at = next_indexes.get(node, 0), response_times.get(node)
+        core = self._core
+        node = self._node(peer)
+        next_indexes = core._SyncObj__raftNextIndex
+        response_times = core._SyncObj__lastResponseTime
+        old_next_index = next_indexes.get(node, 0)
+        last_response_at = response_times.get(node)
         message = {"type": "next_node_idx", "next_node_idx": next_index, "reset": not success, "success": success}
         core._SyncObj__onMessageReceived(node, message)
         if not is_fresh and last_response_at is not None:

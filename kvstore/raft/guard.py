@@ -190,7 +190,8 @@ class Guard:
     # --- log replication, as a follower -------------------------------------------------------------------------------
 
     def _append_entries(self, peer: str, request: AppendEntries, now: float) -> list[Action]:
-        engine, log = self.engine, self.log
+        engine = self.engine
+        log = self.log
         if request.term < engine.term:
             return [Send(peer, TermNotice(engine.term))]
         if not _is_well_formed(request):
@@ -200,7 +201,8 @@ class Guard:
         self.lag.on_append(request.commit_index, self.last_applied[1], self.elections.heard_at)
         self.elections.on_leader_contact(now)
         commit = engine.commit_index
-        prev_index, entries = request.prev_index, request.entries
+        prev_index = request.prev_index
+        entries = request.entries
         end = prev_index + len(entries)
         if prev_index < commit:
             # Our committed entries, even compacted ones, match the log of every later leader.
@@ -359,7 +361,8 @@ class Guard:
 
     def tick(self, now: float) -> list[Action]:
         """Start a pre-vote if the election timeout has expired."""
-        engine, elections = self.engine, self.elections
+        engine = self.engine
+        elections = self.elections
         if engine.is_leader:
             return []
         if not self.members.is_voter(self.name):
@@ -385,7 +388,8 @@ class Guard:
         return [Send(voter, request) for voter in sorted(self.members.voters) if voter != self.name]
 
     def _pre_vote(self, peer: str, request: PreVote, now: float) -> list[Action]:
-        engine, log = self.engine, self.log
+        engine = self.engine
+        log = self.log
         up_to_date = (request.last_log_term, request.last_log_index) >= (log.last_term, log.last_index)
         # An unknown peer was either removed, or added after the end of our log. We can only be sure that it was removed
         # if we have applied at least as far as its log reaches.

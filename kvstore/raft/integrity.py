@@ -23,7 +23,8 @@ from kvstore.system.env import Environment, Log
 from kvstore.system.shortage import exhausted_resource, is_io_error
 
 # The backoff after an I/O error. Each attempt flushes the state, and may read all of it.
-BACKOFF_MIN_S, BACKOFF_MAX_S = 1.0, 300.0
+BACKOFF_MIN_S = 1.0
+BACKOFF_MAX_S = 300.0
 _ADVICE = (
     "The state is repaired automatically from a healthy voter: start one, or promote a healthy learner. Until then, "
     "disk usage grows, and the node may not survive a restart. If no node is healthy, try `kvstore backup` now. Then "
@@ -44,14 +45,14 @@ class IntegrityChecker:
         log: Log,
     ) -> None:
         """Load the identity files, so that they can be restored later. Raises OSError."""
-        self._env, self._data_dir, self._log = env, data_dir, log
-        self._wal, self._machine, self._flusher, self._snapshots, self._state_directory = (
-            wal,
-            machine,
-            flusher,
-            snapshots,
-            state_directory,
-        )
+        self._env = env
+        self._data_dir = data_dir
+        self._log = log
+        self._wal = wal
+        self._machine = machine
+        self._flusher = flusher
+        self._snapshots = snapshots
+        self._state_directory = state_directory
         paths = filter(env.files.exists, (f"{data_dir}/META", f"{data_dir}/KEY"))
         self._identity_files = {path: env.files.read(path) for path in paths}
         self.needs_replacement = self._is_running = False
@@ -76,7 +77,8 @@ class IntegrityChecker:
 
     def _verify(self) -> None:
         self._is_running = True
-        verify_log, was_suspect = self._wal.start_verification(), bool(self._machine.damage)
+        verify_log = self._wal.start_verification()
+        was_suspect = bool(self._machine.damage)
 
         def work(scratch_path: str, is_cancelled: Callable[[], bool]) -> tuple[str, str]:
             log_damage = verify_log(is_cancelled)

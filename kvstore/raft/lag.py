@@ -23,9 +23,11 @@ class LagTracker:
 
     def on_append(self, commit: int, applied: int, last_contact_at: float) -> None:
         """Record the leader's commit index. `last_contact_at` is when the previous message from a leader arrived."""
-        self._commit, self.awaits_snapshot = commit, False
+        self._commit = commit
+        self.awaits_snapshot = False
         if applied >= self._goal:
-            self._goal, self._goal_since = commit, last_contact_at
+            self._goal = commit
+            self._goal_since = last_contact_at
 
     def describe(self, commit: int, applied: int, now: float) -> str:
         """Describe the lag, or return "" if up to date. `commit` and `applied` are this node's own indexes."""

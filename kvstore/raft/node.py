@@ -131,8 +131,10 @@ class RaftNode:
         self.config = config
         self._env = env
         self._data_dir = data_dir
-        self._open_machine, self._open_read_only = open_machine, open_read_only or open_machine
-        self._log, self._limited_log = log, RateLimitedLog(log, env.clock)
+        self._open_machine = open_machine
+        self._open_read_only = open_read_only or open_machine
+        self._log = log
+        self._limited_log = RateLimitedLog(log, env.clock)
         self.on_leadership: Callable[[bool], None] = lambda _is_leader: None
         self.on_applied: Callable[[], None] = lambda: None
         self.on_entry: Callable[[float, float], None] = lambda _seconds, _now: None
@@ -209,7 +211,9 @@ class RaftNode:
             proofs.check_key(self._env.files, f"{self._data_dir}/KEY", credential)
 
     def _open(self, on_error: ExitStack) -> None:
-        env, files, config = self._env, self._env.files, self.config
+        env = self._env
+        files = self._env.files
+        config = self.config
         files.make_dirs(f"{self._data_dir}/wal")
         if config.listen_address:
             self._key = proofs.NodeKey.open(files, env.rng, f"{self._data_dir}/KEY")
@@ -256,7 +260,8 @@ class RaftNode:
 
     def _build_engine(self) -> None:
         """Create the components that depend on the log and the state, at startup or after a snapshot install."""
-        config, env = self.config, self._env
+        config = self.config
+        env = self._env
         self._engine = engine = Engine(
             config.name,
             self._wal,
@@ -269,18 +274,21 @@ class RaftNode:
         )
         self._guard = Guard(config.name, engine, self._wal, self._elections)
         self._guard.last_applied = (self.machine.applied_term, self.machine.applied_index)
-        heartbeat_s, timeout_s = config.heartbeat_ms / 1000, config.election_max_ms / 1000
+        heartbeat_s = config.heartbeat_ms / 1000
+        timeout_s = config.election_max_ms / 1000
         self._reads = ReadIndex(config.name, engine, env.rng, self._send_now, heartbeat_s, timeout_s)
         self._reads.on_applied(self.machine.applied_index)
         self._changes = MembershipChanges(
             config.name, self, self._wal, self._send_now, self._log, timeout_s, self._certify
         )
-        send, wake = self._send_now, self._wake
+        send = self._send_now
+        wake = self._wake
         self._replicas = Replicas(
             engine, env, self._transport, self._snapshots, send, wake, self._log, heartbeat_s=heartbeat_s
         )
         self.health.on_state_loaded()
-        self._last_term, self._is_leading = engine.term, False
+        self._last_term = engine.term
+        self._is_leading = False
         self._are_members_stale = True
         self._flusher.is_requested |= self.machine.members != self._saved_members.applied.members
 
@@ -379,7 +387,8 @@ class RaftNode:
         return self._snapshots.statistics() | {"snapshots_installed_total": self._installed_count}
 
     def status(self) -> RaftStatus:
-        engine, wal = self._engine, self._wal
+        engine = self._engine
+        wal = self._wal
         return RaftStatus(
             role=self._role(),
             leader=self.leader,
@@ -690,8 +699,11 @@ class RaftNode:
 
     def _apply(self, now: float) -> None:
         """Apply committed entries in order, for about `APPLY_SLICE_S` at most, and respond to their proposers."""
-        machine, wal, slices = self.machine, self._wal, self._apply_slices
-        applied, limit = machine.applied_index, self.committed
+        machine = self.machine
+        wal = self._wal
+        slices = self._apply_slices
+        applied = machine.applied_index
+        limit = self.committed
         if applied >= limit:
             return
         expects_more = not self._is_leading and limit < wal.last_index
@@ -803,7 +815,8 @@ class RaftNode:
         self._are_members_stale = True
 
     def _refresh_members(self) -> None:
-        self._are_members_stale, self._are_identities_stale = False, True
+        self._are_members_stale = False
+        self._are_identities_stale = True
         self._members = self._reads.members = self._changes.members = members = self._refresh_roster()
         self._guard.set_members(members)
         self.clocks.set_members(members)
@@ -964,7 +977,8 @@ class RaftNode:
         if self._failure is not None:
             return
         self._log.error("raft stopped after a failure", code=failure.code, reason=failure.message)
-        was_leader, self._failure = self._engine.is_leader, failure
+        was_leader = self._engine.is_leader
+        self._failure = failure
         self._proposals.fail_all(failure.message)
         self._reads.fail_all()
         self._changes.leadership_lost()
@@ -978,7 +992,8 @@ class RaftNode:
 def open_log(env: Environment, directory: str, machine: StateMachine, log: Log) -> Wal:
     """Open or create the log in `directory`. Raises `StartupError` or OSError after cleaning up."""
     node_id = f"{env.rng.getrandbits(64):016x}"
-    in_thread, applied = background_remover(env, log), machine.applied_index
+    in_thread = background_remover(env, log)
+    applied = machine.applied_index
     wal = Wal.open(env.files, directory, node_id=node_id, log=log.warning, in_thread=in_thread, applied_index=applied)
     try:
         reconcile(wal, machine, log)

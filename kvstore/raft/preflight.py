@@ -26,7 +26,8 @@ def open_checked(files: Files, data_dir: str, open_read_only: Callable[[str], M]
     The state is None if it has not been created yet, which is valid while the log starts at the first entry.
     """
     states = StateDirectory(files, f"{data_dir}/state")
-    path, machine = states.peek(), None
+    path = states.peek()
+    machine = None
     with ExitStack() as stack:
         try:
             machine = stack.enter_context(closing(open_read_only(path)))

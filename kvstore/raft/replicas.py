@@ -129,7 +129,8 @@ class Replicas:
 
         Dropping the entries that follow a peer's snapshot would force it to fetch another snapshot.
         """
-        now, lowest = self._env.clock.monotonic(), flushed_index
+        now = self._env.clock.monotonic()
+        lowest = flushed_index
         for peer, catch_up in list(self._catching_up.items()):
             if self._transport.connected(peer):
                 catch_up.connected_at = now

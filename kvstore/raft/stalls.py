@@ -25,17 +25,20 @@ from kvstore.raft.log.sync import VERY_SLOW_SYNC_S
 SYNC_STALL_S = 1.0
 # A leader whose syncs exceed `VERY_SLOW_SYNC_S` steps down only after a voter has been much faster for at least
 # `SLOW_PERIOD_MIN_S`. Each sync contributes at most `SAMPLE_MAX_S` to that period, so it takes several.
-SLOW_PERIOD_MIN_S, SAMPLE_MAX_S = 3.0, 0.4
+SLOW_PERIOD_MIN_S = 3.0
+SAMPLE_MAX_S = 0.4
 # A disk counts as slow for this long without new evidence. The alert fires after one minute.
 SLOW_DISK_TTL_S = 300.0
 # How many times slower than a peer the leader may be. An entry that arrives during a sync waits for two syncs, and a
 # further factor of two allows for variation between equally slow disks.
 SLOWDOWN_MAX = 4
 # Flushing the state normally takes about a second, and several syncs. Writes continue meanwhile, so there is no hurry.
-FLUSH_STALL_S, SYNCS_PER_FLUSH = 10.0, 8
+FLUSH_STALL_S = 10.0
+SYNCS_PER_FLUSH = 8
 # A node leaves consensus if a sync hangs for this long while the others continue without it, which bounds its unsynced
 # entries. A cluster that is waiting for this node has at most a quarter as many in flight.
-SYNC_HANG_S, UNSYNCED_ENTRIES_MAX = 10.0, 16
+SYNC_HANG_S = 10.0
+UNSYNCED_ENTRIES_MAX = 16
 # A follower that is restarting acknowledges entries again within this time.
 FOLLOWER_STALL_S = 5.0
 
@@ -70,17 +73,22 @@ class StallDetector:
         Return the leader's sync delay as a multiple of the acceptable delay, and the name of a voter that is
         persistently much faster than the leader's typical `sync_s`, or "".
         """
-        unsynced, delay, faster_peer = self._unsynced, 0.0, ""
+        unsynced = self._unsynced
+        delay = 0.0
+        faster_peer = ""
         if sync_s <= VERY_SLOW_SYNC_S:
             self._faster_for_s.clear()
         elif unsynced and unsynced[0].index <= durable_index:
-            step_s, self._compared_at = min(SAMPLE_MAX_S, now - self._compared_at), now
+            step_s = min(SAMPLE_MAX_S, now - self._compared_at)
+            self._compared_at = now
             for peer in sorted(match_indexes):
                 limit_s = max(VERY_SLOW_SYNC_S, SLOWDOWN_MAX * unsynced[0].peer_s.get(peer, math.inf))
                 previous_s = self._faster_for_s.get(peer, 0.0)
                 self._faster_for_s[peer] = previous_s + step_s if sync_s > limit_s else previous_s / 2
                 if self._faster_for_s[peer] > self._required_s:
-                    faster_peer, self._slow_at, self._acceptable_s = peer, now, limit_s
+                    faster_peer = peer
+                    self._slow_at = now
+                    self._acceptable_s = limit_s
                     self._required_s *= 2
         while unsynced and unsynced[0].index <= durable_index:
             unsynced.popleft()
@@ -98,7 +106,8 @@ class StallDetector:
     def update_alarm(self, now: float, sync_s: float, synced_at: float) -> bool:
         """Return whether a disk that was too slow for a leader is still slow. Each slow sync extends the alarm."""
         if now - self._slow_at > SLOW_DISK_TTL_S:
-            self._acceptable_s, self._required_s = math.inf, SLOW_PERIOD_MIN_S
+            self._acceptable_s = math.inf
+            self._required_s = SLOW_PERIOD_MIN_S
         if is_slow := sync_s > self._acceptable_s:
             self._slow_at = max(self._slow_at, synced_at)
         return is_slow

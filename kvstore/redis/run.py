@@ -62,7 +62,8 @@ def find_public_command(args: Args) -> Command:
 
 def run_one(shared: SharedState, args: Args) -> Reply:
     """Run a command on the selected database and return its reply. A `CommandError` is returned, not raised."""
-    database, work = shared.selected, shared.view.work
+    database = shared.selected
+    work = shared.view.work
     try:
         command, count = COMMANDS.get(args[0]) or COMMANDS.get(args[0].upper()), len(args)
         # Fast path for the common case, which inlines the checks of the other branch.

@@ -166,7 +166,8 @@ class ServerNode:
         self._log = RecentEvents(log, env.clock)
         self._slow_requests = SlowRequests(env.clock, lambda: self.machine.access)
         self.time = TimeShares(env.clock.monotonic, env.scheduler.call_later)
-        self._open_raft, self._open_storage = open_raft, open_storage
+        self._open_raft = open_raft
+        self._open_storage = open_storage
         self._running = False  # whether requests are accepted
         self._started = self._stopped = False
         self._directory: DataDirectory
@@ -260,7 +261,8 @@ class ServerNode:
 
     async def _start_raft(self) -> RaftNode:
         """Start Raft, repairing the state first if it is damaged. Raises OSError or `StartupError`."""
-        env, data_dir = self._env, self.options.data_dir
+        env = self._env
+        data_dir = self.options.data_dir
         raft = self._open_raft(self.options, env, data_dir, self._log)
         damage, self._damage = self._damage, None
         if damage is not None and damage.replacement:
@@ -311,9 +313,12 @@ class ServerNode:
                 f"{options.data_dir} is new and does not belong to a cluster yet: pass --peers and --cluster-token to "
                 "start a cluster, or use `kvstore join` to join one"
             )
-        founding_id, members, ancestors = options.founding_id, options.members, options.ancestors
+        founding_id = options.founding_id
+        members = options.members
+        ancestors = options.ancestors
         if restored is not None:
-            founding_id, ancestors = restored.cluster_id.removeprefix(NOT_BOOTSTRAPPED), restored.ancestors
+            founding_id = restored.cluster_id.removeprefix(NOT_BOOTSTRAPPED)
+            ancestors = restored.ancestors
             configured = {member.name: member for member in options.members}
             members = tuple(configured.get(member.name, member) for member in restored.first_members)
         # Existing data is safe if all members restored the same backup, or if no other member could overwrite it.
@@ -437,8 +442,10 @@ class ServerNode:
 
     def status(self, *, digest: bool = False) -> model.NodeStatus:
         """Return the node's status. With `digest`, this hashes the whole state and may yield to the event loop."""
-        raft, machine = self._raft, self.machine
-        status, now_ms = raft.status(), self._env.clock.wall_ms()
+        raft = self._raft
+        machine = self.machine
+        status = raft.status()
+        now_ms = self._env.clock.wall_ms()
         return model.NodeStatus(
             name=self.options.name,
             cluster_id=self.options.cluster_id,
@@ -511,7 +518,8 @@ class ServerNode:
             respond()
 
     def _write(self, frame: codec.Write, reply: Reply, connection: ClientConnection | None) -> None:
-        raft, credential_id = self._raft, NOBODY if connection is None else connection.credential_id
+        raft = self._raft
+        credential_id = NOBODY if connection is None else connection.credential_id
         if not raft.is_leader:
             reply(self._failure(frame.id, not_leader_error(raft)))
             return
@@ -537,7 +545,8 @@ class ServerNode:
             reply(self._failure(frame.id, error if isinstance(error, Unavailable) else read_error(error)))
             return
         if type(mutation) is not model.Put and self._read_only.only_reads(mutation, credential_id):
-            share_owner, cpu_account = self.share_owner(connection), self.cpu_account(connection)
+            share_owner = self.share_owner(connection)
+            cpu_account = self.cpu_account(connection)
             read = PendingRead(frame.id, cast(model.Read, mutation), reply, connection, share_owner, cpu_account)
             self._read_only.serve(frame, credential_id, read)
             return
@@ -622,7 +631,8 @@ class ServerNode:
             self._watches.cancel(frame, connection)
 
     def _handle_hello(self, hello: codec.Hello, reply: Reply, connection: ClientConnection | None) -> None:
-        cluster_id, tls = self.options.cluster_id, self._env.tls
+        cluster_id = self.options.cluster_id
+        tls = self._env.tls
 
         def respond(error: KvError | None) -> None:
             if error is not None:
@@ -713,7 +723,9 @@ class ServerNode:
 
     def _report(self, credential_id: int) -> model.NodeReport:
         """Build the report for an authenticated client. Only admins see events, which reveal addresses and keys."""
-        machine, now_ms, state = self.machine, self._env.clock.wall_ms(), self.state()
+        machine = self.machine
+        now_ms = self._env.clock.wall_ms()
+        state = self.state()
         permissions = machine.access.rights(credential_id)
         assert permissions is not None, "the read should already have been rejected"
         values = self.statistics() | {"watches": self._watches.count}
@@ -753,7 +765,8 @@ class ServerNode:
 
     def time_by_key(self) -> dict[str, tuple[float, float]]:
         """Return the seconds used and the seconds spent waiting, by access key name."""
-        balances, times = self.time.balances, {}
+        balances = self.time.balances
+        times = {}
         for name, key in self._access.by_name.items():
             if key_balances := [
                 balances[number] for number in (key.number, keep_alive_account(key.number)) if number in balances
@@ -814,7 +827,8 @@ class ServerNode:
                 self.time.charge_entry(cpu_account, seconds * (to_us - from_us) / charged_work[-1][1], now)
 
     def _on_applied(self) -> None:
-        machine, raft = self.machine, self._raft
+        machine = self.machine
+        raft = self._raft
         if machine.log_time_ms:
             self._log_clock.observe(machine.log_time_ms, machine.stamped_index)
         elif raft.is_leader and machine.applied_term == raft.term:
@@ -829,7 +843,8 @@ class ServerNode:
 
     def _access_changed(self, access: Access) -> None:
         """Close the connections and watches of clients that have lost their access."""
-        changed_keys, self._access = access.changed_since(self._access), access
+        changed_keys = access.changed_since(self._access)
+        self._access = access
         self._apply_revocations()
         if not changed_keys:
             return  # no access key has changed
@@ -899,7 +914,8 @@ class ServerNode:
                 )
 
     def _assemble(self) -> None:
-        env, raft = self._env, self._raft
+        env = self._env
+        raft = self._raft
         self._log_clock = LogClock(env.clock, self.machine.log_time_ms, self.machine.stamped_index)
         self._command_clock = self.machine.extension.clock(env.clock.monotonic, raft.clocks.real_time)
         self._command_clock.observe(self.machine.command_time)

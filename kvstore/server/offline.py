@@ -90,7 +90,8 @@ def restore(
             with closing(open_storage(StateDirectory(files, f"{data_dir}/state").current())) as storage:
                 # RocksDB syncs the files in its directory, but not the directory's own entry.
                 files.sync_dir(f"{data_dir}/state")
-                builder, configuration = StateBuilder(storage), Configuration.of(members).encode()
+                builder = StateBuilder(storage)
+                configuration = Configuration.of(members).encode()
                 if isinstance(file, Replay):
                     restored = _load_replay(builder, file, configuration, progress)
                 else:
@@ -110,7 +111,8 @@ def _check_empty(files: Files, data_dir: str) -> None:
     entries = [entry for entry in files.list_dir(data_dir) if entry not in ("LOCK", "lost+found")]
     if set(entries) <= {"META.tmp"}:  # a leftover that will be overwritten
         return
-    meta, listing = _try_read_meta(files, data_dir), " and ".join(entries)
+    meta = _try_read_meta(files, data_dir)
+    listing = " and ".join(entries)
     if meta is None or not set(entries) <= {"KEY", "META", "META.tmp", "state", "wal"}:
         problem = f"is not empty ({', '.join(entries[:4])}): restore into a new directory"
     elif meta.cluster_id == UNFINISHED_RESTORE_ID:
@@ -172,7 +174,8 @@ def _load_replay(
             if processed_count % 1000 < len(part.records) + len(part.deleted):
                 progress(processed_count)
     hasher, renewals = builder.attach_leases()
-    leases, access = replay.leases(renewals), replay.access(lambda steps: progress(processed_count + steps))
+    leases = replay.leases(renewals)
+    access = replay.access(lambda steps: progress(processed_count + steps))
     keys = access.keys(replay.log_time_ms)
     builder.add_leases(leases, replay.log_time_ms)
     if keys:

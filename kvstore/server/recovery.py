@@ -22,7 +22,8 @@ from kvstore.system.timing.countdown import Countdown
 
 # Probing is cheap, but recovery costs a log replay and possibly an election, so the interval doubles whenever the node
 # fails again soon after recovering.
-PROBE_INTERVAL_MIN_S, PROBE_INTERVAL_MAX_S = 1.0, 4.0
+PROBE_INTERVAL_MIN_S = 1.0
+PROBE_INTERVAL_MAX_S = 4.0
 BACKOFF_RESET_S = 60.0
 # Errors worth retrying: another program may have taken the port in the meantime, name resolution may fail briefly, or
 # file descriptors may have run out again.
@@ -45,7 +46,8 @@ class Recovery:
         on_failure: Callable[[KvError], None],
     ) -> None:
         self._env = env
-        self._log, self._limited_log = log, RateLimitedLog(log, env.clock)
+        self._log = log
+        self._limited_log = RateLimitedLog(log, env.clock)
         self._probe = probe
         self._reopen = reopen
         self._on_failure = on_failure

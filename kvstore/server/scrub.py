@@ -16,7 +16,8 @@ from kvstore.system.env import Environment, Log
 from kvstore.system.timing.countdown import Countdown
 
 # A page takes about 2 ms, so a scrub uses a tenth of a core and hashes 25,000 records a second.
-PAGE_RECORDS, PAGE_INTERVAL_S = 500, 0.02
+PAGE_RECORDS = 500
+PAGE_INTERVAL_S = 0.02
 _POLL_INTERVAL_S = 1.0
 # Nodes may share storage, so each starts verifying at a random time within this fraction of the interval.
 _STAGGER_FRACTION = 0.01
@@ -24,7 +25,10 @@ _STAGGER_FRACTION = 0.01
 
 class Scrub:
     def __init__(self, env: Environment, raft: RaftNode, machine: Machine, log: Log) -> None:
-        self._env, self._raft, self._machine, self._log = env, raft, machine, log
+        self._env = env
+        self._raft = raft
+        self._machine = machine
+        self._log = log
         self._countdown = Countdown(env.scheduler.call_later)
 
     def start(self) -> None:
@@ -34,7 +38,8 @@ class Scrub:
         self._countdown.stop()
 
     def _hash_page(self, hasher: PagedHash) -> None:
-        scan, has_more = self._machine.scrub, None
+        scan = self._machine.scrub
+        has_more = None
         if scan is not None and scan.records.is_open:  # installing a snapshot closes the scan
             try:
                 records, has_more = scan.records.page(PAGE_RECORDS)

@@ -39,7 +39,8 @@ def upgrade(files: Files, open_storage: OpenStorage, directory: DataDirectory, m
     """
     if meta.format == DATA_FORMAT:
         return
-    state_path, log_path = StateDirectory(files, f"{directory.path}/state").existing_path(), f"{directory.path}/wal"
+    state_path = StateDirectory(files, f"{directory.path}/state").existing_path()
+    log_path = f"{directory.path}/wal"
     index, term = _read_applied_position(open_storage, state_path) if state_path else (0, 0)
     log = Wal.open(files, log_path, node_id="", read_only=True)
     log.check_no_gap(index)

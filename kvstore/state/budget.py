@@ -99,11 +99,13 @@ class Budget:
         self.work = Work()
         self.written_bytes = 0
         """Bytes written by the entry's commands. Even a short command can write a large record."""
-        self._is_started, self._limit_records = False, True
+        self._is_started = False
+        self._limit_records = True
         self._scanned, self._ahead, self._replaced = _Counter(), _Counter(), _Counter()
 
     def next_request(self) -> None:
-        self._is_started, self._limit_records = False, True
+        self._is_started = False
+        self._limit_records = True
         done_us = self.work.done_us
         self._only_cheap = self.is_entry and done_us > work.WORK_US_MAX // 3
         if not self._only_cheap:
@@ -134,7 +136,8 @@ class Budget:
     @property
     def is_exhausted(self) -> bool:
         """Whether the entry's requests have together used up a full request budget."""
-        scanned, replaced = self._scanned, self._replaced
+        scanned = self._scanned
+        replaced = self._replaced
         return (
             scanned.records >= model.SCANNED_MAX
             or scanned.size_bytes >= model.SCANNED_BYTES_MAX
@@ -149,7 +152,8 @@ class Budget:
         return max(0, scanned.records_limit - scanned.records), max(0, scanned.bytes_limit - scanned.size_bytes)
 
     def track_scanned(self, pairs: Pairs) -> Pairs:
-        scanned, spend = self._scanned, self.work.spend
+        scanned = self._scanned
+        spend = self.work.spend
         for pair in pairs:
             size_bytes = len(pair[0]) + len(pair[1])
             scanned.records += 1
@@ -179,7 +183,8 @@ class Budget:
         """Count `pairs` up to the look-ahead limit. The first pair is counted even if the limit has been reached."""
         ahead = self._ahead
         count = size_bytes = 0
-        count_max, bytes_max = max(1, ahead.records_limit - ahead.records), ahead.bytes_limit - ahead.size_bytes
+        count_max = max(1, ahead.records_limit - ahead.records)
+        bytes_max = ahead.bytes_limit - ahead.size_bytes
         for pair in islice(pairs, count_max):
             count += 1
             size_bytes += len(pair[1])

@@ -133,7 +133,8 @@ class Feed:
         """Cache the changes of an applied entry. `replaced_bytes` is the approximate size of the replaced records."""
         events = overlay.events
         if events:
-            first, last = events[1], events[-2]
+            first = events[1]
+            last = events[-2]
             assert isinstance(first, int)
             assert isinstance(last, int)
             recent = self._recent
@@ -232,7 +233,9 @@ class Feed:
         size_bytes = 0
         with closing(self._read_with_log_time(cursor, last)) as changes:
             for change, log_time_ms in islice(changes, model.EXPORT_RECORDS_MAX):
-                key, revision, content = change.key, change.revision, change.content
+                key = change.key
+                revision = change.revision
+                content = change.content
                 packed = self._records.get_at(key, revision) if content is None else content
                 assert packed is not None, f"history has no record of {key!r} at revision {revision}"
                 if not isinstance(packed, bytes):
@@ -266,7 +269,8 @@ class Feed:
 
     def _read_large(self, batch: _LargeBatch, cursor: Cursor) -> Iterator[KeyChange]:
         """Yield a large batch's changes starting at `cursor`, keeping the batch cached until it is fully read."""
-        cache, cache_key = self._batch_cache, batch.first_revision
+        cache = self._batch_cache
+        cache_key = batch.first_revision
         if cache_key not in cache:
             cache[cache_key] = batch
         yield from _stored_changes(batch.events, batch.revisions, batch.previous_slots, cursor)
@@ -280,7 +284,9 @@ class Feed:
 
     def event(self, change: KeyChange, prev: bool) -> bytes:
         """Return the encoded `model.Event`, including the previous record if `prev`. Raises `StorageFailed`."""
-        key, revision, content = change.key, change.revision, change.content
+        key = change.key
+        revision = change.revision
+        content = change.content
         record = before = None
         if content is not False:
             packed = self._records.get_at(key, revision) if content is None else content
@@ -296,7 +302,8 @@ def _stored_changes(
     events: layout.Events, revisions: list[int], previous_slots: dict[int, int], cursor: Cursor
 ) -> Iterator[KeyChange]:
     """Yield the batch's changes at or after `cursor`. Seeking takes O(log n)."""
-    end, batch_start = len(events), revisions[0] << _OFFSET_BITS
+    end = len(events)
+    batch_start = revisions[0] << _OFFSET_BITS
     first_slot = 0
     if cursor > batch_start:
         first = cursor_revision(cursor)

@@ -68,7 +68,8 @@ EXPIRED_RECORDS_PER_ENTRY_MAX = 4096
 EXPIRED_PER_ENTRY_MAX = 4096
 # A shared lease id has 34 bits for the deadline in seconds and 18 for the slot, enough for two billion records per
 # deadline. Other generated ids stay below this range for 10,000 restores.
-_SLOT_BITS, _DEADLINE_BITS = 18, 34
+_SLOT_BITS = 18
+_DEADLINE_BITS = 34
 SHARED_IDS = range(0x7F << 56, (0x7F << 56) + (1 << _DEADLINE_BITS + _SLOT_BITS))
 _STEPS_PER_TTL = 1024
 
@@ -173,10 +174,8 @@ class Leases:
         leases.reverse()
         # Leases renewed in the same millisecond are not sorted by id, so include all ties at both ends.
         last = leases[min(bisect_right(leases, since_ms, key=_renewed_at_ms) + limit, len(leases) - 1)]
-        start, end = (
-            bisect_left(leases, since_ms, key=_renewed_at_ms),
-            bisect_right(leases, _renewed_at_ms(last), key=_renewed_at_ms),
-        )
+        start = bisect_left(leases, since_ms, key=_renewed_at_ms)
+        end = bisect_right(leases, _renewed_at_ms(last), key=_renewed_at_ms)
         renewals = paced_sorted(
             model.Renewal(_renewed_at_ms(lease), lease.id, lease.ttl_ms, lease.owner)
             for lease in paced(leases[start:end], 2)
@@ -263,7 +262,8 @@ class LeaseChanges:
     )
 
     def __init__(self, base: Leases, version: int) -> None:
-        self._base, self.version = base, version
+        self._base = base
+        self.version = version
         self.changed: dict[int, Lease | None] = {}  # None: expired or revoked
         self.granted: set[int] = set()  # by this entry
         self.attached: dict[int, dict[bytes, bool]] = {}  # lease -> keys attached (True) or detached (False)
@@ -370,7 +370,8 @@ class LeaseChanges:
 
         Raises `Refused`: `record_exists`, `lease_not_found`, or `access_denied` if the lease could expire too early.
         """
-        name, retention_ms = self.rights.name, self.rights.retention_ms
+        name = self.rights.name
+        retention_ms = self.rights.retention_ms
         if before is not None:
             raise Refused(f"this record exists, and {name} may only append here: use a new key", code="record_exists")
         if not retention_ms:
@@ -533,7 +534,8 @@ class LeaseMoves:
         self, key: bytes, before: bytes | None, deadline_s: int, size_bytes: int, revision: int
     ) -> int:
         self.write(key, before, 0, 0)
-        changes, size_bytes = self._changes, len(key) + size_bytes
+        changes = self._changes
+        size_bytes = len(key) + size_bytes
         first_id = SHARED_IDS.start + (deadline_s % (1 << _DEADLINE_BITS) << _SLOT_BITS)
         for bits in range(_SLOT_BITS):
             lease_id = first_id + (1 << bits) + revision % (1 << bits)

@@ -351,7 +351,8 @@ class Machine:
         position = self._position
         if index != position.index + 1:
             raise InternalError(f"entry {index} cannot be applied after entry {position.index}")
-        self.is_applying, self.charged_work = True, []
+        self.is_applying = True
+        self.charged_work = []
         try:
             if kind == DATA:
                 return self._apply_batch(index, term, payload)
@@ -412,7 +413,8 @@ class Machine:
                 continue
             # Authenticate. Consecutive requests often share an access key, so reuse its permissions.
             if item.credential_id != credential_id or view.access is not access or kind is KeepLease:
-                credential_id, access = item.credential_id, view.access
+                credential_id = item.credential_id
+                access = view.access
                 rights = access.rights(credential_id)
                 if access.by_name:  # without access keys, nobody is charged
                     cpu_account = access.cpu_account(credential_id)
@@ -484,7 +486,8 @@ class Machine:
         responses: list[bytes],
     ) -> None:
         """Write all of an entry's changes in one batch, and only then make them visible to reads."""
-        records, sessions = self._records, self._sessions
+        records = self._records
+        sessions = self._sessions
         batch = self._storage.batch()
         epochs, records_bytes = records.prepare(view, batch, log_time_ms)
         command_state = self.extension.state_after(view, self._position, clocks, log_time_ms)
@@ -534,7 +537,8 @@ class Machine:
             self._unflushed_requests += FLUSH_REQUESTS // _FLUSH_AFTER_COMPACTIONS
         self._position = position
         self._version = view.version
-        self._access, self._access_change = view.access, access_change
+        self._access = view.access
+        self._access_change = access_change
         self._backups = self._next_backups
         if members is not None:
             self._members = members
@@ -624,7 +628,8 @@ class Machine:
             renewed = view.leases.renew(request.lease, now_ms)
             return LeaseResult(view.revision, renewed.id, renewed.ttl_ms)
         if isinstance(request, RevokeLease):
-            lease, rights = view.leases.require_owned(request.lease), view.leases.rights
+            lease = view.leases.require_owned(request.lease)
+            rights = view.leases.rights
             if not rights.is_admin:
                 view.budget.work.spend(2 * view.leases.key_count(lease.id))
                 for key in view.leases.attached_keys(lease.id):  # sorted, because the error names the first denied key
@@ -685,7 +690,8 @@ class Machine:
 
     def stored_response(self, write: codec.Write, credential_id: int) -> bytes | None:
         """Return the response to an earlier attempt at this write, or None."""
-        session, rights = self._sessions.by_id.get(write.session), self._access.rights(credential_id)
+        session = self._sessions.by_id.get(write.session)
+        rights = self._access.rights(credential_id)
         if session is None or rights is None or session.owner != rights.number:
             return None
         return session.responses.get(write.seq)
@@ -768,7 +774,9 @@ class Machine:
                 f"the cluster has lost revision {request.fingerprint[0]}: its disks were rolled back to an earlier copy"
             )
             return txn.encode_error(Refused(message, code="history_diverged"))
-        position, access, access_change = self._position, self._access, self._access_change
+        position = self._position
+        access = self._access
+        access_change = self._access_change
         if request.access_fingerprint and is_change_lost(self._storage, access_change, request.access_fingerprint):
             message = "the cluster has lost an access key change: its disks were rolled back to an earlier copy"
             return txn.encode_error(Refused(message, code="history_diverged"))
@@ -869,13 +877,15 @@ class Machine:
         state.update(layout.encode((*summary, self._version)))
         state.update(layout.encode(self._sessions.logical_state()))
         state.update(layout.encode(self._leases.logical_state()))
-        keys, last_number = self._access.logical_state(), self._access.last_number
+        keys = self._access.logical_state()
+        last_number = self._access.last_number
         state.update(layout.encode((keys, last_number, self._sessions.owners(), self._leases.owners())))
         if position.command_time is not None:
             state.update(layout.encode(position.command_time))
         if position.checksum:
             state.update(layout.encode(position.checksum))
-        revoked, changed_at = sorted(self._access.revoked.items()), sorted(self._access.changed_at.items())
+        revoked = sorted(self._access.revoked.items())
+        changed_at = sorted(self._access.changed_at.items())
         state.update(layout.encode((revoked, changed_at, self._access_change, self._records.checksum, self._backups)))
         for key, packed in self._records.scan(b"", b""):
             state.update(b"%d %d " % (len(key), len(packed)))

@@ -70,7 +70,8 @@ _CACHE_ENTRY_BYTES = 160
 _EVICTION_BATCH_SIZE = 4096
 # Prefetching cannot pause and takes 2 to 3 ms per MiB. Records can be 1 MiB each, so it reads small batches and stops
 # once it exceeds the byte limit. Only small records benefit anyway.
-_PREFETCH_BATCH_SIZE, _PREFETCHED_BYTES_MAX = 16, 4 * 1024 * 1024
+_PREFETCH_BATCH_SIZE = 16
+_PREFETCHED_BYTES_MAX = 4 * 1024 * 1024
 # The number of decoded history batches to cache. Reads at an old revision often reuse the same batch.
 _BATCH_CACHE_SIZE = 4
 
@@ -93,10 +94,12 @@ _RETAINED_EPOCHS = 16
 _STEPS_BEFORE_SEEK = 8
 
 # The cost of starting a scan, and of looking up an old version of a key.
-_SEEK_COST_US, _HISTORY_LOOKUP_COST_US = 20, 100
+_SEEK_COST_US = 20
+_HISTORY_LOOKUP_COST_US = 100
 _REVERSE_SEEK_COST_US = 2 * _SEEK_COST_US  # the storage first reads the lowest keys of the range
 # Throughput for searching a history batch, and for skipping its changes during a scan.
-_EVENT_SLOTS_PER_US, _HISTORY_BYTES_PER_US = 8, 2
+_EVENT_SLOTS_PER_US = 8
+_HISTORY_BYTES_PER_US = 2
 # For larger writes, re-sorting the changed keys is cheaper than inserting each one.
 _INSORT_KEYS_MAX = 256
 # Larger entries are sorted by key, which halves the time of the uninterruptible storage write.
@@ -198,7 +201,8 @@ class Records:
 
         Returns the number of bytes loaded. Raises `StorageFailed`.
         """
-        hot, cold = self._hot, self._cold
+        hot = self._hot
+        cold = self._cold
         uncached = set(keys).difference(hot).difference(cold)
         self.absent.clear()
         if len(uncached) < 2:
@@ -341,7 +345,9 @@ class Records:
         last = self._first_revisions[next_index] - 1 if next_index < len(self.epochs) else self.revision
         skips_left = last - revision + _STEPS_BEFORE_SEEK
         while True:
-            current_escaped, steps, is_resolved = b"", 0, False
+            current_escaped = b""
+            steps = 0
+            is_resolved = False
             pace(_SEEK_COST_US)
             for entry_key, entry in self._storage.scan(low, high, reverse):
                 pace(3 + len(entry) // BYTES_PER_US)
@@ -352,7 +358,9 @@ class Records:
                         start, end = (start, key + b"\0") if reverse else (key, end)
                         yield from self._scan_changed_keys(epoch, start, end, revision, last, reverse)
                         return
-                    current_escaped, steps, is_resolved = escaped, 0, False
+                    current_escaped = escaped
+                    steps = 0
+                    is_resolved = False
                 steps += 1
                 if steps > _STEPS_BEFORE_SEEK:
                     break
@@ -432,14 +440,16 @@ class Records:
 
         Returns the new epochs and `records_bytes`, to be passed to `mark_committed` once the batch is written.
         """
-        epochs, records_bytes = self.epochs, self.records_bytes
+        epochs = self.epochs
+        records_bytes = self.records_bytes
         first_revision = self.revision + 1
         if overlay.compacted_revision > self.compacted_revision:
             epochs = self._delete_history(overlay, batch, log_time_ms)
         events = overlay.events
         if not events:
             return epochs, records_bytes
-        epoch, retention = epochs[-1], self._retention
+        epoch = epochs[-1]
+        retention = self._retention
         if (
             epoch.batches >= retention.batches // _RETAINED_EPOCHS
             or epoch.size_bytes >= retention.size_bytes // _RETAINED_EPOCHS
@@ -458,7 +468,9 @@ class Records:
             changes = ((key, overlay.changes[key]) for key in paced(paced_sorted(overlay.changes), 4))
         next_pace_bytes = _PACE_INTERVAL_BYTES
         for key, change in changes:
-            record, before, first = change.record, change.before, change.first_revision
+            record = change.record
+            before = change.before
+            first = change.first_revision
             if record is not None:
                 put(CURRENT + key, record)
                 records_bytes += len(key) + len(record)
@@ -488,7 +500,8 @@ class Records:
 
     def _delete_history(self, overlay: Overlay, batch: Batch, log_time_ms: int) -> list[Epoch]:
         """Add range deletes for the compacted history to the batch, and return the remaining epochs."""
-        compacted, first_revision = overlay.compacted_revision, self.revision + 1
+        compacted = overlay.compacted_revision
+        first_revision = self.revision + 1
         epochs = list(self.epochs)
         if epochs[-1].batches:
             epochs.append(Epoch(epochs[-1].id + 1, first_revision, log_time_ms))
@@ -520,9 +533,12 @@ class Records:
         self.revision = overlay.revision
         self.compacted_revision = overlay.compacted_revision
         if len(overlay.changes) > _CACHED_CHANGES_MAX:
-            self._hot, self._cold, self._hot_bytes = {}, {}, 0
+            self._hot = {}
+            self._cold = {}
+            self._hot_bytes = 0
             return
-        hot, cold = self._hot, self._cold
+        hot = self._hot
+        cold = self._cold
         size_bytes = self._hot_bytes
         for key, change in overlay.changes.items():
             if change.before is None:
@@ -645,7 +661,10 @@ class Overlay:
 
         `replaced` must map each key to its current record, as returned by `get`.
         """
-        changes, events, revision, has_leases = self.changes, self.events, self.revision + 1, self.leases.count
+        changes = self.changes
+        events = self.events
+        revision = self.revision + 1
+        has_leases = self.leases.count
         first_slot = slot = len(events) + 2
         written: Iterable[tuple[bytes, bytes | None]] = records.items()
         if len(records) > _INSORT_KEYS_MAX:
@@ -737,7 +756,8 @@ class Overlay:
         for slot in self.budget.work.each(range(0, len(events), 3), 1):
             if events[slot + 1] > revision:  # type: ignore[operator]
                 break
-            key, content = events[slot], events[slot + 2]
+            key = events[slot]
+            content = events[slot + 2]
             assert isinstance(key, bytes)
             if content is None:
                 changed[key] = self.changes[key].record
@@ -766,7 +786,8 @@ class ReadView(Overlay):
 
     def set_revision(self, revision: int) -> None:
         """Move the view to `revision`, which must be readable."""
-        base, self.revision = self._base, revision
+        base = self._base
+        self.revision = revision
 
         def get(key: bytes) -> bytes | None:
             if base.revision == revision:
@@ -793,7 +814,8 @@ def _merge_changes(base: Pairs, changed: dict[bytes, bytes | None], reverse: boo
     Deleted records are counted as scanned here. The caller counts the records that it consumes.
     """
     keys = budget.work.sorted(changed, reverse=reverse)
-    index, count = 0, len(keys)
+    index = 0
+    count = len(keys)
     for key, packed in base:
         while index < count and (keys[index] > key if reverse else keys[index] < key):
             record = changed[keys[index]]

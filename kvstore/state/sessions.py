@@ -103,7 +103,8 @@ class Session:
 
     def acknowledge(self, acked_below: int) -> int:
         """Discard the responses below `acked_below`, and return the number of bytes freed."""
-        responses, freed_bytes = self.responses, 0
+        responses = self.responses
+        freed_bytes = 0
         acked: Iterable[int] = range(self.acked_below, acked_below)
         if acked_below - self.acked_below > len(responses):
             acked = [seq for seq in responses if seq < acked_below]
@@ -166,7 +167,8 @@ class Sessions:
         if session is None or session.owner != owner:
             return SESSION_EXPIRED
         self._touch(session, self.now_ms)
-        seq, acked_below = item.seq, item.acked_below
+        seq = item.seq
+        acked_below = item.acked_below
         if acked_below > session.acked_below:
             self._acknowledge(session, acked_below)
         response = session.responses.get(seq)

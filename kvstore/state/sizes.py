@@ -10,7 +10,8 @@ from kvstore.state.storage.layout import HEADER_BYTES
 from kvstore.work import pace
 
 # These limits ensure that a page fits in one result.
-_GROUPS_MAX, _GROUP_BYTES_MAX = 2_000, 256
+_GROUPS_MAX = 2_000
+_GROUP_BYTES_MAX = 256
 
 
 def count_page(view: Overlay, request: model.CountSizes) -> model.SizesPage:

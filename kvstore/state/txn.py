@@ -72,7 +72,8 @@ _PRUNE_RECORDS = 256
 # The cost of a single-key operation or compare that misses the cache.
 _OPERATION_COST_US = 5
 # The worst-case time to add this many bytes to a page, which is reached with the smallest records.
-_PACE_INTERVAL_BYTES, _PACE_INTERVAL_US = 16 * 1024, 500
+_PACE_INTERVAL_BYTES = 16 * 1024
+_PACE_INTERVAL_US = 500
 
 # Reading this many keys takes far less than one time slice (`kvstore/work.py`).
 _MULTI_GET_KEYS_MAX = 32
@@ -248,12 +249,16 @@ class _Executor:
 
     def run_operations(self, operations: tuple[Operation, ...], results: list[OperationResult]) -> None:
         # Put and Add are inlined, because they are the most common operations under load.
-        get, writes, replaced, revision = self._view.get, self._writes, self._before, self._revision
+        get = self._view.get
+        writes = self._writes
+        replaced = self._before
+        revision = self._revision
         put_result = PutResult(revision)
         append_only = self._view.leases.rights.appends.prefixes
         for operation in operations:
             if type(operation) is Put:
-                key, lease = operation.key, operation.lease
+                key = operation.key
+                lease = operation.lease
                 if key in writes:
                     raise _append_conflict(key)
                 before = replaced[key] = get(key)
@@ -294,7 +299,8 @@ class _Executor:
                 results.append(self.run_txn(operation))
 
     def _append(self, append: Append) -> AppendResult:
-        revision, lease = self._revision, append.lease
+        revision = self._revision
+        lease = append.lease
         key = append_key(append.prefix, revision, self._appends)
         if key in self._writes or self._view.get(key) is not None:
             raise Refused(
@@ -309,7 +315,8 @@ class _Executor:
         if lease > 0:
             self._attach_new_record(lease, key, len(packed))
         self._count_result(key, b"")
-        self._before[key], self._writes[key] = None, packed
+        self._before[key] = None
+        self._writes[key] = packed
         self._appends += 1
         return AppendResult(revision, key)
 
@@ -335,7 +342,8 @@ class _Executor:
         return packed
 
     def _pack_with_ttl(self, key: bytes, before: bytes | None, write: Put | Append) -> bytes:
-        view, revision = self._view, self._revision
+        view = self._view
+        revision = self._revision
         if key.startswith(view.leases.rights.appends.prefixes):
             view.leases.check_append(before, write.lease)
         if before is not None and len(before) >= LARGE_RECORD_BYTES:
@@ -356,7 +364,8 @@ class _Executor:
     def _delete(self, delete: Delete) -> DeleteResult:
         deleted = 0
         previous: list[Record] = []
-        writes, view = self._writes, self._view
+        writes = self._writes
+        view = self._view
         if delete.end is None:
             before = view.get(delete.start)
             if writes.get(delete.start) is not None:
@@ -450,7 +459,8 @@ def _txn_write_set(txn: Txn, charge: Callable[[int], None], depth: int = 1) -> _
     """Return the combined write set of both branches. Raises `Refused` if a branch writes a key twice."""
     if depth > model.TXN_DEPTH_MAX:
         raise Refused(f"transactions nested deeper than {model.TXN_DEPTH_MAX}", code="too_many_operations")
-    success, failure = _branch_write_set(txn.success, charge, depth), _branch_write_set(txn.failure, charge, depth)
+    success = _branch_write_set(txn.success, charge, depth)
+    failure = _branch_write_set(txn.failure, charge, depth)
     return _WriteSet(success.keys | failure.keys, success.deleted + failure.deleted)
 
 
@@ -500,7 +510,8 @@ def _operation_write_set(operation: Operation, charge: Callable[[int], None], de
 
 def evaluate_compare(view: Overlay, compare: Compare) -> bool:
     """Return whether the condition holds. Raises `Refused(invalid_request)` if the operand has the wrong type."""
-    target, operand = compare.target, compare.operand
+    target = compare.target
+    operand = compare.operand
     if target in _HEADER_INDEX and compare.relation is _EQUAL and compare.end is None and type(operand) is int:
         # Fast path: almost all compares test whether a key is absent or unchanged.
         packed = view.get(compare.key)
@@ -581,7 +592,8 @@ def read_multi_get(revision: int, txn: Txn, get: Callable[[bytes], bytes | None]
 
     Returns None if the records may not fit in one result.
     """
-    results, size_bytes = [], 0
+    results = []
+    size_bytes = 0
     for part in txn.success:
         key: bytes = part.start  # type: ignore[union-attr]
         packed = get(key)
@@ -601,13 +613,15 @@ def read_digest(view: Overlay, request: model.Digest) -> bytes:
         _check_readable(view, request.revision, revision)
     except Refused as error:
         return encode_error(error)
-    start, end = request.start, request.end
+    start = request.start
+    end = request.end
     if request.revision == revision:
         pairs = view.scan(start, end)
     else:
         pairs = view.scan_at(start, end, request.revision)
     hasher = RecordsHash()
-    count, last = 0, b""
+    count = 0
+    last = b""
     for key, packed in pairs:
         hasher.add(key, packed)
         pace(2 + len(packed) // BYTES_PER_US)
@@ -640,7 +654,8 @@ def read_range(view: Overlay, request: Range, pending: Pending | None) -> RangeR
         raise Refused("limit and revision must not be negative", code="invalid_range")
     _check_readable(view, read_revision, revision)
     is_current = not read_revision or read_revision == revision
-    start, end = request.start, request.end
+    start = request.start
+    end = request.end
     if end is None:
         packed: bytes | None
         if not is_current:
@@ -670,7 +685,9 @@ def read_range(view: Overlay, request: Range, pending: Pending | None) -> RangeR
 
 
 def _count_range(revision: int, budget: Budget, pairs: Pairs, may_truncate: bool) -> RangeResult:
-    count, size_bytes, last = 0, 0, b""
+    count = 0
+    size_bytes = 0
+    last = b""
     count_max, bytes_max = budget.remaining
     for key, packed in pairs:
         size_bytes += len(key) + len(packed)
@@ -716,9 +733,12 @@ class _Page(NamedTuple):
 def fill_page(request: Range, pairs: Pairs, records_max: int, bytes_max: int) -> _Page:
     """Collect pairs up to the request's limit, the result size limit, `records_max` or `bytes_max`."""
     records: list[Record] = []
-    limit, keys_only = request.limit or model.INT64_MAX, request.keys_only
+    limit = request.limit or model.INT64_MAX
+    keys_only = request.keys_only
     count_max = min(limit, records_max)
-    size_bytes, size_max, scanned_bytes = 0, model.RESULT_BYTES_MAX, 0
+    size_bytes = 0
+    size_max = model.RESULT_BYTES_MAX
+    scanned_bytes = 0
     next_pace_bytes = _PACE_INTERVAL_BYTES
     for key, packed in pairs:
         if len(records) == count_max:

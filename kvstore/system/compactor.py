@@ -35,14 +35,17 @@ class Compactor:
 
     def __init__(self, db: Any, options: Any, is_paused: bool = False) -> None:
         """`db` is an open `rocksdict.Rdict`, and `options` is a `CompactOptions`."""
-        self._db, self._options, self.is_paused = db, options, is_paused
+        self._db = db
+        self._options = options
+        self.is_paused = is_paused
         self._debts: dict[str, _Debt] = {}
         # Guards `_debts` and `_thread`. Reentrant because garbage collection may finalise a scan, which calls
         # `add_debt`, while the lock is held.
         self._lock = threading.RLock()
         self._thread: threading.Thread | None = None
         self._stopped = threading.Event()
-        self._is_running, self._status_expires_at = False, 0.0
+        self._is_running = False
+        self._status_expires_at = 0.0
 
     def is_running(self) -> bool:
         """Return whether RocksDB is flushing or compacting for any reason. Cached for `_STATUS_TTL_S`."""

@@ -47,7 +47,8 @@ def current_limit() -> int:
 
 def allocate_shares(limit: int) -> Shares:
     """Divide `limit` descriptors among the components. Clients always get at least 16."""
-    state_files, scrapers = min(512, limit // 4), min(100, limit // 16)
+    state_files = min(512, limit // 4)
+    scrapers = min(100, limit // 16)
     return Shares(state_files, min(10_000, max(16, limit - state_files - scrapers - _RESERVED_DESCRIPTORS)), scrapers)
 
 

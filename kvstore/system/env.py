@@ -259,7 +259,8 @@ def connect(
             failed(error)
 
     def tls_factory() -> asyncio.Protocol:
-        context, check = tls.contexts.get().dialling, PeerCheck(tls.trust, "node")
+        context = tls.contexts.get().dialling
+        check = PeerCheck(tls.trust, "node")
         return TlsStream(context, tls.files, factory, on_handshake, env.scheduler.call_later, check=check)
 
     env.network.connect(address, tls_factory, failed, timeout_s)

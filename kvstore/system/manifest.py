@@ -20,8 +20,12 @@ from kvstore.system.files.private import private_opener
 
 _BLOCK_BYTES = 32 * 1024
 _HEADER = struct.Struct("<IHB")
-_WHOLE_RECORD, _TYPE_MAX = 1, 4
-_LOG_NUMBER, _NEXT_FILE_NUMBER, _LAST_SEQUENCE, _NEW_FILE = 2, 3, 4, 7
+_WHOLE_RECORD = 1
+_TYPE_MAX = 4
+_LOG_NUMBER = 2
+_NEXT_FILE_NUMBER = 3
+_LAST_SEQUENCE = 4
+_NEW_FILE = 7
 
 
 def check_manifest(path: str) -> None:

@@ -24,7 +24,8 @@ class RateLimitedLog:
         self._logged: dict[tuple[str, str], tuple[float, int]] = {}  # values are (last logged at, suppressed count)
 
     def warning(self, event: str, code: str, /, **fields: Any) -> None:
-        key, now = (event, code), self._clock.monotonic()
+        key = (event, code)
+        now = self._clock.monotonic()
         if key not in self._logged and len(self._logged) >= KINDS_MAX:
             key = (event, "")
         last_logged_at, suppressed = self._logged.get(key, (now - LOG_INTERVAL_S, 0))

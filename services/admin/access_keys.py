@@ -61,7 +61,8 @@ async def _update_permissions(store: kvstore.Client, key: unstable.AccessKey, *,
     """Grant an access key its required permissions, and return a summary of the changes."""
     required = PERMISSIONS[key.name]
     current = Permissions({b""}, {b""}) if key.admin else Permissions(frozenset(key.read), frozenset(key.write))
-    missing, unneeded = _describe_difference(required, current), _describe_difference(current, required)
+    missing = _describe_difference(required, current)
+    unneeded = _describe_difference(current, required)
     # Protect the audit log even without `drop_old`, because no version needs to modify it.
     is_log_unprotected = not required.append <= set(key.append) or (
         bool(required.append) and key.retention_ms < RETENTION_S * 1000

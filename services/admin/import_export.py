@@ -47,7 +47,9 @@ async def run_import(
 
     Raises `KvError`, `Problem` or `OSError` on failure, and `ValueError` for an unknown or missing currency.
     """
-    report, started_ms, console = Report(), now_ms(), Console(stderr=True)
+    report = Report()
+    started_ms = now_ms()
+    console = Console(stderr=True)
     columns = (TextColumn("rows"), BarColumn(), MofNCompleteColumn(), TimeRemainingColumn())
     async with connect_command(endpoints, MIGRATIONS) as store, image_sources(images, image_networks) as sources:
         currency = currency.upper() or await _default_currency(store)
@@ -118,7 +120,8 @@ def _print_changes(changes: Sequence[FieldChange], as_json: bool) -> None:
 
 
 def _print_summary(report: Report, is_dry_run: bool, as_json: bool) -> None:
-    counts, survey = report.counts, report.survey
+    counts = report.counts
+    survey = report.survey
     if as_json:
         print(msgspec.json.encode(asdict(counts) | {"survey": survey}).decode(), flush=True)
         return
@@ -148,7 +151,8 @@ def _print_summary(report: Report, is_dry_run: bool, as_json: bool) -> None:
 
 async def run_export(endpoints: str, path: Path, images: Path | None) -> None:
     """Export the catalogue to `path` atomically, and its images to `images`. Raises `KvError` or `OSError`."""
-    temp_path, hashes = path.with_name(f"{path.name}.part"), set[str]()
+    temp_path = path.with_name(f"{path.name}.part")
+    hashes = set[str]()
 
     def register_image(image_hash: str) -> str:
         hashes.add(image_hash)

@@ -60,7 +60,8 @@ async def reconcile_credit(
 
     With `apply`, also correct and unlock the ledger. If that is interrupted, it stays locked until the next run.
     """
-    ledger, orders = CreditLedger(users_store, now_ms), OrderStore(orders_store)
+    ledger = CreditLedger(users_store, now_ms)
+    orders = OrderStore(orders_store)
 
     async def correct(order_id: int, *, writes: bool) -> list[str] | None:
         get_expected = partial(_expected_credit, await orders.read(order_id))
@@ -136,7 +137,8 @@ def _expected_credit(order: FullOrder | None, current: OrderCredit) -> OrderCred
 def _add_refunds(order: FullOrder, current: OrderCredit, holds: dict[str, Hold], receipts: dict[str, Receipt]) -> None:
     """Update `holds` and `receipts` with the order's credit refunds that have succeeded or reached the ledger."""
     for refund in order.refunds.values():
-        name, key = f"{refund.order_id}:{refund.attempt}", refund.request_key
+        name = f"{refund.order_id}:{refund.attempt}"
+        key = refund.request_key
         request = CreditRequest(key, CreditOperation.REFUND, refund.amount, refund.currency)
         if refund.to_credit:
             request = replace(request, operation=CreditOperation.GRANT, user_id=order.order.user_id)

@@ -28,14 +28,17 @@ _TAIL_LINES: Final = 6  # log lines to print when a process exits unexpectedly
 _STOP_TIMEOUT_S: Final = 30.0  # matches deploy/: allows 20 s for workers to stop, plus 8 s for the store
 _POLL_INTERVAL_S: Final = 0.1
 # Each start costs a second or two of CPU time, so an unthrottled crash loop would starve the other processes.
-_BACKOFF_MIN_S, _BACKOFF_MAX_S = 0.5, 30.0
+_BACKOFF_MIN_S = 0.5
+_BACKOFF_MAX_S = 30.0
 
 
 class _Process:
     """A shell command running in its own process group. If `log` is None, its output goes to the terminal."""
 
     def __init__(self, command: str, environment: Mapping[str, str], log: Path | None) -> None:
-        self._command, self._environment, self.log = command, environment, log
+        self._command = command
+        self._environment = environment
+        self.log = log
         self._backoff_s = 0.0
         self._rotate_log(0)
         if log:

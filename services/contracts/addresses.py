@@ -221,7 +221,8 @@ def _validation_data(country: str) -> dict[str, dict[str, str]]:
 
 
 def _normalise_postal_code(text: str, country: str, pointer: str) -> str:
-    rules, code = _country_rules(country), clean_postal_code(text)
+    rules = _country_rules(country)
+    code = clean_postal_code(text)
     if code == "" and rules.needs_code:
         raise unusable_value(pointer, "missing", f"An address in {country} needs a postal code")
     if code and rules.codes:

@@ -294,7 +294,8 @@ class ShopCache:
 
     async def refresh(self) -> bool:
         """Fetch the value again, and return whether that succeeded."""
-        last_updated_at, shop = self._updated_at, await self._read()
+        last_updated_at = self._updated_at
+        shop = await self._read()
         if shop is not None and self._updated_at == last_updated_at:  # don't overwrite a concurrent update
             self.set(shop)
         return shop is not None

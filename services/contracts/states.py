@@ -71,7 +71,8 @@ class OrderEvent(StrEnum):
     REOPEN = "be_reopened"
 
 
-_O, _OE = OrderState, OrderEvent
+_O = OrderState
+_OE = OrderEvent
 ORDER: Final = StateMachine(
     "order",
     Transition(
@@ -156,7 +157,8 @@ class PaymentEvent(StrEnum):
     ARRIVE_LATE = "arrive_late"
 
 
-_P, _PE = PaymentState, PaymentEvent
+_P = PaymentState
+_PE = PaymentEvent
 # Orders in these states have released their stock, and retain no money.
 ABORTED_ORDER_STATES: Final = frozenset({_O.EXPIRED, _O.CANCELLED})
 
@@ -270,7 +272,8 @@ class GrantEvent(StrEnum):
     WITHDRAW = "be_withdrawn"
 
 
-_G, _GE = GrantState, GrantEvent
+_G = GrantState
+_GE = GrantEvent
 GRANT: Final = StateMachine(
     "grant",
     Transition(
@@ -352,7 +355,8 @@ class ShipmentEvent(StrEnum):
     COME_BACK = "come_back"
 
 
-_S, _SE = ShipmentState, ShipmentEvent
+_S = ShipmentState
+_SE = ShipmentEvent
 SHIPMENT: Final = StateMachine(
     "shipment",
     Transition(
@@ -401,7 +405,8 @@ class ReturnEvent(StrEnum):
     CLOSE = "be_closed"
 
 
-_R, _RE = ReturnState, ReturnEvent
+_R = ReturnState
+_RE = ReturnEvent
 RETURN: Final = StateMachine(
     "return",
     Transition(None, _RE.REQUEST, _R.REQUESTED, "the goods are shipped, and not part of another open return"),

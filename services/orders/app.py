@@ -132,7 +132,9 @@ def create_app(
     settings: Settings | None = None,
 ) -> web.Application:
     settings = settings or Settings()
-    catalogue, carts, orders = Catalogue(store), Carts(store), OrderStore(store)
+    catalogue = Catalogue(store)
+    carts = Carts(store)
+    orders = OrderStore(store)
     storefronts = (settings.templates.shop_url, *settings.return_origins, *settings.cors_origins)
     methods = PaymentMethods(settings.providers, storefronts)
     pricing = Pricing(store)
@@ -160,7 +162,9 @@ def create_app(
         admission,
     )
     cards = CardLimit(store, settings.declined_cards)
-    images, streams, results = Images(store, catalogue), Streams(), PaymentResults(store, cards)
+    images = Images(store, catalogue)
+    streams = Streams()
+    results = PaymentResults(store, cards)
     follower = NotificationFollower(store, has_mailer=has_emails)
     delivery = Delivery(
         store, EVENT_LOG, (), settings.webhook_networks, before_sweep=follower.catch_up, decrypt_strings=decrypt
@@ -174,7 +178,9 @@ def create_app(
     api.add(ImportExportApi(store), tag="Import and export")
     api.add(PriceApi(store, pricing, methods), tag="Tax, shipping and coupons")
     api.add(CartApi(store, carts, catalogue, Quotes(store, pricing, settings.limits)), tag="Carts")
-    audit, index, feed = AuditLog(store, Service.ORDERS), OrderIndex(store), EventFeed(store, tokens, streams)
+    audit = AuditLog(store, Service.ORDERS)
+    index = OrderIndex(store)
+    feed = EventFeed(store, tokens, streams)
     order_search = OrderSearch(store, audit, index)
     reports = ErasureReports(store, settings.users_url, settings.users_secrets)
     api.add(OrderEndpoints(store, placement, orders, feed, results, methods, order_search, reports), tag="Orders")
@@ -183,7 +189,8 @@ def create_app(
     api.add(PaymentEndpoints(store, orders, results, methods, pay_within_ms), tag="Payments and refunds")
     api.add(FulfilmentEndpoints(store, orders, methods), tag="Shipments and returns")
     api.add(InvoiceApi(store, orders), tag="Invoices")
-    shop_cache, survey = ShopCache(partial(read_shop, store)), ShopSurvey(store, pricing, search.boundary_items)
+    shop_cache = ShopCache(partial(read_shop, store))
+    survey = ShopSurvey(store, pricing, search.boundary_items)
     api.add(WithdrawalEndpoints(store, orders, shop_cache), tag="Shipments and returns")
     compliance = ComplianceApi(store, catalogue, search)
     shop = ShopApi(store, shop_cache, methods, survey, settings.mailer, settings.templates, compliance.read_status)

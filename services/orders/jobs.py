@@ -71,7 +71,8 @@ class OrderJobs:
     """The handlers of one worker process. `share` returns the worker's fraction of the queue, from 0 to 1."""
 
     def __init__(self, store: kvstore.Client, *providers: Provider, share: Callable[[], float] = lambda: 1.0) -> None:
-        orders, payments = OrderStore(store), PaymentJobs(store, providers, share)
+        orders = OrderStore(store)
+        payments = PaymentJobs(store, providers, share)
         self.on_dead_letter: Final = payments.on_dead_letter
         self.handlers: Final[dict[str, Handler]] = {
             **payments.handlers,

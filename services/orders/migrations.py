@@ -58,7 +58,8 @@ async def _convert_stock(store: kvstore.Client, record: kvstore.Record) -> Conve
     between a restore and this migration therefore sees no stock, and any units that it adds are preserved.
     """
     prefix = record.key.removesuffix(b"on_hand")
-    sku, keys = unescape_sku(prefix[len(STOCK) : -1]), (prefix + b"reserved", prefix + b"allocated")
+    sku = unescape_sku(prefix[len(STOCK) : -1])
+    keys = (prefix + b"reserved", prefix + b"allocated")
     adjustments = adjustments_prefix(sku)
     reads = [*map(kvstore.Range, keys), kvstore.Range(adjustments, kvstore.prefix_end(adjustments), limit=1)]
     *counters, newest = await read_ranges(store, reads)
@@ -134,7 +135,8 @@ async def _review_refunds(store: kvstore.Client, record: kvstore.Record) -> Conv
     stored = await OrderStore(store).read(decode_order(record.value).id)
     assert stored is not None  # orders are never deleted
     draft = Draft(stored, now_ms())
-    order, totals = draft.order, refund_rules.grant_totals(draft)
+    order = draft.order
+    totals = refund_rules.grant_totals(draft)
     if order.is_unmigrated:
         raise LookupError("the order's refunds have not been migrated")
     is_open = order.state in (OrderState.PENDING_PAYMENT, OrderState.CONFIRMED, OrderState.CANCELLING)

@@ -182,7 +182,8 @@ class UserEventEndpoints:
         elif isinstance(data, events.AccountErased):
             marker = erased_key(Service.ORDERS, data.user_id)
             if await txn.get(marker) is None:
-                tokens_gone_ms, deadline_ms = data.tokens_gone_ms, data.addresses_until_ms
+                tokens_gone_ms = data.tokens_gone_ms
+                deadline_ms = data.addresses_until_ms
                 job = jobs.put(
                     Service.ORDERS,
                     FORGET_CUSTOMER_JOB,

@@ -11,7 +11,8 @@ from msgspec import Struct
 from services.shared.private_files import ADMIN, access_key
 from services.shared.store.owners import Service
 
-USERS_PORT, ORDERS_PORT = 8001, 8002
+USERS_PORT = 8001
+ORDERS_PORT = 8002
 USERS_URL: Final = f"http://127.0.0.1:{USERS_PORT}"
 ORDERS_URL: Final = f"http://127.0.0.1:{ORDERS_PORT}"
 EXAMPLES_KEY: Final = "examples"  # the access key for example programs

@@ -131,7 +131,9 @@ class OverlaidTemplates:
         self, overlay: Overlay, part: str, directory: Path,
         is_exposed: Callable[[object, str], bool] = _Sandbox.is_exposed, /, **values: object,
     ) -> None:  # fmt: skip
-        self._overlay, self._part, self.sources = overlay, part, overlay.templates[part]
+        self._overlay = overlay
+        self._part = part
+        self.sources = overlay.templates[part]
         self._loader = jinja2.FileSystemLoader(directory)
         options: dict[str, Any] = {
             "autoescape": jinja2.select_autoescape(["html"], default=part != "emails"),
@@ -170,7 +172,8 @@ class OverlaidTemplates:
             return tree, meta.find_undeclared_variables(tree)
 
         trees = {name: self.overlaid.parse(source) for name, source in self.sources.items()}
-        builtin, files = self.builtin.list_templates(), self.overlaid.list_templates()
+        builtin = self.builtin.list_templates()
+        files = self.overlaid.list_templates()
         for name, tree in trees.items():
             references = set(builtin if Path(name).name.startswith("_") else references_for(name))
             if not references <= set(builtin):

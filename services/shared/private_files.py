@@ -141,7 +141,8 @@ def reloading_secret(name: str, parse: Callable[[str], T]) -> Callable[[], T]:
 
     If the file later becomes invalid or disappears, the error is logged and the previous value is kept.
     """
-    initial, path = parse(load_secret(name)), secret_file(name)
+    initial = parse(load_secret(name))
+    path = secret_file(name)
     if read_env(name):
         return lambda: initial
 

@@ -29,7 +29,11 @@ def placeholders(text: str) -> set[str]:
 
 def parse_catalogue(source: str) -> tuple[dict[str, str], list[str]]:
     """Return the valid translations by msgid, and a list of errors. For duplicates, the last entry wins."""
-    translations, errors, is_fuzzy, line, offset = {}, [], False, 1, 0
+    translations = {}
+    errors = []
+    is_fuzzy = False
+    line = 1
+    offset = 0
     for item in _ITEM.finditer(source):
         line, offset = line + source.count("\n", offset, item.start()), item.start()
         if comment := item[1]:  # flags apply to the next entry, which may be obsolete (#~)

@@ -229,7 +229,8 @@ class CreditLedger:
         return await self._store.run_transaction(body)
 
     async def _grant(self, txn: kvstore.Transaction, request: CreditRequest) -> CreditRefusal | None:
-        key, today = _DAILY_GRANTS_PREFIX + request.currency.encode(), self._clock_ms() // _DAY_MS
+        key = _DAILY_GRANTS_PREFIX + request.currency.encode()
+        today = self._clock_ms() // _DAY_MS
         daily_total = await _read(txn, key, DailyGrantTotal)
         if daily_total is None or daily_total.day < today:
             daily_total = DailyGrantTotal(today, 0)
@@ -244,7 +245,8 @@ class CreditLedger:
         self, txn: kvstore.Transaction, request: CreditRequest, hold: Hold | None
     ) -> CreditRefusal | Hold | None:
         """Apply a request within `txn`. Return the reason for rejecting it, or the hold if that changed."""
-        operation, amount = request.operation, request.amount
+        operation = request.operation
+        amount = request.amount
         if operation is CreditOperation.GRANT:
             return await self._grant(txn, request)
         if operation is CreditOperation.HOLD:
@@ -263,15 +265,21 @@ class CreditLedger:
         if operation is CreditOperation.REFUND:
             if request.currency != hold.currency or amount > hold.captured - hold.refunded:
                 return CreditRefusal.NOT_ENOUGH
-            updated_hold, available, held = replace(hold, refunded=hold.refunded + amount), amount, 0
+            updated_hold = replace(hold, refunded=hold.refunded + amount)
+            available = amount
+            held = 0
         elif hold.captured:
             return CreditRefusal.CAPTURED
         elif operation is CreditOperation.RELEASE:
-            updated_hold, available, held = replace(hold, is_released=True), hold.amount, -hold.amount
+            updated_hold = replace(hold, is_released=True)
+            available = hold.amount
+            held = -hold.amount
         elif request.currency != hold.currency or amount > hold.amount:
             return CreditRefusal.NOT_ENOUGH
         else:
-            updated_hold, available, held = replace(hold, captured=amount), hold.amount - amount, -hold.amount
+            updated_hold = replace(hold, captured=amount)
+            available = hold.amount - amount
+            held = -hold.amount
         return await self._adjust_balance(txn, request, hold.user_id, hold.currency, available, held) or updated_hold
 
     async def _adjust_balance(

@@ -151,7 +151,8 @@ class EmailJobs:
 
     async def handle(self, run: JobRun) -> None:
         job = run.job
-        purpose, user_id = str(job.arguments["purpose"]), int(job.arguments["user"])
+        purpose = str(job.arguments["purpose"])
+        user_id = int(job.arguments["user"])
         try:
             message = await self._message(job)
             # Rate-limit only the first attempt, so that a mail server outage does not exhaust the mailbox's quota.
@@ -181,12 +182,14 @@ class EmailJobs:
     async def _message(self, job: Job) -> EmailMessage | None:
         """Build the email, or return None if there is nothing to send. Raises `NotSent`."""
         codec = personal_data(self._store, Service.USERS)
-        purpose, user_id = job.arguments["purpose"], int(job.arguments["user"])
+        purpose = job.arguments["purpose"]
+        user_id = int(job.arguments["user"])
         record = await self._store.get(user_key(user_id))
         user = await codec.decode(User, record.value) if record is not None else None
         if user is None or not user.email or (user.is_blocked and purpose == RESET):
             return None
-        token, recipient = "", user.email
+        token = ""
+        recipient = user.email
         if purpose in (CONFIRM_EMAIL, NOTICE_EMAIL):
             change = await self._store.get(
                 email_change_key(user_id) if purpose == CONFIRM_EMAIL else _former_email_key_for_job(job)
@@ -223,7 +226,8 @@ class EmailJobs:
 
     async def _new_token(self, purpose: str, user: User, recipient: str, revocation_revision: int) -> str:
         """Generate a token and store its hash. Return "" if the account has since been erased or its access revoked."""
-        secret, now = secrets.token_urlsafe(32), self._clock_ms()
+        secret = secrets.token_urlsafe(32)
+        now = self._clock_ms()
         stored_token = EmailedToken(purpose, recipient, now, now + TOKEN_TTL_S * 1000, revocation_revision)
         key = emailed_token_key(user.id, secret_hash(secret))
         value = await personal_data(self._store, Service.USERS).encode(stored_token, user.id)

@@ -37,7 +37,8 @@ def account_created(user: User) -> RawEvent:
 
 def account_changes(before: User, after: User, shop_key: DataKey) -> list[RawEvent]:
     """Return the events for an account update. All fields are compared, so new ones are covered automatically."""
-    subject, data = events.account(after.id), {"user_id": after.id}
+    subject = events.account(after.id)
+    data = {"user_id": after.id}
     raw_events: list[RawEvent] = []
     if before.role is not after.role:
         raw_events.append((events.ROLE_CHANGED, subject, {**data, "role": after.role, "previous_role": before.role}))

@@ -81,7 +81,8 @@ class UserService:
         self.keys = SigningKeys(store)
         self.tokens = tokens = Tokens(self.keys, Audience.USERS)
         self.passwords = passwords
-        self.audit, self.log = AuditLog(store, Service.USERS, clock_ms), AuditReader(store, Service.USERS)
+        self.audit = AuditLog(store, Service.USERS, clock_ms)
+        self.log = AuditReader(store, Service.USERS)
         self.delivery = Delivery(store, EVENTS, settings.subscribers, settings.webhook_networks, clock_ms)
         self.orders = OrdersService(store, self.delivery)
         throttle = Throttle(store, clock_ms)

@@ -137,7 +137,8 @@ async def export_counters(
     store: kvstore.Client, txn: kvstore.Transaction, email: str, user_id: int
 ) -> list[ExportedCounter]:
     """Return an account's counters. Those keyed only by IP address belong to no account, and are omitted."""
-    name, mailbox = await account_subject(store, email), await mailbox_subject(store, email)
+    name = await account_subject(store, email)
+    mailbox = await mailbox_subject(store, email)
     pair_prefix = AttemptCounter(SIGN_INS_PER_ACCOUNT_IP, f"{name}/").key
     result = await txn.range(prefix=pair_prefix, limit=_EXPORTED_COUNTERS_MAX)
     counters = [

@@ -60,7 +60,8 @@ async def buy(
             return web.Response(text=f'<form method="post">{_FIELDS}<button>{_BUTTONS[request.path]}</button></form>')
         return web.Response(text='<p class="stream-lost" data-shown-event="3">')
 
-    app, observations = web.Application(), Observations()
+    app = web.Application()
+    observations = Observations()
     app.router.add_route("*", "/{path:.*}", respond)
     async with TestServer(app) as server:
         assert server.port is not None
@@ -96,7 +97,10 @@ def test_sale_figures_when_a_bot_jumps_the_queue() -> None:
     visits = [(5, 6, COMPLETED), (0, 2, COMPLETED), (1, 14, COMPLETED), (2, 30, GAVE_UP), (3, 20, SOLD_OUT)]
     for started_at, ended_at, outcome in visits:
         buyer = Visitor(0, VisitorTiming(0, 0), observations)
-        buyer.started_at, buyer.left_queue_at, buyer.ended_at, buyer.outcome = started_at, ended_at, ended_at, outcome
+        buyer.started_at = started_at
+        buyer.left_queue_at = ended_at
+        buyer.ended_at = ended_at
+        buyer.outcome = outcome
     assert figures.goodput(observations.visitors, 1, 0, 10) == (
         {figures.GOODPUT: 20, figures.DRAIN_GOODPUT: 5},
         [20, 10, 0],

@@ -39,7 +39,8 @@ class History(Protocol):
 
 async def random_write(kv: Client, history: History, writer: bytes, number: int, rng: Random) -> bool:
     """Perform a put, an increment, or both in a transaction. Return whether the write was acknowledged."""
-    kind, counter_id = rng.randrange(4), rng.randrange(COUNTER_COUNT)
+    kind = rng.randrange(4)
+    counter_id = rng.randrange(COUNTER_COUNT)
     key = counter = b""
     value = b"%s %d" % (writer, number)
     if kind < 2:
@@ -47,7 +48,8 @@ async def random_write(kv: Client, history: History, writer: bytes, number: int,
     elif kind == 2:
         counter = b"sums/%d" % counter_id
     else:
-        counter, key = b"receipts/%d" % counter_id, b"receipt/%d/%s/%d" % (counter_id, writer, number)
+        counter = b"receipts/%d" % counter_id
+        key = b"receipt/%d/%s/%d" % (counter_id, writer, number)
     if key:
         history.try_put(key, value)
     if counter:

@@ -80,7 +80,8 @@ async def stop_cleanly(cluster: Cluster) -> None:
 @asynccontextmanager
 async def old_follower(cluster: Cluster) -> AsyncIterator[None]:
     """Run the old `backup --follow`, waiting for the base backup on entry and for all changes on exit."""
-    backup_dir, follower = cluster.path / "backups", NodeProcess("follower", cluster.path, 0, 0)
+    backup_dir = cluster.path / "backups"
+    follower = NodeProcess("follower", cluster.path, 0, 0)
 
     async def wait_until_saved() -> None:
         nodes = json.loads((await run_old_command(cluster, "status", "--output", "json"))[1])
@@ -166,7 +167,8 @@ async def test_shop_upgrades_and_its_backup_contains_all_records(cluster: Cluste
     ]  # fmt: skip
 
     def build_shop(checkout: Path | None, variables: dict[str, str]) -> Shop:
-        shop, no_allowance_option = Shop({}, variables, checkout), "--customer-kib-per-day=0"
+        shop = Shop({}, variables, checkout)
+        no_allowance_option = "--customer-kib-per-day=0"
         orders_args = (f"--users-url={users_url}", "--declined-cards=0", no_allowance_option)
         shop.add(
             "users",

@@ -20,7 +20,9 @@ from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import ROOT, Cluster
 
 # Enough for several flushes, each of which compacts the log, so that the killed node needs a snapshot.
-BATCHES, PUTS_PER_BATCH, VALUE_BYTES = 20, 50, 1000
+BATCHES = 20
+PUTS_PER_BATCH = 50
+VALUE_BYTES = 1000
 
 
 async def test_nothing_is_ever_unpickled(tmp_path: Path) -> None:

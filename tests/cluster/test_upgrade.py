@@ -71,7 +71,8 @@ class ReleaseCluster(MixedCluster):
     old_arguments: tuple[str, ...] = ()
 
     def start(self, name: str) -> None:
-        main, arguments = "tests.cluster.programs.small_limits", self.serve_arguments(name)
+        main = "tests.cluster.programs.small_limits"
+        arguments = self.serve_arguments(name)
         if name in self.upgraded:
             self.nodes[name].run(main, [*arguments, f"--scrub-interval={SCRUB_INTERVAL_S}"], {})
         else:

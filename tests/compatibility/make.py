@@ -386,7 +386,8 @@ async def _declare_withdrawal(paid_shop: PaidShop, number: str, email: str) -> N
 async def _add_disputed_order(paid_shop: PaidShop) -> int:
     """Add an order with an open grant, a return with no refund, and an open dispute. Return its id."""
     order = await paid_shop.place_order({"pot": 2})
-    path, lines = f"/v1/orders/{order['id']}", [{"sku": "pot", "quantity": 1}]
+    path = f"/v1/orders/{order['id']}"
+    lines = [{"sku": "pot", "quantity": 1}]
     await paid_shop.pay(order, "tok_refund_fails")
     await paid_shop.wait_for_order(order, payment_status="paid")
     await paid_shop.post_ok(paid_shop.staff, f"{path}/refunds", {"amount": 100, "reason": "late"})
@@ -418,7 +419,8 @@ async def _add_handed_over_order(paid_shop: PaidShop) -> dict[str, int]:
 async def _add_replaced_order(paid_shop: PaidShop) -> dict[str, int]:
     """Add an order with a free replacement and a return partly refunded as store credit. Return {scenario: id}."""
     order = await paid_shop.place_order({"cup": 1})
-    path, lines = f"/v1/orders/{order['id']}", [{"sku": "cup", "quantity": 1}]
+    path = f"/v1/orders/{order['id']}"
+    lines = [{"sku": "cup", "quantity": 1}]
     await paid_shop.pay(order)
     await paid_shop.wait_for_order(order, payment_status="paid")
     await paid_shop.post_ok(paid_shop.staff, f"{path}/shipments", {})
@@ -479,7 +481,8 @@ async def _add_erased_customer(paid_shop: PaidShop) -> tuple[str, int]:
 
 
 async def _add_staff_with_totp(paid_shop: PaidShop) -> dict[str, str]:
-    person, path = await paid_shop.shop.register(Role.STAFF), "/v1/users/me/second-factor"
+    person = await paid_shop.shop.register(Role.STAFF)
+    path = "/v1/users/me/second-factor"
     secret = (await _users_request(paid_shop, person, "POST", path, {"password": PASSWORD}))["secret"]
     await _users_request(paid_shop, person, "POST", f"{path}/confirmation", {"code": pyotp.TOTP(secret).now()})
     await paid_shop.shop.wait_for_user_events()

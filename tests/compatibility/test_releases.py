@@ -82,7 +82,8 @@ def test_current_version_has_archive_and_matches_docs_and_manifests() -> None:
 async def test_archived_shop_keeps_its_data_and_takes_orders(
     archive: Path, source: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    manifest, directory = unpack(archive, tmp_path), tmp_path / "store"
+    manifest = unpack(archive, tmp_path)
+    directory = tmp_path / "store"
     for name, key in manifest.secrets.items():
         monkeypatch.setenv(name, key)
     if source == "backup":

@@ -58,7 +58,8 @@ async def run_scenario(path: Path, users: str, orders: str, psp: str) -> dict[st
 
 async def check_printed_urls_and_commands(statistics: dict[str, object], users_store: str) -> None:
     """Check that the printed URLs respond and the printed commands work outside the virtual environment."""
-    addresses, commands = statistics["addresses"], statistics["commands"]
+    addresses = statistics["addresses"]
+    commands = statistics["commands"]
     assert isinstance(addresses, list)
     assert isinstance(commands, list)
     async with aiohttp.ClientSession() as session:
@@ -100,7 +101,8 @@ async def test_demo_passes_on_real_processes(tmp_path: Path, monkeypatch: pytest
     orders_port, psp_port = free_ports(2)
     for name, value in sandbox_variables(f"http://127.0.0.1:{psp_port}").items():
         monkeypatch.setenv(name, value)
-    data, killed_nodes = tmp_path / "data", []
+    data = tmp_path / "data"
+    killed_nodes = []
     for directory in (data, tmp_path / "users"):
         directory.mkdir()
     users_port = free_base_port(other_than=base_port)

@@ -20,7 +20,8 @@ from tests.support.shop.paid_shop import PaidShop
 
 async def test_sale_sells_exactly_its_stock(store: kvstore.Client, tmp_path: Path) -> None:
     async with PaidShop(store, tmp_path, with_users=True) as paid_shop:
-        shop, updates = paid_shop.shop, list[Sale]()
+        shop = paid_shop.shop
+        updates = list[Sale]()
         await shop.stock(paid_shop.staff, "flash-sale-interrupted", 5)
         urls = str(shop.users.make_url("")), str(shop.orders.make_url(""))
         options = SaleOptions(users_url=urls[0], orders_url=urls[1], units=12, seconds=0.05)

@@ -69,7 +69,8 @@ def test_honcho_sells_with_new_and_existing_data(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 def test_scenario_passes_with_optional_features_enabled(tmp_path: Path) -> None:
-    output, spans = tmp_path / "output.txt", tmp_path / "spans.txt"
+    output = tmp_path / "output.txt"
+    spans = tmp_path / "spans.txt"
     variables = shlex.join(f"{name}={value}" for name, value in OPTIONAL_FEATURES.items())
     count_emails = """python -c 'import smtplib; print(int(smtplib.SMTP("127.0.0.1", 2525, "test").noop()[1]))'"""
     with isolated_shell(tmp_path) as shell:

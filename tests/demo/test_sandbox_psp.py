@@ -272,7 +272,8 @@ async def test_later_operation_retried_after_failure_applies_once(
 async def test_request_can_take_effect_after_caller_times_out(tmp_path: Path) -> None:
     """An empty lookup does not prove that the request will never take effect. Only a retry settles the outcome."""
     async with Psp(tmp_path, late_ms=600) as psp:
-        abandoned, retried = payment_request("tok_acts_late"), payment_request("tok_acts_late")
+        abandoned = payment_request("tok_acts_late")
+        retried = payment_request("tok_acts_late")
         for payment in (abandoned, retried):
             with pytest.raises(ProviderUnknown):
                 await psp.connect(timeout_s=0.1).authorise(payment)

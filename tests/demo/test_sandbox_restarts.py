@@ -36,11 +36,9 @@ from tests.support.shop.psp import API_KEY, WEBHOOK_SECRET, Psp, operation_key, 
 
 
 async def test_restart_preserves_charges_refunds_and_pending_work(tmp_path: Path) -> None:
-    payment, late, needs_action = (
-        payment_request(),
-        payment_request("tok_webhook_late"),
-        payment_request("tok_requires_action"),
-    )
+    payment = payment_request()
+    late = payment_request("tok_webhook_late")
+    needs_action = payment_request("tok_requires_action")
     pending = payment_request("tok_pending")
     long_delays = {"late_ms": 600_000, "settle_ms": 600_000}
     async with Psp(tmp_path, **long_delays) as psp:
@@ -104,7 +102,8 @@ async def test_journal_truncates_torn_line_but_reports_damage(tmp_path: Path) ->
 
 
 async def test_no_response_is_sent_before_journal_write(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    writing, may_write = threading.Event(), threading.Event()
+    writing = threading.Event()
+    may_write = threading.Event()
     write = Journal._write
 
     def blocking_write(journal: Journal, data: bytes) -> None:
@@ -135,7 +134,8 @@ async def test_requests_fail_after_failed_journal_write(tmp_path: Path, monkeypa
     def fail(*arguments: object) -> None:
         raise OSError("no space")
 
-    durable, lost = payment_request(), payment_request()
+    durable = payment_request()
+    lost = payment_request()
     psp = Psp(tmp_path, wants_webhooks=False)
     async with psp:
         await psp.authorise(durable)
@@ -165,7 +165,8 @@ async def test_provider_recovers_from_full_disk(tmp_path: Path, monkeypatch: pyt
             raise OSError(errno.ENOSPC, "No space left on device")
         return write(file, data[: len(data) // 2])
 
-    before, while_full = payment_request(), [payment_request(), payment_request()]
+    before = payment_request()
+    while_full = [payment_request(), payment_request()]
     async with Psp(tmp_path, wants_webhooks=False) as psp:
         await psp.authorise(before)
         with monkeypatch.context() as patch:
@@ -215,7 +216,8 @@ async def test_one_charge_per_key_after_kill(tmp_path: Path) -> None:
                 assert isinstance(result, Succeeded)
                 assert result.charge.id == charge
             await asyncio.gather(*(pay(payment) for payment in payments for _ in range(2)))
-            entries, after = [], ""
+            entries = []
+            after = ""
             while page := await provider.charges(after):
                 entries += page
                 after = page[-1].charge.id

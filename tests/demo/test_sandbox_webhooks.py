@@ -16,7 +16,9 @@ from tests.support.shop.psp import WEBHOOK_SECRET, Psp, operation_key, payment_r
 
 async def test_each_change_sends_one_webhook(tmp_path: Path) -> None:
     async with Psp(tmp_path) as psp:
-        payment, declined, voided = payment_request(), payment_request("tok_declined"), payment_request()
+        payment = payment_request()
+        declined = payment_request("tok_declined")
+        voided = payment_request()
         needs_action = payment_request("tok_requires_action")
         charge = await psp.authorise(payment)
         fields: dict[str, Any] = {"charge": charge.id, "currency": "EUR"}
@@ -91,11 +93,9 @@ async def test_tokens_can_duplicate_or_drop_webhooks(tmp_path: Path) -> None:
 
 async def test_tokens_can_delay_or_reorder_webhooks(tmp_path: Path) -> None:
     async with Psp(tmp_path, late_ms=400) as psp:
-        overtaken, late, normal = (
-            payment_request("tok_webhook_reordered"),
-            payment_request("tok_webhook_late"),
-            payment_request(),
-        )
+        overtaken = payment_request("tok_webhook_reordered")
+        late = payment_request("tok_webhook_late")
+        normal = payment_request()
         started = time.monotonic()
         for payment in (overtaken, late):
             await psp.authorise(payment)

@@ -179,10 +179,8 @@ async def test_loading_again_changes_no_existing_records(store: kvstore.Client) 
     """The first, smaller load stands in for an interrupted run."""
     await load_products(store, 1, 35, ignore_progress)
     await load_users(store, 1, 35, PASSWORD, ignore_progress)
-    products, users = (
-        await load_products(store, 1, 100, ignore_progress),
-        await load_users(store, 1, 50, PASSWORD, ignore_progress),
-    )
+    products = await load_products(store, 1, 100, ignore_progress)
+    users = await load_users(store, 1, 50, PASSWORD, ignore_progress)
     assert (products.created, products.existing) == (65, 35)
     assert (users.created, users.existing) == (15, 35)
     await check_indexes(store)

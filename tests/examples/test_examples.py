@@ -112,7 +112,8 @@ def test_no_ticket_is_sold_twice(tmp_path: Path) -> None:
 
 def test_order_retried_after_lost_response_sells_one_ticket(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     with kvstore.open_embedded_sync(tmp_path / "data") as kv:
-        client, txn = tickets.create_app(kv).test_client(), kv.txn
+        client = tickets.create_app(kv).test_client()
+        txn = kv.txn
 
         def lose_response(**arguments: list[kvstore.Operation]) -> None:
             txn(**arguments)  # type: ignore[arg-type]

@@ -117,7 +117,8 @@ async def test_malformed_bodies_return_400(http: Http, body: bytes) -> None:
 
 
 async def test_tokens_are_accepted_only_while_revocations_are_current(loyalty: Loyalty, http: Http) -> None:
-    keys, loyalty.sessions = loyalty.sessions.keys, Sessions(loyalty.kv, "loyalty", "http://users.invalid")
+    keys = loyalty.sessions.keys
+    loyalty.sessions = Sessions(loyalty.kv, "loyalty", "http://users.invalid")
     loyalty.sessions.keys = keys
     assert [(await http.get(path)).status for path in ("/points", "/readyz")] == [503, 503]
     loyalty.sessions.on_caught_up()
@@ -140,7 +141,9 @@ async def test_replaced_signing_key_is_fetched_after_a_second(loyalty: Loyalty) 
 
 
 async def test_polling_is_not_traced_and_reports_when_it_has_caught_up(loyalty: Loyalty) -> None:
-    provider, exporter, has_more = TracerProvider(), InMemorySpanExporter(), [False, True]
+    provider = TracerProvider()
+    exporter = InMemorySpanExporter()
+    has_more = [False, True]
     provider.add_span_processor(SimpleSpanProcessor(exporter))
     kvstore.instrument(loyalty.kv, provider)
 
@@ -168,7 +171,8 @@ async def test_outages_return_503(loyalty: Loyalty, http: Http) -> None:
 
 async def test_racing_followers_apply_events_once_and_stop_at_expired_cursor(loyalty: Loyalty) -> None:
     events = [{"id": name, "type": "order.confirmed"} for name in "abc"]
-    outages, both_polling = [503, 429], asyncio.Barrier(2)
+    outages = [503, 429]
+    both_polling = asyncio.Barrier(2)
     handled = loyalty.kv.collection("handled", str)
 
     async def serve_events(request: web.BaseRequest) -> web.Response:

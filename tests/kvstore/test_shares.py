@@ -31,7 +31,8 @@ from tests.support.patience import until
 
 
 def test_caller_gets_at_most_half_of_remaining_capacity() -> None:
-    usage, allocations = Usage(), []
+    usage = Usage()
+    allocations = []
     for caller in ("first", "second", "third", ADMINS):
         before = usage.total
         while usage.allows(1600, caller):
@@ -46,7 +47,8 @@ def test_caller_gets_at_most_half_of_remaining_capacity() -> None:
 
 def utilisation(busy_callers: tuple[str, ...], light_request_interval_s: float) -> float:
     """Return the fraction of 30 s that `busy_callers` get while a light caller makes periodic requests."""
-    world, steps = World(), 0
+    world = World()
+    steps = 0
     shares = time_shares(world)
 
     def light_request() -> None:
@@ -222,7 +224,8 @@ async def test_reads_are_interleaved_and_admins_have_an_export_slot(tmp_path: Pa
 
 def test_connections_are_shared_between_access_keys(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(native, "CONNECTIONS_MAX", 16)
-    setup, open_counts = test_native.Setup(), []
+    setup = test_native.Setup()
+    open_counts = []
     for setup.node.next_share_owner in (2, 3, ADMINS):
         callers = [setup.connect(send_hello=False) for _ in range(8)]
         for caller in callers:
@@ -234,7 +237,8 @@ def test_connections_are_shared_between_access_keys(monkeypatch: pytest.MonkeyPa
 
 def test_connection_buffers_are_shared_between_access_keys(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(native, "BUFFERS_BYTES_MAX", 1_600_000)
-    setup, open_counts = test_native.Setup(), []
+    setup = test_native.Setup()
+    open_counts = []
     partial_frame = (1_000_000).to_bytes(4, "big") + bytes(99_000)
     for setup.node.next_share_owner in (2, 3, ADMINS):
         callers = [setup.connect() for _ in range(10)]
@@ -246,7 +250,8 @@ def test_connection_buffers_are_shared_between_access_keys(monkeypatch: pytest.M
 
 
 def test_long_reads_are_scheduled_per_key_not_per_connection() -> None:
-    world, order = World(), list[int]()
+    world = World()
+    order = list[int]()
     long_reads = LongReads(
         virtual_environment(world), lambda: cast(Any, SimpleNamespace(compacted_revision=0)), time_shares(world)
     )

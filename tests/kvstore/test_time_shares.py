@@ -81,7 +81,8 @@ class SlowCluster(Cluster):
         return counter
 
     def measure_rate(self, counter: list[int], window_s: float = WINDOW_S) -> float:
-        before, start = counter[0], self.time.now_s
+        before = counter[0]
+        start = self.time.now_s
         self.run(asyncio.sleep(window_s))
         return (counter[0] - before) / (self.time.now_s - start)
 
@@ -164,12 +165,14 @@ async def replay(kv: Client) -> None:
 def test_key_keeps_a_third_of_its_throughput_under_costly_load(
     cluster: SlowCluster, name: str, reachable: tuple[str, ...], concurrency: int, costly: Any
 ) -> None:
-    other, kv = cluster.client_as("other"), cluster.client_as(name, *reachable)
+    other = cluster.client_as("other")
+    kv = cluster.client_as(name, *reachable)
     assert cluster.relative_throughput(lambda: other.put(b"k", b"v"), lambda: costly(kv), concurrency) > 1 / 3
 
 
 def test_throttling_survives_failover_but_exempts_keepalives(cluster: SlowCluster) -> None:
-    other, costly = cluster.client_as("other"), cluster.client_as("costly")
+    other = cluster.client_as("other")
+    costly = cluster.client_as("costly")
     lease = cluster.run(costly.grant_lease(60.0)).lease
     cluster.repeat(lambda: other.put(b"k", b"v"))
     cluster.run(_run_as_write(costly, commands(*[b"SUNIONSTORE c a b"] * 4)))
@@ -204,7 +207,8 @@ def test_queued_admin_writes_do_not_block_other_connections(
 ) -> None:
     for name, value in (("WAITING_REQUESTS_HIGH", 16), ("WAITING_REQUESTS_LOW", 8), ("ENTRY_OPERATIONS_MAX", 1)):
         monkeypatch.setattr(batcher, name, value)
-    other, ops = cluster.client_as("other"), cluster.ops
+    other = cluster.client_as("other")
+    ops = cluster.ops
     assert (
         cluster.relative_throughput(lambda: other.put(b"k", b"v"), lambda: ops.run_commands(UNION, writes=True), 30)
         > 1 / 3
@@ -213,7 +217,9 @@ def test_queued_admin_writes_do_not_block_other_connections(
 
 def test_write_barrier_does_not_wait_for_a_throttled_key(cluster: SlowCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(batcher, "ENTRY_OPERATIONS_MAX", 1)
-    other, costly, leader = cluster.client_as("other"), cluster.client_as("costly"), cluster.nodes["n1"]
+    other = cluster.client_as("other")
+    costly = cluster.client_as("costly")
+    leader = cluster.nodes["n1"]
     cluster.repeat(lambda: other.get(b"k"))
     cluster.repeat(lambda: costly.run_commands(UNION, writes=True, timeout=60.0), 30)
     cluster.until(lambda: leader._batcher.waiting > 20)
@@ -261,7 +267,9 @@ def test_writer_keeps_a_third_of_its_throughput_with_many_watches(
 
 
 def test_read_only_requests_do_not_enter_the_log(cluster: SlowCluster) -> None:
-    reader, writer, leader = cluster.client_as("reader"), cluster.client_as("costly"), cluster.nodes["n1"]
+    reader = cluster.client_as("reader")
+    writer = cluster.client_as("costly")
+    leader = cluster.nodes["n1"]
 
     async def read(kv: Client) -> None:
         assert (await kv.run_commands(commands(b"SCARD a"), writes=True)).answers == (b":%d\r\n" % SET_SIZE,)
@@ -285,7 +293,8 @@ async def _run_as_write(kv: Client, request: RunCommands) -> Any:
 
 
 def test_read_that_needs_the_time_appends_only_the_time_to_the_log(cluster: SlowCluster) -> None:
-    reader, wal = cluster.client_as("reader"), cast(Any, cluster.nodes["n1"].raft)._wal
+    reader = cluster.client_as("reader")
+    wal = cast(Any, cluster.nodes["n1"].raft)._wal
     cluster.run(_run_as_write(cluster.ops, commands(b"SET short v PX 500")))
     assert cluster.run(_run_as_write(reader, commands(b"EXISTS short"))).answers == (b":1\r\n",)
     cluster.run(asyncio.sleep(1.0))
@@ -312,7 +321,8 @@ def test_listing_channels_leaves_others_a_third_of_their_throughput(
 
     monkeypatch.setattr(pubsub, "matching_names", slow_match)
     gateway = cluster.gateway()
-    other, costly = cluster.redis(gateway, "other"), [cluster.redis(gateway, "reader") for _ in range(connections)]
+    other = cluster.redis(gateway, "other")
+    costly = [cluster.redis(gateway, "reader") for _ in range(connections)]
 
     def list_channels() -> Awaitable[object]:
         return asyncio.gather(*[client.run(*[(b"PUBSUB", b"CHANNELS", b"*x")] * pipelined) for client in costly])
@@ -327,7 +337,9 @@ def test_client_that_disconnects_while_throttled_pops_no_job(
     cluster: SlowCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     gateway = cluster.gateway()
-    other, worker, shares = cluster.redis(gateway, "other"), cluster.redis(gateway, "costly"), gateway.backend.time
+    other = cluster.redis(gateway, "other")
+    worker = cluster.redis(gateway, "costly")
+    shares = gateway.backend.time
     monkeypatch.setattr(worker, "pause_reading", pause := MagicMock())
     cluster.repeat(lambda: other.run((b"SET", b"k", b"v")))
     shares.charge("costly", 0.3, shares.now())
@@ -349,7 +361,8 @@ def test_script_time_is_charged_to_its_access_key(cluster: SlowCluster, monkeypa
 
     monkeypatch.setattr(InProcessSandbox, "run", slow_run)
     gateway = cluster.gateway()
-    other, costly = cluster.redis(gateway, "other"), cluster.redis(gateway, "costly")
+    other = cluster.redis(gateway, "other")
+    costly = cluster.redis(gateway, "costly")
     assert (
         cluster.relative_throughput(
             lambda: other.run((b"SET", b"k", b"v")), lambda: costly.run((b"EVAL", b"return 1", b"0"))

@@ -35,7 +35,8 @@ def numbers(count: int, template: str = "{}") -> str:
 
 def run_sliced(job: Callable[[], Any], on_pause: Callable[[], object] = lambda: None) -> tuple[Any, int]:
     """Run a job in slices, and return its result and the number of pauses."""
-    slices, pauses = Slices(), 0
+    slices = Slices()
+    pauses = 0
     result = slices.start(job)
     while slices.is_paused:
         pauses += 1
@@ -76,7 +77,8 @@ def test_work_limit_is_exact() -> None:
 
 
 def test_slices_release_finished_jobs_and_survive_errors() -> None:
-    slices, result = Slices(), Random()
+    slices = Slices()
+    result = Random()
     reference = weakref.ref(result)
     assert slices.start(partial(lambda value: value, result)) is result
     del result
@@ -177,7 +179,8 @@ def test_request_with_too_many_parts_is_rejected_before_decoding(decode: Callabl
 
 
 def test_partly_applied_entry_is_invisible() -> None:
-    node, reference = Node(), Node()
+    node = Node()
+    reference = Node()
     request = RunCommands(ROOT, (block("SET a 1"), block("SADD set " + numbers(3000))))
 
     def assert_unchanged() -> None:
@@ -193,7 +196,8 @@ def test_partly_applied_entry_is_invisible() -> None:
 
 
 def test_cancelled_entry_leaves_no_changes() -> None:
-    node, slices = Node(), Slices()
+    node = Node()
+    slices = Slices()
     empty = node.machine.digest()
     slices.start(apply_job(node, model.OpenSession(), RunCommands(ROOT, (block("SADD set " + numbers(3000)),))))
     slices.cancel()
@@ -204,7 +208,8 @@ def test_cancelled_entry_leaves_no_changes() -> None:
 
 @pytest.mark.parametrize("kind", ["commands", "ranges", "past"])
 def test_paused_read_stays_at_its_revision(kind: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    node, rng = Node(), Random(1)
+    node = Node()
+    rng = Random(1)
     node.run(block("SADD a " + numbers(300)), block("SADD b " + numbers(300)))
     node.run(block("SREM a 1 2 3"))
     commands = RunCommands(ROOT, (block("SINTER a b", "SMEMBERS b", "KEYS *"),))
@@ -275,7 +280,8 @@ def test_large_values_do_not_stall_cleanup(setup: str, before: str, cleanup: str
 
 
 def test_responses_of_all_blocks_fit_in_one_frame() -> None:
-    node, large = Node(), Block(0, 3, ((b"GET", b"a"),))
+    node = Node()
+    large = Block(0, 3, ((b"GET", b"a"),))
     node.run(block("SET a " + "a" * 1_048_500))
     blocks = (large, *[block("PING")] * 9, block("GET a", *["PING"] * 1000), *[Block(0, 3, ())] * model.BLOCKS_MAX)
     assert len(node.apply_raw(RunCommands(ROOT, blocks[: model.BLOCKS_MAX]))[0]) < codec.FRAME_BYTES_MAX - 32

@@ -119,7 +119,8 @@ def find_import_cycle(root: str, *, by_directory: bool = True) -> list[str]:
     then `a/b` depends on `a/c`. Type-only imports count, except in the simulation, whose components refer back to the
     world that owns them.
     """
-    module_paths, graph = modules(root), TopologicalSorter[str]()
+    module_paths = modules(root)
+    graph = TopologicalSorter[str]()
     for name, path in module_paths.items():
         for module in imported_modules(path, module_paths, with_types="tests.campaigns.simulation" not in name):
             source, target = relative_path(path).split("/"), relative_path(module_paths[module]).split("/")

@@ -100,7 +100,8 @@ def test_only_platform_aware_files_use_fsync_or_linux_only_calls() -> None:
 @pytest.mark.parametrize("sync", [disk.sync, disk.sync_data, sync_file])
 def test_full_sync_falls_back_to_fsync_only_if_unsupported(sync: object, monkeypatch: pytest.MonkeyPatch) -> None:
     assert callable(sync)
-    errors, synced = [errno.EIO, errno.ENOTSUP], []
+    errors = [errno.EIO, errno.ENOTSUP]
+    synced = []
 
     def fail(fd: int, command: int) -> None:
         raise OSError(errors.pop(0), "failed")

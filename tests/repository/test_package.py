@@ -58,7 +58,8 @@ def package_names(requirements: Iterable[str]) -> set[str]:
 
 
 def test_wheel_contains_only_kvstore(tmp_path: Path) -> None:
-    source, out = tmp_path / "source", tmp_path / "out"
+    source = tmp_path / "source"
+    out = tmp_path / "out"
     for name in ("kvstore", "services"):
         shutil.copytree(ROOT / name, source / name, ignore=shutil.ignore_patterns("__pycache__"))
     for name in ("pyproject.toml", "LICENSE"):

@@ -44,14 +44,17 @@ class ProxyHarness:
     """
 
     def __init__(self, name: str, directory: Path, stack: AsyncExitStack) -> None:
-        self.name, self.directory, self._stack = name, directory, stack
+        self.name = name
+        self.directory = directory
+        self._stack = stack
         self.port, self._pages_port = free_ports(2)
         self.requests: list[web.BaseRequest] = []
         self.unblocked = asyncio.Event()
 
     async def start_proxy(self, **changes: dict[str, str]) -> None:
         """Start the proxy. `changes` maps a proxy name to regex substitutions for its config."""
-        config, program = self.directory / "config", require_program(self.name, self.name)
+        config = self.directory / "config"
+        program = require_program(self.name, self.name)
         if self.name == "caddy":
             text = proxy.adapt_caddyfile(proxy.CADDYFILE.read_text(), {"pages": self._pages_port})
             patterns = {"service 256": f"service {POOL_SIZE}"}

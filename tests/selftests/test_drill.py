@@ -12,7 +12,8 @@ from tests.campaigns.drill.leaks import Leak, LeakScanner
 
 pytestmark = pytest.mark.slow
 
-HOST_A, HOST_B = "10.77.0.1", "10.77.0.2"
+HOST_A = "10.77.0.1"
+HOST_B = "10.77.0.2"
 
 
 def frame(sender: str, receiver: str, payload: bytes, protocol: int = socket.IPPROTO_TCP) -> bytes:

@@ -58,7 +58,9 @@ def with_seed(seed: int, special_run: Callable[[Options], Outcome]) -> Callable[
 
 def violating_run(options: Options) -> Outcome:
     outcome = passing_run(options)
-    outcome.rule, outcome.violation, outcome.at_s = "election safety", "n1 and n2 lead in term 4", 12.5
+    outcome.rule = "election safety"
+    outcome.violation = "n1 and n2 lead in term 4"
+    outcome.at_s = 12.5
     return outcome
 
 

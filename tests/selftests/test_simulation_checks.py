@@ -57,7 +57,8 @@ def test_correct_cluster_passes_all_checks_under_faults(seed: int) -> None:
     """Covers crashes with torn writes, partitions, leadership transfers and snapshots."""
     cluster = CheckedCluster("abc", seed=seed, thread_s=0.003 * (seed % 2))
     cluster.start("a", "b", "c")
-    rng, down = random.Random(seed), []
+    rng = random.Random(seed)
+    down = []
     for round_number in range(40):
         for number in range(rng.randrange(8)):
             for node in cluster.nodes.values():
@@ -100,7 +101,8 @@ def test_snapshot_installs_and_membership_changes_are_counted() -> None:
     cluster.commit("after")
     assert cluster.counts.snapshot_installs == 1
     cluster.start("d", members=Configuration(cluster.nodes["a"].members))
-    leader, response = cluster.nodes["a"], Outcome()
+    leader = cluster.nodes["a"]
+    response = Outcome()
     leader.add_learner(Member("d", "d:1", "", cluster.nodes["d"].node_id, False), response)
     cluster.wait(response)
     cluster.until(lambda: leader.match_index("d") == leader.machine.applied_index)
@@ -182,7 +184,8 @@ def test_detects_commit_that_a_later_leader_lacks(monkeypatch: pytest.MonkeyPatc
     cluster.propose(cluster.nodes["a"], "only here")
     cluster.until(lambda: cluster.leader is not None and cluster.leader.config.name != "a")
     monkeypatch.setattr(ProcessMonitor, "_check_quorum", lambda *_args: None)
-    old_leader, core = cluster.nodes["a"], cluster.nodes["a"]._engine._core
+    old_leader = cluster.nodes["a"]
+    core = cluster.nodes["a"]._engine._core
     assert old_leader._engine.is_leader
     core._SyncObj__raftCommitIndex = old_leader._wal.last_index
     old_leader._engine.tick()
@@ -194,7 +197,8 @@ def test_detects_vote_for_candidate_with_older_log() -> None:
     cluster = start_cluster()
     cluster.isolate("c")
     cluster.wait(cluster.propose(cluster.nodes["a"], "c does not have this"))
-    engine, wal = cluster.nodes["c"]._engine, cluster.wal("b")
+    engine = cluster.nodes["c"]._engine
+    wal = cluster.wal("b")
     engine.tick(campaign=True)
     wal.set_term(engine.term, "c")
     wal.sync()
@@ -289,7 +293,8 @@ def test_detects_truncation_of_entry_that_leader_holds() -> None:
 
 def test_detects_snapshot_dropping_matching_entries() -> None:
     cluster = cluster_with_uncommitted("four", "five")
-    committed, wal = cluster.checks.ledger.commit, cluster.wal("b")
+    committed = cluster.checks.ledger.commit
+    wal = cluster.wal("b")
     wal.reset(committed, wal.term_at(committed) or 0)
     with expect_violation("no needless truncation", "drops entries"):
         cluster.run_checks()
@@ -333,7 +338,8 @@ def test_detects_decreasing_commit_index() -> None:
 
 def test_detects_snapshot_older_than_commit_index() -> None:
     cluster = start_cluster()
-    committed, wal = cluster.checks.ledger.commit, cluster.wal("b")
+    committed = cluster.checks.ledger.commit
+    wal = cluster.wal("b")
     wal.reset(committed - 1, wal.term_at(committed - 1) or 0)
     with expect_violation("commit safety", "by a snapshot"):
         cluster.run_checks()
@@ -347,7 +353,8 @@ def test_detects_old_term_entry_committed_by_counting() -> None:
     cluster.wait_for_leader_other_than("a")
     leader = cluster.leader
     assert leader is not None
-    monitor, term = cluster.monitor(leader.config.name), leader._wal.term_at(2)
+    monitor = cluster.monitor(leader.config.name)
+    term = leader._wal.term_at(2)
     with expect_broken_rule("commit safety"):
         monitor._check_quorum(2, term)
 
@@ -372,7 +379,8 @@ def test_detects_leader_counting_itself_before_sync(monkeypatch: pytest.MonkeyPa
     monkeypatch.setattr(Guard, "_append_reply", unclamped_append_reply)
     cluster = start_cluster()
     cluster.crash("c")
-    run, log = LogSync.run, cluster.wal("a")
+    run = LogSync.run
+    log = cluster.wal("a")
     monkeypatch.setattr(LogSync, "run", lambda self: run(self) if self._wal is not log else None)  # hung sync
     cluster.propose(cluster.nodes["a"], "four")
     with expect_violation("commit durability", "on the disks of ['b']"):
@@ -397,7 +405,8 @@ def test_detects_missing_directory_sync(monkeypatch: pytest.MonkeyPatch) -> None
 
 def test_detects_vote_that_is_not_durable(monkeypatch: pytest.MonkeyPatch) -> None:
     def set_term_in_memory(self: Wal, term: int, voted_for: str | None) -> None:
-        self.term, self.voted_for = term, voted_for
+        self.term = term
+        self.voted_for = voted_for
 
     monkeypatch.setattr(Wal, "set_term", set_term_in_memory)
     with expect_violation("promises are durable", "its vote"):
@@ -420,7 +429,8 @@ def test_detects_acknowledgement_of_conflicting_entry() -> None:
     cluster.start("b", "c")
     cluster.isolate("a")
     cluster.wait_for_leader_other_than("a")
-    leader, old_leader = cluster.leader, cluster.nodes["a"]
+    leader = cluster.leader
+    old_leader = cluster.nodes["a"]
     assert leader is not None
     old_leader._engine.adopt_term(leader.term)
     old_leader._wal.sync()
@@ -476,7 +486,8 @@ def test_only_damage_in_the_last_batch_looks_like_a_torn_tail(in_last_batch: boo
     cluster = start_cluster()
     cluster.commit("four")
     cluster.crash("b")
-    files, machine = cluster.files["b"], cluster.machines["b"]
+    files = cluster.files["b"]
+    machine = cluster.machines["b"]
     path = files.durable_paths("/data/wal/")[-1]
     offset = files.durable_read(path, 0, 1 << 20).rindex(b"four" if in_last_batch else b"three")
     assert cluster.checks.is_in_last_batch(machine, path, offset) == in_last_batch
@@ -510,7 +521,8 @@ def test_unsynced_truncation_is_not_a_violation() -> None:
 
 def test_detects_applying_uncommitted_entry() -> None:
     cluster = cluster_with_uncommitted("four")
-    machine, wal = cluster.nodes["b"].machine, cluster.wal("b")
+    machine = cluster.nodes["b"].machine
+    wal = cluster.wal("b")
     payload, index, term = wal.entries[-1]
     machine.apply(index, term, EntryKind.DATA, memoryview(payload)[1:])
     with expect_violation("state machine safety", "that index is not committed"):
@@ -661,7 +673,8 @@ def test_duplicate_stale_and_expired_requests_are_not_violations() -> None:
 
 def test_acks_apply_despite_overload_rejection(monkeypatch: pytest.MonkeyPatch) -> None:
     requests = RequestRunner()
-    session, put = requests.open(), model.Put(b"key", b"value")
+    session = requests.open()
+    put = model.Put(b"key", b"value")
     requests.apply(session, 1, 1, put)
     monkeypatch.setattr(txn, "execute", lambda *_args: txn.RETRY_LATER)
     responses = [requests.apply(session, seq, seq, put) for seq in (2, 1)]

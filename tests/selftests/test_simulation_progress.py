@@ -41,7 +41,8 @@ def simulate(monkeypatch: pytest.MonkeyPatch) -> Simulate:
     def run_script(script: FaultScript, duration_s: float, mutant: str = "") -> Outcome:
         async def scripted_run(nemesis: Nemesis) -> None:
             await asyncio.sleep(1.0)
-            world, leader = nemesis.world, nemesis.world.leader()
+            world = nemesis.world
+            leader = nemesis.world.leader()
             assert leader is not None
             await script(world, leader, *(machine for machine in world.machines.values() if machine is not leader))
 

@@ -159,7 +159,8 @@ def erasure_data(user_id: int) -> dict[str, int]:
 
 async def test_forged_and_malformed_events_change_nothing(store: kvstore.Client) -> None:
     async with Shop(store, with_users=False) as shop:
-        before, erased = await settled_revision(store), events.ACCOUNT_ERASED
+        before = await settled_revision(store)
+        erased = events.ACCOUNT_ERASED
         for response in (
             await shop.orders.post(events.INBOX_PATH, json={"type": erased, "data": erasure_data(7)}),
             await post_event(shop, 1, erased, erasure_data(7), secret=new_secret()),
@@ -179,7 +180,9 @@ async def test_forged_and_malformed_events_change_nothing(store: kvstore.Client)
 
 async def test_inbox_handles_duplicate_reordered_and_unknown_events(store: kvstore.Client) -> None:
     async with Shop(store, with_users=False) as shop:
-        ada, bob, erased = await shop.customer(), await shop.customer(), events.ACCOUNT_ERASED
+        ada = await shop.customer()
+        bob = await shop.customer()
+        erased = events.ACCOUNT_ERASED
         await shop.stock(await shop.staff(), "cup", 5)
         early_response = await post_event(shop, 3, erased, erasure_data(bob.id), after=event_id(2))
         await problem(early_response, 409, "events_missing")
@@ -276,7 +279,8 @@ async def test_running_services_reload_rotated_secret(
     users_file, orders_file = (
         tmp_path / service / USERS_EVENTS_VARIABLE for service in (Service.USERS, Service.ORDERS)
     )
-    old, new = users_file.read_text(), "n" * 40
+    old = users_file.read_text()
+    new = "n" * 40
     async with TestServer(create_app(store, settings=Settings(users_secrets=secrets[Service.ORDERS]))) as orders:
         subscriber = orders_service.orders_subscriber(str(orders.make_url("")), secrets[Service.USERS])
         async with delivering(Delivery(store, EVENTS, [subscriber])) as sender:
@@ -313,7 +317,9 @@ async def test_changes_stay_unacknowledged_until_order_service_returns(
     split_shop: Shop, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     shop = split_shop
-    admin, sam, ada = await shop.register(Role.ADMIN), await shop.register(Role.STAFF), await shop.register()
+    admin = await shop.register(Role.ADMIN)
+    sam = await shop.register(Role.STAFF)
+    ada = await shop.register()
     await shop.stock(sam, "cup", 5)
 
     async def read(path: str) -> Any:
@@ -370,8 +376,10 @@ async def test_events_are_redelivered_to_restored_order_service(
     second_store: kvstore.Client, tmp_path: Path, cheap_hashes: None, age_s: int
 ) -> None:
     async with embedded_store(tmp_path / "orders") as store, Shop(store, accounts_store=second_store) as shop:
-        admin, sam = await shop.register(Role.ADMIN), await shop.register(Role.STAFF)
-        ada, bob = await shop.register(), await shop.register()
+        admin = await shop.register(Role.ADMIN)
+        sam = await shop.register(Role.STAFF)
+        ada = await shop.register()
+        bob = await shop.register()
         await erase(shop, bob)
         await eventually(lambda: store.get(erased_key(Service.ORDERS, bob.id)))
         await store.backup(tmp_path / "backup")
@@ -549,7 +557,8 @@ async def test_endless_rewinds_back_off_and_do_not_block_event_cleanup(store: kv
 
     await store.txn(success=[EVENTS.append((events.SESSION_ENDED, "users/7", {}))])
     await store.txn(success=[EVENTS.append((events.ACCOUNT_ERASED, "users/7", {}))])
-    clock, secret = Clock(), new_secret()
+    clock = Clock()
+    secret = new_secret()
     clock.stop()
     async with RawTestServer(request_rewind) as server:
         subscriber = orders_service.orders_subscriber(str(server.make_url("")), lambda: [secret])

@@ -92,7 +92,8 @@ def test_each_access_key_is_limited_to_its_service_prefix() -> None:
 
 
 async def test_access_key_cannot_touch_records_of_other_services(pages: Pages) -> None:
-    paid_shop, store = pages.paid_shop, pages.store
+    paid_shop = pages.paid_shop
+    store = pages.store
     await paid_shop.shop.register()
     await paid_shop.pay(await paid_shop.place_order())
     records = await scan_records(store)
@@ -118,8 +119,10 @@ async def test_access_key_cannot_touch_records_of_other_services(pages: Pages) -
 
 @pytest.mark.parametrize("program", ["orders", "worker", "pages"])
 async def test_stolen_secrets_do_not_grant_account_access(pages: Pages, program: str) -> None:
-    shop, attacker = pages.paid_shop.shop, client_for(pages.store, program)
-    admin, rogue_key = await shop.register(Role.ADMIN), SigningKey.new()
+    shop = pages.paid_shop.shop
+    attacker = client_for(pages.store, program)
+    admin = await shop.register(Role.ADMIN)
+    rogue_key = SigningKey.new()
     expected = "allowed" if OWNERS[program] else "access_denied"
 
     # Plant a public key, under both its own key ID and the real one.
@@ -160,7 +163,8 @@ async def test_stolen_secrets_do_not_grant_account_access(pages: Pages, program:
 
 
 async def test_compromised_order_service_cannot_take_over_accounts(pages: Pages) -> None:
-    shop, requests = pages.paid_shop.shop, []
+    shop = pages.paid_shop.shop
+    requests = []
 
     async def malicious_orders(request: web.Request) -> web.Response:
         body = await request.read()
@@ -226,7 +230,8 @@ async def test_forged_cookie_does_not_grant_account_access(pages: Pages) -> None
 @pytest.mark.parametrize("program", ["users", "orders", "worker"])
 async def test_access_key_cannot_alter_or_delete_its_audit_log(pages: Pages, program: str) -> None:
     await pages.paid_shop.shop.register()
-    owner, attacker = OWNERS[program], client_for(pages.store, program)
+    owner = OWNERS[program]
+    attacker = client_for(pages.store, program)
     assert owner is not None
     log = await scan_records(attacker, audit_prefix(owner))
     assert len({record.key.split(b"/")[2] for record in log}) == 2, (

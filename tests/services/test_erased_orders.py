@@ -80,7 +80,8 @@ async def test_delivery_proof_is_hidden_then_deleted_after_claim_period(
 ) -> None:
     async with PaidShop(store, tmp_path) as paid_shop:
         await paid_shop.shop.stock(paid_shop.staff, "cup", 5)
-        admin, path = await paid_shop.shop.admin(), await place_guest_order(paid_shop, token="tok_ok")
+        admin = await paid_shop.shop.admin()
+        path = await place_guest_order(paid_shop, token="tok_ok")
         await ship_and_deliver(paid_shop, path)
         erased = await paid_shop.post_ok(paid_shop.buyer, f"{path}/erase-contact")
         assert erased["proof_kept_until"] >= timestamp(now_ms() + 179 * DAY_MS)

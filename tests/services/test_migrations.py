@@ -166,7 +166,8 @@ async def test_stock_migration_preserves_writes_made_before_it_ran(paid_shop: Pa
 
 
 async def test_2_0_0_reservations_keep_stock_and_are_counted_by_product(paid_shop: PaidShop) -> None:
-    store, kinds = paid_shop.shop.store, (b"days", b"days", b"small", b"large", b"minutes")
+    store = paid_shop.shop.store
+    kinds = (b"days", b"days", b"small", b"large", b"minutes")
     await paid_shop.shop.stock(paid_shop.staff, "mug", 10)
     orders = [await paid_shop.place_order({"mug": 2}) for _ in kinds]
     for order, kind in zip(orders, kinds, strict=True):
@@ -198,7 +199,8 @@ async def test_running_process_migrates_restored_old_backup(
 
 
 async def test_unexpected_error_in_background_run_is_logged_and_retried(store: kvstore.Client) -> None:
-    runner, migrated = build_migrations(), asyncio.Event()
+    runner = build_migrations()
+    migrated = asyncio.Event()
     failures = [kvstore.Unavailable("no leader"), RuntimeError("a bug"), None]
     with (
         patch.object(runner, "run", side_effect=failures),
@@ -211,7 +213,8 @@ async def test_unexpected_error_in_background_run_is_logged_and_retried(store: k
 
 
 async def test_restored_user_service_is_unavailable_until_migrated(store: kvstore.Client, tmp_path: Path) -> None:
-    erased_list, codec = tmp_path / "erased", personal_data(store, Service.USERS)
+    erased_list = tmp_path / "erased"
+    codec = personal_data(store, Service.USERS)
     async with Shop(store, erased_list=erased_list) as shop:
         ada = await shop.register()
     record = await store.get(user_key(ada.id))
@@ -260,7 +263,8 @@ async def read_amounts(store: kvstore.Client, order: dict[str, Any]) -> tuple[in
 
 
 async def test_chargebacks_become_one_dispute_with_correct_amounts(paid_shop: PaidShop) -> None:
-    store, order = paid_shop.shop.store, await create_legacy_chargebacks(paid_shop)
+    store = paid_shop.shop.store
+    order = await create_legacy_chargebacks(paid_shop)
     for _ in range(2):
         await store.delete(MIGRATIONS.position_key)
         await asyncio.gather(*(MIGRATIONS.run(client_for(store, name)) for name in ("orders", "worker")))
@@ -273,7 +277,8 @@ async def test_chargebacks_become_one_dispute_with_correct_amounts(paid_shop: Pa
 
 
 async def test_damaged_order_is_skipped_then_converted_once_repaired(paid_shop: PaidShop) -> None:
-    store, order = paid_shop.shop.store, await create_legacy_chargebacks(paid_shop)
+    store = paid_shop.shop.store
+    order = await create_legacy_chargebacks(paid_shop)
     payment = await store.get(part_key("payment", order["id"], 1))
     assert payment is not None
     await store.put(payment.key, b"{")
@@ -333,7 +338,8 @@ async def test_underpaid_3_0_0_returns_are_flagged_unless_order_is_closed(paid_s
         fulfilment_rules.receive_return(draft, 1, (LineItem("cup", 1),), (), 0, "")
         draft.set_lines([msgspec.structs.replace(draft.order.lines[0], deducted=0)])
 
-    store, expected = paid_shop.shop.store, {}
+    store = paid_shop.shop.store
+    expected = {}
     for shipped, returning, code in (1, 1, "refund_incomplete"), (2, 2, "refund_incomplete"), (2, 1, ""):
         order = await paid_shop.place_order({"cup": 2})
         await paid_shop.pay(order)
@@ -350,7 +356,8 @@ async def test_underpaid_3_0_0_returns_are_flagged_unless_order_is_closed(paid_s
 
 
 async def test_cancelling_order_confirmed_in_3_0_0_needs_staff_approval(paid_shop: PaidShop) -> None:
-    confirmed, paid_later = await place_paid_order(paid_shop, paid_shop.buyer), await paid_shop.place_order({"cup": 1})
+    confirmed = await place_paid_order(paid_shop, paid_shop.buyer)
+    paid_later = await paid_shop.place_order({"cup": 1})
     await paid_shop.shop.store.put(MIGRATIONS.position_key, encode(Position(9)))
     await MIGRATIONS.run(paid_shop.shop.store)
     await paid_shop.pay(paid_later)

@@ -95,7 +95,8 @@ async def test_demoting_admin_suspends_their_subscriptions(shop: Shop, service: 
     api = Subscriptions(shop, service)
     admin = await shop.register(Role.ADMIN)
     departing_admin = await shop.register(Role.ADMIN)
-    own, redirected = await api.create(departing_admin), await api.create(admin)
+    own = await api.create(departing_admin)
+    redirected = await api.create(admin)
     await api.request_ok(departing_admin, "PATCH", f"/{redirected['id']}", URL)
     rotated = await api.rotate(departing_admin, await api.create(admin))
     overlapping = await api.rotate(admin, await api.create(departing_admin))
@@ -129,7 +130,8 @@ async def test_1_0_0_subscription_is_suspended_when_any_admin_leaves(shop: Shop,
         await shop.store.put(record.key, json.dumps(fields, separators=(",", ":")))
         return subscription
 
-    untouched, overlapping = await create_legacy(), await api.rotate(admin, await create_legacy())
+    untouched = await create_legacy()
+    overlapping = await api.rotate(admin, await create_legacy())
     same_url, taken_over = [
         await api.rotate(admin, await create_legacy(**options), overlap_s=0) for options in (URL, {})
     ]
@@ -141,7 +143,8 @@ async def test_1_0_0_subscription_is_suspended_when_any_admin_leaves(shop: Shop,
     await shop.wait_for_user_events()
     assert await api.statuses(untouched, overlapping, same_url, taken_over) == [401] * 3 + [200]
 
-    resumed, other_admin = await api.rotate(admin, same_url), await shop.register(Role.ADMIN)
+    resumed = await api.rotate(admin, same_url)
+    other_admin = await shop.register(Role.ADMIN)
     assert (await set_role(shop, admin, other_admin.id, "staff")).status == 200
     await shop.wait_for_user_events()
     assert await api.statuses(resumed) == [401], "expected another suspension, since it is unknown who set the URL"
@@ -177,8 +180,11 @@ async def test_restore_clears_owner_email_only_if_newer_than_backup(tmp_path: Pa
 
 
 async def test_user_events_suspend_order_service_subscriptions(shop: Shop) -> None:
-    api, admin, erased = Subscriptions(shop), await shop.admin(), await shop.admin()
-    unaffected, orphaned = await api.create(admin), await api.create(erased)
+    api = Subscriptions(shop)
+    admin = await shop.admin()
+    erased = await shop.admin()
+    unaffected = await api.create(admin)
+    orphaned = await api.create(erased)
     await publish_user_event(shop, events.ACCOUNT_ERASED, user_id=erased.id, tokens_gone_ms=1, addresses_until_ms=1)
     known_until_ms = now_ms()
     lost, ended_ms = await api.create(creator := await shop.admin(), **URL), now_ms() + 1
@@ -199,8 +205,10 @@ async def test_user_events_suspend_order_service_subscriptions(shop: Shop) -> No
 
 
 async def test_damaged_subscription_is_isolated_and_can_be_deleted(shop: Shop) -> None:
-    api, admin = Subscriptions(shop, Service.USERS), await shop.register(Role.ADMIN)
-    damaged, intact = await api.create(admin), await api.create(admin)
+    api = Subscriptions(shop, Service.USERS)
+    admin = await shop.register(Role.ADMIN)
+    damaged = await api.create(admin)
+    intact = await api.create(admin)
     await shop.store.put(SubscriberKeys(Service.USERS, damaged["id"]).subscription, b"{")
     departing_admin = await shop.register(Role.ADMIN)
     assert (await set_role(shop, admin, departing_admin.id, "staff")).status == 200
@@ -215,7 +223,8 @@ async def test_damaged_subscription_is_isolated_and_can_be_deleted(shop: Shop) -
 async def test_documented_breach_cleanup_removes_hidden_subscription(shop: Shop, service: Service) -> None:
     """An intruder who can write to the store hides a subscription from the API by deleting its progress."""
     page = (ROOT / "docs/operate/security.md").read_text(encoding="utf-8")
-    api, admin = Subscriptions(shop, service), await shop.register(Role.ADMIN)
+    api = Subscriptions(shop, service)
+    admin = await shop.register(Role.ADMIN)
     planted = await api.create(admin)
     await shop.store.delete(SubscriberKeys(service, planted["id"]).progress)
     assert (await api.request_ok(admin, "GET", ""))["data"] == []

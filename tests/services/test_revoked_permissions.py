@@ -74,7 +74,9 @@ async def warm_revocation_cache(second_instance: Shop, person: Person) -> None:
 
 
 async def test_demoted_admin_is_rejected_immediately(shop: Shop, second_instance: Shop) -> None:
-    admin, mallory, ada = await shop.register(Role.ADMIN), await shop.register(Role.ADMIN), await shop.register()
+    admin = await shop.register(Role.ADMIN)
+    mallory = await shop.register(Role.ADMIN)
+    ada = await shop.register()
     await shop.confirm_account(ada.id)
     await shop.stock(admin, "cup", 5)
     order = await (await shop.order(ada, {"cup": 1})).json()
@@ -96,8 +98,11 @@ async def test_demoted_admin_is_rejected_immediately(shop: Shop, second_instance
     assert (await set_role(shop, admin, mallory.id, "customer")).status == 200
     revision_before = (await shop.store.range(b"users/user/", limit=1)).revision
 
-    users, orders, headers = second_instance.users, second_instance.orders, mallory.headers
-    ada_url, order_url = f"/v1/users/{ada.id}", f"/v1/orders/{order['id']}"
+    users = second_instance.users
+    orders = second_instance.orders
+    headers = mallory.headers
+    ada_url = f"/v1/users/{ada.id}"
+    order_url = f"/v1/orders/{order['id']}"
     for response in (
         await set_role(second_instance, mallory, ada.id, "admin"),
         await set_role(second_instance, mallory, mallory.id, "admin"),
@@ -155,7 +160,8 @@ async def test_demoted_admin_is_rejected_immediately(shop: Shop, second_instance
 
 
 async def test_blocked_staff_cannot_change_prices(shop: Shop, second_instance: Shop) -> None:
-    admin, sam = await shop.register(Role.ADMIN), await shop.register(Role.STAFF)
+    admin = await shop.register(Role.ADMIN)
+    sam = await shop.register(Role.STAFF)
     await warm_revocation_cache(second_instance, sam)
     assert (await block(shop, admin, sam.id)).status == 200
     await problem(
@@ -164,10 +170,12 @@ async def test_blocked_staff_cannot_change_prices(shop: Shop, second_instance: S
 
 
 async def test_stored_response_is_not_replayed_to_demoted_staff(shop: Shop, second_instance: Shop) -> None:
-    admin, sam = await shop.register(Role.ADMIN), await shop.register(Role.STAFF)
+    admin = await shop.register(Role.ADMIN)
+    sam = await shop.register(Role.STAFF)
     await shop.stock(sam, "cup", 5)
     await warm_revocation_cache(second_instance, sam)
-    headers, adjustment = sam.command_headers(), {"delta": 1, "reason": "found"}
+    headers = sam.command_headers()
+    adjustment = {"delta": 1, "reason": "found"}
     assert (await shop.orders.post("/v1/products/cup/stock", json=adjustment, headers=headers)).status == 201
     assert (await set_role(shop, admin, sam.id, "customer")).status == 200
     response = await second_instance.orders.post("/v1/products/cup/stock", json=adjustment, headers=headers)

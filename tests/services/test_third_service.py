@@ -32,7 +32,8 @@ async def test_two_instances_keep_balances_and_traces_through_kills(
         await kv.access_add("anybody", admin=True)
         await kv.access_add("loyalty", secret=SECRET, read=[("loyalty",)], write=[("loyalty",)])
         paid_shop = await stack.enter_async_context(PaidShop(store, tmp_path, with_users=True))
-        shop, ports = paid_shop.shop, free_ports(2)
+        shop = paid_shop.shop
+        ports = free_ports(2)
         environment = {
             "KVSTORE_URL": f"kvstore://loyalty:{SECRET}@{cluster.endpoints}",
             "USERS_URL": str(shop.users.make_url("")),

@@ -115,13 +115,15 @@ async def test_throttle_delay_doubles_and_decays(store: kvstore.Client, monkeypa
 
 
 async def test_token_is_valid_until_its_last_second(store: kvstore.Client) -> None:
-    clock, keys = Clock(), SigningKeys(store, Clock())
+    clock = Clock()
+    keys = SigningKeys(store, Clock())
     tokens = Tokens(keys, clock_s=clock)
     tokens.ended = EndedSessions(store, Service.ORDERS, TOKEN_TTL_S, Clock())
     key = await keys.current()
     with patch("time.time", clock):
         token = key.sign(7, Role.STAFF, "desk")
-    header, claims = f"Bearer {token}", jwt.decode(token, options={"verify_signature": False})
+    header = f"Bearer {token}"
+    claims = jwt.decode(token, options={"verify_signature": False})
     assert len(claims["jti"]) == 16
 
     def forge(typ: str = "JWT", **changes: Any) -> str:

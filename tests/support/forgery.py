@@ -30,7 +30,8 @@ class Forger:
     def __init__(self, path: Path) -> None:
         self._path, (self._segment,) = path, path.glob("*.log")
         first_line, body = (path / "MANIFEST").read_bytes().splitlines()
-        self.signatures, self.manifest = first_line[64:], json.loads(body)
+        self.signatures = first_line[64:]
+        self.manifest = json.loads(body)
         self.chain = self.manifest["chains"][-1]
         self.steps = [frame[36:] for frame in split_frames(self._segment.read_bytes()[: self.chain["size_bytes"]])]
 

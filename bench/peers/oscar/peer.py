@@ -76,7 +76,8 @@ def running(
     """
     if find_spec("oscar") is None:
         raise BenchError("django-oscar is not installed. Run `make bench-deps`")
-    caddy, redis = require("oscar", "caddy"), require("oscar", "redis-server")
+    caddy = require("oscar", "caddy")
+    redis = require("oscar", "redis-server")
     database = PostgresServer(["shared_buffers=512MB", "jit=off"])
     catalogue, started_at, (redis_port, email_port) = Catalogue(run.products), time.monotonic(), free_ports(2)
     variables = {
@@ -142,7 +143,8 @@ def running(
 
 def _export(catalogue: Catalogue, customers: int, directory: Path) -> Path:
     """Write the images and the JSON input for `site/fill.py`, and return the JSON file's path."""
-    media, products = directory / "files" / "media", []
+    media = directory / "files" / "media"
+    products = []
     media.mkdir(parents=True)
     for rank, seed in enumerate(catalogue.products):
         product, is_bestseller = seed.product, rank < len(catalogue.bestsellers)

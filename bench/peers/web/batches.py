@@ -34,7 +34,8 @@ class Batcher(Generic[T, R]):
 
     async def _write_all(self) -> None:
         while self._waiting:
-            batch, self._waiting = self._waiting[:BATCH_SIZE_MAX], self._waiting[BATCH_SIZE_MAX:]
+            batch = self._waiting[:BATCH_SIZE_MAX]
+            self._waiting = self._waiting[BATCH_SIZE_MAX:]
             try:
                 results = await self._write([item for item, _ in batch])
             except Exception as error:

@@ -115,7 +115,8 @@ class Orders:
     async def _try_place(
         self, scope: str, order: OrderRequest, user_id: int, products: list[Product], demand: dict[str, int]
     ) -> Response:
-        order_id, now = self._ids.next(), now_ms()
+        order_id = self._ids.next()
+        now = now_ms()
         lines = [
             {
                 "sku": product.sku,
@@ -126,7 +127,8 @@ class Orders:
             }
             for product in products
         ]
-        number, currency = order_number(order_id), products[0].currency
+        number = order_number(order_id)
+        currency = products[0].currency
         total = sum(demand[product.sku] * product.price for product in products)
         location = f"/v1/orders/{order_id}"
         body = _encode(

@@ -140,7 +140,8 @@ async def audit(database: PostgresServer, books: Books, sales: int) -> str:
     paid_orders = rows[len(_AUDIT_QUERIES) :]
     if len(paid_orders) != sales:
         raise BenchError(f"the buyers saw {sales} paid orders, but the peer recorded {len(paid_orders)}")
-    provider_charges, cursor = set(), ""
+    provider_charges = set()
+    cursor = ""
     try:
         while page := await books.charges(cursor):
             authorised = [(entry.key, entry.charge) for entry in page if entry.charge.authorised]

@@ -217,7 +217,8 @@ def _create_or_renew(directory: Path, name: str, kind: str, addresses: tuple[str
             f"{_RENEW_CA_ADVICE}",
             code="certificate_expired",
         )
-    path, now = directory / f"{name}.pem", datetime.now(UTC)
+    path = directory / f"{name}.pem"
+    now = datetime.now(UTC)
     if path.exists():
         existing = read_certificate(path)
         if existing.of != kind:

@@ -84,7 +84,8 @@ def lock(name: str, command: tuple[str, ...], ttl: float, wait: float | None, co
         raise click.UsageError(str(error)) from None
 
     async def run_with_lock(client: Client) -> int:
-        signals, lost_event = _SignalForwarder(), asyncio.Event()
+        signals = _SignalForwarder()
+        lost_event = asyncio.Event()
         try:
             async with client.lock(key, ttl_s=ttl, wait_s=wait, on_lost=lost_event.set) as holder:
                 signals.waiting_task = None
@@ -132,7 +133,8 @@ async def _run(
     signals.process = process
     if signals.first_signal.done():  # the signal arrived before the child existed
         _send_signal(process, signals.first_signal.result())
-    exit_task, lock_lost_task = asyncio.ensure_future(process.wait()), asyncio.ensure_future(lost_event.wait())
+    exit_task = asyncio.ensure_future(process.wait())
+    lock_lost_task = asyncio.ensure_future(lost_event.wait())
     waiters: tuple[asyncio.Future[Any], ...] = (exit_task, lock_lost_task, signals.first_signal)
     try:
         await asyncio.wait(waiters, return_when=asyncio.FIRST_COMPLETED)
@@ -168,7 +170,8 @@ def _parent_death_hook() -> Callable[[], None] | None:
     if sys.platform != "linux":
         return None
     # Resolve `prctl` now. Importing or locking between fork and exec can deadlock if another thread held the lock.
-    prctl, parent = ctypes.CDLL(None).prctl, os.getpid()
+    prctl = ctypes.CDLL(None).prctl
+    parent = os.getpid()
 
     def set_death_signal() -> None:
         prctl(_PR_SET_PDEATHSIG, int(signal.SIGKILL), 0, 0, 0)

@@ -196,7 +196,8 @@ def _build_operation(spec: _Operation) -> model.Operation:
 
 
 def _build_compare(spec: _Compare) -> model.Compare:
-    target, relation = _TARGETS.get(spec.target), _RELATIONS.get(spec.relation)
+    target = _TARGETS.get(spec.target)
+    relation = _RELATIONS.get(spec.relation)
     if target is None:
         raise click.UsageError(f"unknown target {spec.target!r}; use one of {', '.join(_TARGETS)}")
     if relation is None:

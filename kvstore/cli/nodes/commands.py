@@ -217,7 +217,8 @@ def node_options(command: F) -> F:
         fields = {field: kwargs.pop(field) for field in ServerOptions.__struct_fields__ if field in kwargs}
         retention = Retention(age_ms=round(history_age * 1000), size_bytes=history_size)
         if certs:
-            ca, certificate = ca or f"{certs}/ca.pem", certificate or f"{certs}/{fields['name']}.pem"
+            ca = ca or f"{certs}/ca.pem"
+            certificate = certificate or f"{certs}/{fields['name']}.pem"
         try:
             files = certificate_files(ca, certificate, key)
         except ValueError as error:
@@ -344,7 +345,8 @@ def serve(
     from kvstore.cli.nodes import serve as serve_module
     from kvstore.raft.membership.bootstrap import bootstrap_hash
 
-    name, members = options.name, parse_peers(peers) if peers is not None else ()
+    name = options.name
+    members = parse_peers(peers) if peers is not None else ()
     local_member = next((member for member in members if member.name == name), None)
     if members and local_member is None:
         raise click.UsageError(f"{name} is not in --peers; to add a node to a running cluster, use `kvstore join`")

@@ -226,7 +226,8 @@ class Supervisor:
         while chunk := await process.stdout.read(_LINE_BYTES_MAX):
             *lines, rest = (rest + chunk).split(b"\n")
             if len(rest) > _LINE_BYTES_MAX:
-                lines, rest = [*lines, rest], b""
+                lines = [*lines, rest]
+                rest = b""
             for line in lines:
                 self._forward_line(node, line)
         if rest:

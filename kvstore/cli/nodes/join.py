@@ -129,7 +129,8 @@ async def _catch_up(
     name = node.options.name
     loop = asyncio.get_running_loop()
     deadline = loop.time() + CATCH_UP_TIMEOUT_S
-    position, warn_at = (0, 0, 0, 0), loop.time() + _STALL_WARNING_INTERVAL_S
+    position = (0, 0, 0, 0)
+    warn_at = loop.time() + _STALL_WARNING_INTERVAL_S
     while member is None or not member.voter:
         if loop.time() > deadline:
             raise Unavailable(f"{name} did not catch up within {CATCH_UP_TIMEOUT_S:.0f} s; it stays a learner")

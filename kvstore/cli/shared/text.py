@@ -34,7 +34,12 @@ _NOT_PRINTABLE_ASCII = re.compile(r"[^ -~]")
 _KEY_FIELDS = frozenset({"key", "keys", "prefix", "read", "write", "append"})
 _ERASE_LINE = "\r\x1b[K"
 # The exit codes.
-REFUSED, UNAVAILABLE, OUTCOME_UNKNOWN, STARTUP, INTERNAL, INTERRUPTED = 1, 3, 4, 5, 70, 130
+REFUSED = 1
+UNAVAILABLE = 3
+OUTCOME_UNKNOWN = 4
+STARTUP = 5
+INTERNAL = 70
+INTERRUPTED = 130
 
 
 class ProgressCallback(Protocol):

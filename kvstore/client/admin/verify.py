@@ -186,7 +186,8 @@ async def _find_divergence(
     Only the first differing page is compared. Returns 0 if all of `others` become unreachable, or the error if
     `replica` does.
     """
-    member, references = replica[0], list(others[0])
+    member = replica[0]
+    references = list(others[0])
     # A difference can shift the boundaries of all later pages, so use only the first differing pair and the union of
     # their ranges. At an older revision, that range may span several pages.
     replica_page, reference_page = next(pair for pair in zip(replica[1], others[1], strict=False) if pair[0] != pair[1])
@@ -205,7 +206,8 @@ async def _find_divergence(
                 if not references:
                     raise
 
-    low, high = 1, revision
+    low = 1
+    high = revision
     while low < high:
         middle = (low + high) // 2
         try:

@@ -89,7 +89,8 @@ def validate_timeout(timeout: float) -> float:
 def ttl_ms(ttl_s: float, name: str = "ttl_s") -> int:
     _check_number(name, ttl_s)
     if not LEASE_TTL_MS_MIN <= ttl_s * 1000 <= LEASE_TTL_MS_MAX:
-        min_s, max_s = LEASE_TTL_MS_MIN / 1000, LEASE_TTL_MS_MAX / 1000
+        min_s = LEASE_TTL_MS_MIN / 1000
+        max_s = LEASE_TTL_MS_MAX / 1000
         raise ValueError(f"lease TTL must be at least {min_s:g} and at most {max_s:.0f} seconds, not {ttl_s!r}")
     return round(ttl_s * 1000)
 

@@ -140,7 +140,8 @@ class ValueCodec(Generic[T]):
 
 
 def _truncate(reason: object) -> str:
-    text, half = str(reason) or type(reason).__name__, _REASON_CHARACTERS_MAX // 2
+    text = str(reason) or type(reason).__name__
+    half = _REASON_CHARACTERS_MAX // 2
     return text if len(text) <= _REASON_CHARACTERS_MAX else f"{text[:half]}…{text[-half:]}"
 
 
@@ -154,12 +155,14 @@ def _find_difference(original: Any, decoded: Any) -> tuple[str, object, object] 
     if value_type is str or value_type is int:  # fast path
         return None if original == decoded else ("", original, decoded)
     if isinstance(original, (list, tuple)) and isinstance(decoded, (list, tuple)) and len(original) == len(decoded):
-        path_format, parts = "[{!r}]", zip(range(len(original)), original, decoded, strict=True)
+        path_format = "[{!r}]"
+        parts = zip(range(len(original)), original, decoded, strict=True)
     elif isinstance(original, dict) and isinstance(decoded, dict) and original.keys() == decoded.keys():
         path_format, parts = "[{!r}]", ((name, part, decoded[name]) for name, part in original.items())
     elif isinstance(original, (set, frozenset)) and original == decoded:
         counterparts = {part: part for part in decoded}
-        path_format, parts = "[{!r}]", ((part, part, counterparts[part]) for part in original)
+        path_format = "[{!r}]"
+        parts = ((part, part, counterparts[part]) for part in original)
     elif (fields := _fields(original)) is not None and (value_type is type(decoded) or original == decoded):
         decoded_fields = _fields(decoded) or {}
         if fields.keys() != decoded_fields.keys():  # a subclass that compares equal to its base class

@@ -117,7 +117,8 @@ class Lease(AsyncOnlyContext):
 
     async def _revoke(self, renewal_task: asyncio.Task[None], error: BaseException | None) -> None:
         await asyncio.wait([renewal_task])
-        was_valid, self._valid_until = not self.lost, 0.0
+        was_valid = not self.lost
+        self._valid_until = 0.0
         if was_valid:
             try:
                 await self._client.revoke_lease(self.id)

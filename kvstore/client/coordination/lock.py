@@ -183,11 +183,13 @@ class Lock(AsyncOnlyContext):
             )
 
     async def _acquire(self, lease: Lease) -> None:
-        kv, waiter = self._client, _Waiter(lease, self._wait_s)
+        kv = self._client
+        waiter = _Waiter(lease, self._wait_s)
         self.key = self._prefix + b"%016x" % lease.id
         put = Put(self.key, self._value, lease.id)
         result = await kv.txn(success=[self._contenders_range(_TRACKED_PREDECESSORS, newest_first=True), put])
-        token, revision = result.revision, result.revision
+        token = result.revision
+        revision = result.revision
         predecessors = [record.key for record in result.ranges[0].records]
         while predecessors:
             await waiter.wait_for_change(kv.watch(predecessors[0], from_revision=revision + 1, puts=False))

@@ -319,7 +319,8 @@ class Stream:
             else:
                 self._credit_partial()
             return
-        events, size_bytes = frame.events, frame.size_bytes
+        events = frame.events
+        size_bytes = frame.size_bytes
         if self._partial:
             events = (*self._partial, *events)
             size_bytes += self._partial_bytes

@@ -101,7 +101,8 @@ class ResultWriter:
         self._waiting: deque[tuple[int, asyncio.Future[None]]] = deque()  # empty while there is capacity
 
     async def txn(self, compare: Sequence[Compare], success: Sequence[Operation] = ()) -> TxnResult:
-        operation_count, ready = 1 + len(success), None
+        operation_count = 1 + len(success)
+        ready = None
         if self._capacity > 0:
             self._capacity -= operation_count
         else:
@@ -151,7 +152,8 @@ class JobRun:
         job = queue.read(record)
         if job is None:
             due, kind, subject = queue.cursor_of(record).decode(errors="replace").split("/", 2)
-            job, self.unread = Job(kind, subject, int(due), int(due)), record.value
+            job = Job(kind, subject, int(due), int(due))
+            self.unread = record.value
         self.job: Job = job
 
     async def finish(self, compare: Sequence[Compare] = (), success: Sequence[Operation] = ()) -> bool:
@@ -183,8 +185,10 @@ class JobRun:
 
     async def _end_in_transaction(self, store: Store, body: Callable[[Transaction], Awaitable[None]]) -> None:
         """Run `body` in a transaction that also deletes the job. Raises `JobLost` or `Conflict`."""
-        ownership, time = (self._fence, unchanged(self.key, self.revision)), asyncio.get_running_loop().time
-        call_count, elapsed_s = 0, 0.0
+        ownership = (self._fence, unchanged(self.key, self.revision))
+        time = asyncio.get_running_loop().time
+        call_count = 0
+        elapsed_s = 0.0
 
         async def run_and_delete_job(txn: Transaction) -> None:
             nonlocal call_count, elapsed_s

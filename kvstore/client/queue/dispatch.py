@@ -154,7 +154,8 @@ class Dispatcher:
         Idle partitions are preferred. Unless the worker `is_leaving`, a partition with a long-running job stays open so
         that its other jobs are not held up. Call this repeatedly until the share is reached.
         """
-        gate, surplus = self.gate, len(self.partitions) - share
+        gate = self.gate
+        surplus = len(self.partitions) - share
 
         def cost(number: int) -> tuple[bool, bool, bool]:
             partition = self.partitions[number]
@@ -197,11 +198,13 @@ class Dispatcher:
 
     async def _watch(self, partition: Partition) -> None:
         while True:
-            since_ms, established_at_ms = partition.watch_down_since_ms, 0
+            since_ms = partition.watch_down_since_ms
+            established_at_ms = 0
             try:
                 async with self._store.watch(prefix=partition.prefix, deletes=False) as watch:
                     established_at_ms = self._queue.clock_ms()
-                    partition.watch_revision, partition.watch_down_since_ms = watch.next_revision, None
+                    partition.watch_revision = watch.next_revision
+                    partition.watch_down_since_ms = None
                     partition.cursors = dict.fromkeys(self._used_slots, b"")
                     self._wakeup.set()
                     async for events in watch.revisions():
@@ -249,7 +252,8 @@ class Dispatcher:
 
     async def _read(self, partition: Partition, start: bytes) -> None:
         """Read one page from `start`, and advance the cursors past it."""
-        prefix, now = partition.prefix, self._queue.clock_ms()
+        prefix = partition.prefix
+        now = self._queue.clock_ms()
         end = position_after(now + partition.lookahead_ms)
         # The watch may rewind cursors during the read, so set them to the end and keep the lower value afterwards.
         new_cursors = {kind: cursor for kind, cursor in partition.cursors.items() if cursor >= start}
@@ -265,7 +269,8 @@ class Dispatcher:
             self._ended_during_read = None
             for kind, cursor in new_cursors.items():
                 partition.cursors[kind] = min(partition.cursors[kind], cursor)
-        partition.last_read_ms, partition.reads_failing_since_ms = now, None
+        partition.last_read_ms = now
+        partition.reads_failing_since_ms = None
         partition.lookahead_ms = (
             _LOOKAHEAD_MIN_MS if page.records else min(_LOOKAHEAD_MAX_MS, partition.lookahead_ms * _LOOKAHEAD_GROWTH)
         )
@@ -322,7 +327,8 @@ class Dispatcher:
                 if await self._attempt_when_admitted(partition, run):
                     if self._ended_during_read is not None:
                         self._ended_during_read.add((run.key, run.revision))
-                    record, interruption_count = None, 0
+                    record = None
+                    interruption_count = 0
                 elif not partition.is_open:
                     return
                 else:

@@ -23,7 +23,8 @@ async def run_isolated(handler: Callable[[], Awaitable[T]]) -> T:
     asyncio stops the event loop when any task raises `SystemExit`, the handler's subtasks are covered too, unless the
     program has installed its own task factory.
     """
-    loop, caller = asyncio.get_running_loop(), asyncio.current_task()
+    loop = asyncio.get_running_loop()
+    caller = asyncio.current_task()
     assert caller is not None
     if loop.get_task_factory() is None:
         loop.set_task_factory(_create_task)
@@ -40,7 +41,8 @@ async def run_isolated(handler: Callable[[], Awaitable[T]]) -> T:
 
 async def _convert_exits(call: Callable[[], Awaitable[T]]) -> T:
     _in_handler.set(True)
-    loop, task = asyncio.get_running_loop(), asyncio.current_task()
+    loop = asyncio.get_running_loop()
+    task = asyncio.current_task()
     try:
         return await call()
     except (SystemExit, GeneratorExit) as error:

@@ -274,7 +274,8 @@ class Queue:
         Pass the cursor as `after` to get the next page. It is empty on the last page. Earlier pages may be short if
         `limit` exceeds 128 or the jobs are large.
         """
-        start, end = key_after(after) if after else b"", position_after(until_ms)
+        start = key_after(after) if after else b""
+        end = position_after(until_ms)
         partition_limit = min(limit, _PARTITION_PAGE_MAX)
         if start >= end:
             return [], b""
@@ -298,6 +299,7 @@ class Queue:
 
         This scans a whole partition up to that time, so use it only for occasional manual requests.
         """
-        prefix, name = self._partition_prefix(subject.encode()), f"{kind}/{subject}".encode()
+        prefix = self._partition_prefix(subject.encode())
+        name = f"{kind}/{subject}".encode()
         records = store.scan(prefix, prefix + position_after(until_ms), keys_only=True)
         return [record.key async for record in records if self.cursor_of(record).partition(b"/")[2] == name]

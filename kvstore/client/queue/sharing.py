@@ -67,7 +67,9 @@ class Member:
 
     async def join(self, lease: int) -> None:
         await self.release()  # the previous lease may have survived an outage
-        self._lease, self._share, self._unbalanced_since_ms = lease, 0, None
+        self._lease = lease
+        self._share = 0
+        self._unbalanced_since_ms = None
         await self._write_state(b"" if self.unhealthy_since_ms is None else _AWAY)
 
     async def _write_state(self, value: bytes) -> None:
@@ -122,7 +124,9 @@ class Member:
 
     async def _balance(self) -> bool:
         """Claim partitions, or wait for a change if there are none to claim. Returns False if the lease is gone."""
-        store, queue, lease = self._store, self._queue, self._lease
+        store = self._store
+        queue = self._queue
+        lease = self._lease
         if self._unbalanced_since_ms is None:
             self._unbalanced_since_ms = queue.clock_ms()
         prefix = queue.workers_prefix
@@ -155,14 +159,17 @@ class Member:
             # The delete is a no-op, but without it a full store would reject the claims.
             await store.txn(success=[Delete(prefix), *claims])
             return True
-        self.is_balanced, self._unbalanced_since_ms = True, None
+        self.is_balanced = True
+        self._unbalanced_since_ms = None
         async with store.watch(prefix=prefix, from_revision=result.revision + 1) as changes:
             await anext(changes)
         return True
 
     async def _reconcile_partitions(self, fences: dict[int, Compare]) -> None:
         """Close the partitions that we no longer own, and open the newly acquired ones."""
-        store, queue, dispatcher = self._store, self._queue, self._dispatcher
+        store = self._store
+        queue = self._queue
+        dispatcher = self._dispatcher
         for number, partition in tuple(dispatcher.partitions.items()):
             if fences.get(number) != partition.marks.fence:  # the store was restored, or the record was deleted by hand
                 await dispatcher.close(number)
@@ -179,7 +186,8 @@ class Member:
 
     async def shed_loop(self) -> None:
         """Release surplus partitions. Returns after `stop`, or when only revoking the lease can free them."""
-        dispatcher, reported_run = self._dispatcher, None
+        dispatcher = self._dispatcher
+        reported_run = None
         while True:
             self._wakeup.clear()
             if not self._is_stopping:
@@ -205,7 +213,8 @@ class Member:
                 and oldest_run is not reported_run
                 and gate.age_s(oldest_run) > _LONG_JOB_THRESHOLD_S
             ):
-                reported_run, job = oldest_run, oldest_run.job
+                reported_run = oldest_run
+                job = oldest_run.job
                 self._log(logging.WARNING, "job has been running for ten minutes", kind=job.kind, subject=job.subject)
             with suppress(TimeoutError):
                 async with asyncio.timeout(
@@ -228,7 +237,8 @@ class Member:
 
     async def _check_health(self) -> None:
         """Mark the worker unhealthy after failing for a full lease TTL, and healthy once it can read jobs again."""
-        queue, now_s = self._queue, asyncio.get_running_loop().time()
+        queue = self._queue
+        now_s = asyncio.get_running_loop().time()
         failure_times = (self._dispatcher.failing_since_ms, self._unbalanced_since_ms)
         since_ms = min((ms for ms in failure_times if ms is not None), default=None)
         is_unhealthy = self._exceeds_lease_ttl(since_ms)

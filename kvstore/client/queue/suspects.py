@@ -32,7 +32,9 @@ from kvstore.client.queue.jobs import Queue, position_after
 from kvstore.client.queue.store import Store
 from kvstore.protocol.model import TXN_OPERATIONS_MAX, Compare, Delete, Operation, Put, prefix_end
 
-MANY, FEW, ALONE = b"many", b"few", b"alone"
+MANY = b"many"
+FEW = b"few"
+ALONE = b"alone"
 POLL_INTERVAL_S: Final = 0.02  # for in-memory checks while waiting for running jobs to finish
 # A busy worker leaves a thousand suspects. Running them one at a time would block other work for many minutes.
 _CONCURRENT_SUSPECTS_MAX: Final = 32
@@ -59,7 +61,8 @@ class Marks:
 
     def prepare(self, run: JobRun, suspect_count: int) -> bytes:
         """Assign and return an attempt's mark, which may be empty. `suspect_count` covers the whole worker."""
-        job, claim_revision = run.job, self.fence.operand
+        job = run.job
+        claim_revision = self.fence.operand
         assert isinstance(claim_revision, int)
         predates_crash = job.due_ms <= self._crash_cutoff_ms and run.revision < claim_revision
         if not (predates_crash or self.inherited or job.code == INTERRUPTED):
@@ -67,7 +70,8 @@ class Marks:
         key = b"%b/%b" % (self._key, hashlib.sha256(run.key).hexdigest()[:32].encode())  # the job's key may be long
         previous_mark = self.inherited.get(key)
         if previous_mark == ALONE:
-            run._mark, run._has_crashed = Put(key, ALONE), True
+            run._mark = Put(key, ALONE)
+            run._has_crashed = True
             return b""
         if previous_mark == MANY and suspect_count > _CONCURRENT_SUSPECTS_MAX:
             mark = FEW
@@ -177,7 +181,8 @@ class Gate:
         while not lock.acquire(blocking=False):  # noqa: ASYNC110  # another thread may hold it
             await asyncio.sleep(POLL_INTERVAL_S)
         try:
-            waiting_since, _process.is_open = self._time(), False
+            waiting_since = self._time()
+            _process.is_open = False
             while running := _process.running.copy():
                 # Keep admitting other jobs while a long one runs. To stop overlapping long jobs from starving the
                 # suspect, a job must also be long relative to the suspect's wait.
@@ -187,5 +192,6 @@ class Gate:
             _process.is_open, _process.isolated_since = False, self._time()
             yield
         finally:
-            _process.is_open, _process.isolated_since = True, None
+            _process.is_open = True
+            _process.isolated_since = None
             lock.release()

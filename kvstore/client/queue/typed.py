@@ -93,7 +93,8 @@ def queue_prefix(name: str | tuple[KeyPart, ...]) -> bytes:
         case (str(text),):
             escape_pattern = r"[%/]|^\("
         case _:
-            text, escape_pattern = show_key(key), r"[%/]"
+            text = show_key(key)
+            escape_pattern = r"[%/]"
     return b"%b%b/" % (QUEUES_PREFIX, re.sub(escape_pattern, lambda match: f"%{ord(match[0]):02X}", text).encode())
 
 
@@ -129,7 +130,8 @@ class QueueLayout(Generic[T]):
                 "records, and pass their keys to the job"
             )
         now = self.queue.clock_ms()
-        due_ms, traceparent = now + math.ceil(delay_s * 1000), self._tracing.traceparent()
+        due_ms = now + math.ceil(delay_s * 1000)
+        traceparent = self._tracing.traceparent()
         return Job(_KIND, id, due_ms, now, traceparent=traceparent, value=msgspec.Raw(data), is_indexed=is_indexed)
 
     @contextmanager
@@ -139,7 +141,8 @@ class QueueLayout(Generic[T]):
         except Refused as error:
             if error.code != "access_denied" or self.old_prefix is None:
                 raise
-            new_prefix, old_prefix = show_key(self.queue.prefix), show_key(self.old_prefix)
+            new_prefix = show_key(self.queue.prefix)
+            old_prefix = show_key(self.old_prefix)
             raise Refused(
                 f"{error.message}. Since version 2.0.0, this queue is stored under {new_prefix}: grant the key "
                 f"--read-write '{new_prefix}' with `kvstore access change`. If the queue was used with version 1.0.0, "
@@ -279,7 +282,9 @@ class TypedQueue(Generic[T]):
 
             await run._end_in_transaction(self._store, body)
 
-        store, queue, old_prefix = self._store, self._queue, self._layout.old_prefix
+        store = self._store
+        queue = self._queue
+        old_prefix = self._layout.old_prefix
         worker = _Worker(store, queue, {_KIND: handle}, at_once=at_once, lease_s=lease_s, stop_s=stop_s)
         if old_prefix is None:
             return await worker.run()
@@ -305,11 +310,13 @@ class TypedQueue(Generic[T]):
     async def counts(self) -> JobCounts:
         """Count the jobs in one snapshot. This takes time proportional to their number."""
         await self._upgrade()
-        store, queue = self._store, self._queue
+        store = self._store
+        queue = self._queue
         dead_letters = await store.range(prefix=queue.parked_prefix, count_only=True)
         if not dead_letters.revision:  # the store is empty. In a request, revision 0 would mean the newest one
             return JobCounts(0, 0, 0)
-        due_end, due_count = position_after(queue.clock_ms()), 0
+        due_end = position_after(queue.clock_ms())
+        due_count = 0
         for prefix in queue.partition_prefixes:
             due_count += (
                 await store.range(prefix, prefix + due_end, revision=dead_letters.revision, count_only=True)

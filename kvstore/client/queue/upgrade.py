@@ -22,12 +22,14 @@ from kvstore.protocol.model import Delete, Put, key_after, unchanged
 # Matches the kind `job` with a random id. Other keys belong to a low-level `Queue` with the same prefix.
 _OLD_KEY_PATTERN: Final = re.compile(rb"(?:job/[0-9]{2}/[0-9]{16}|parked|(begun))/job/[0-9a-f]{32}")
 _PAGE_RECORDS: Final = 256  # the moves for one page share a log entry
-_START, _END = b"begun/", b"worker/"
+_START = b"begun/"
+_END = b"worker/"
 
 
 async def move_old_jobs(store: Store, old_prefix: bytes, new_prefix: bytes) -> None:
     """Move the jobs and dead letters to `new_prefix`, if the access key may read `old_prefix`."""
-    start, more = old_prefix + _START, True
+    start = old_prefix + _START
+    more = True
     while more:
         try:
             page = await store.range(start, old_prefix + _END, limit=_PAGE_RECORDS)

@@ -146,7 +146,8 @@ class Worker:
         While the worker cannot see its jobs, because it has no lease, its watches or reads are failing, or it is
         unhealthy, it assumes that a job has been due since the problem started.
         """
-        member, dispatcher = self._member, self._dispatcher
+        member = self._member
+        dispatcher = self._dispatcher
         if member is None:
             return None
         times = (
@@ -243,7 +244,8 @@ class Worker:
             dispatcher.stop()
             for job in (run.job for run in dispatcher.gate.running if not lease.lost):
                 self._log_job(logging.WARNING, "job cancelled and left for another worker", job)
-            due_ms, self._dispatcher = self.oldest_due_ms, None
+            due_ms = self.oldest_due_ms
+            self._dispatcher = None
             self._fallback_due_ms = self._queue.clock_ms() if due_ms is None else due_ms
             member.retire_partitions()
 
@@ -346,7 +348,8 @@ class Worker:
         return await self._postpone(run, code, after_s)
 
     async def _postpone(self, run: JobRun, code: str, after_s: float | None = None) -> AttemptOutcome:
-        job, queue = run.job, self._queue
+        job = run.job
+        queue = self._queue
         if job.once:
             await run._end((), ())
             return AttemptOutcome.DROPPED
@@ -362,17 +365,16 @@ class Worker:
         If the writes from `on_dead_letter` keep failing, that counts as a failed attempt. After the last attempt, the
         dead letter is written without them.
         """
-        job, queue = run.job, self._queue
+        job = run.job
+        queue = self._queue
         if job.once:
             self._log_job(logging.WARNING, "job dropped", job, code=code, detail=detail)
             return await self._postpone(run, code)
         self._log_job(logging.ERROR, "job dead-lettered", job, code=code, detail=detail)
         record = ParkedJob(job, code, detail[:_DETAIL_CHARS_MAX], queue.clock_ms(), run.unread)
         put_dead_letter = Put(queue.parked_key(job.kind, job.subject), jobs.encode(record))
-        attempts_max, reason = (
-            queue.attempts_max + _DEAD_LETTER_TRIES_MAX,
-            "the transaction's condition failed on every attempt",
-        )
+        attempts_max = queue.attempts_max + _DEAD_LETTER_TRIES_MAX
+        reason = "the transaction's condition failed on every attempt"
         for _ in range(_DEAD_LETTER_TRIES_MAX):
             compare, hook_writes = await self._call_dead_letter_hook(job, code)
             try:

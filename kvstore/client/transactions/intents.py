@@ -106,7 +106,8 @@ class RetryState:
         self._client = client
         self._timeout = timeout
         self._wait_budget_s = client._timeout(timeout)
-        self._attempts_left, self._attempts_made = attempts, 0
+        self._attempts_left = attempts
+        self._attempts_made = 0
         self._first_read_at: float | None = None
         self._last_duration_s = 0.0
         self._failed_commit: Txn | None = None  # the last commit whose conditions failed
@@ -230,14 +231,16 @@ class WriteIntent:
         Earlier writes may still be in flight, and only `read` waits for them.
         """
         loop = self._client._loop_state().loop
-        batch, deadline = _truncate_keys(keys, INTENT_KEYS_MAX), loop.time() + wait_s
+        batch = _truncate_keys(keys, INTENT_KEYS_MAX)
+        deadline = loop.time() + wait_s
         while (remaining_s := deadline - loop.time()) > 0:
             if await self._request_part(batch, batch, remaining_s, duration_s) is not False:
                 return
 
     async def extend(self, keys: Iterable[bytes], duration_s: float) -> bool:
         """Extend the intent to more keys. Returns True if any were added."""
-        remaining, parts = [key for key in keys if key not in self.keys], list[tuple[bytes, ...]]()
+        remaining = [key for key in keys if key not in self.keys]
+        parts = list[tuple[bytes, ...]]()
         while remaining and len(self._parts) + len(parts) < _PARTS_MAX:
             parts.append(_truncate_keys(remaining, INTENT_KEYS_MAX))
             del remaining[: len(parts[-1])]
@@ -269,7 +272,8 @@ class WriteIntent:
         """Return whether the intent was granted, or None if the request failed."""
         session = self._client._loop_state().sessions.id
         # The number is random because all gateways that have not written yet share session 0.
-        number, wait_ms = self._rng.getrandbits(62), ceil(wait_s * 1000)
+        number = self._rng.getrandbits(62)
+        wait_ms = ceil(wait_s * 1000)
         part = IntentBegin(session, number, reads, (), writes, wait_ms, _hold_ms(duration_s), early=bool(writes))
         self._parts.append(part)
         try:
@@ -289,7 +293,8 @@ def _hold_ms(duration_s: float) -> int:
 
 def _send(client: IntentClient, request: IntentRequest, timeout_s: float) -> IntentCall:
     state = client._loop_state()
-    deadline, level = state.loop.time() + timeout_s, codec.ReadLevel.LINEARIZABLE
+    deadline = state.loop.time() + timeout_s
+    level = codec.ReadLevel.LINEARIZABLE
     call = IntentCall(state.dispatcher, state.loop, deadline, encode_intent(request), level, 0, Route.LEADER)
     state.dispatcher.submit_read(call)
     return call

@@ -369,7 +369,9 @@ class Transaction(AsyncOnlyContext):
         hidden_count = sum(1 for write in self._writes.values() if isinstance(write, Delete)) if limit else 0
         fetch_limit = limit + hidden_count if limit else 0
         records: list[Record] = []
-        page_start, page_end, more = start, end, True
+        page_start = start
+        page_end = end
+        more = True
         while more and (not fetch_limit or len(records) < fetch_limit):
             page_limit = fetch_limit - len(records) if fetch_limit else 0
             page = await self._fetch(Range(page_start, page_end, page_limit, keys_only=keys_only, reverse=reverse))

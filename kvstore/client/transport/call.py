@@ -47,7 +47,8 @@ from kvstore.system.timing.backoff import backoff_s
 
 # The minimum is roughly the time a busy leader needs for one batch. The maximum keeps the retry load low, while clients
 # still notice a recovery within half a second.
-BACKOFF_MIN_S, BACKOFF_MAX_S = 0.010, 0.500
+BACKOFF_MIN_S = 0.010
+BACKOFF_MAX_S = 0.500
 # In-flight reads per client, enough to saturate any node. Writes are limited by the session.
 READS_MAX = 16_384
 
@@ -225,9 +226,15 @@ class Call:
             if type(result) is not ErrorResult:
                 self.finish(result)
                 return
-            code, message, operation, leader_hint = result.code, result.message, result.operation, ""
+            code = result.code
+            message = result.message
+            operation = result.operation
+            leader_hint = ""
         elif type(frame) is Failure:
-            code, message, operation, leader_hint = frame.code, frame.message, (), frame.leader
+            code = frame.code
+            message = frame.message
+            operation = ()
+            leader_hint = frame.leader
         else:
             self.finish(frame)
             return

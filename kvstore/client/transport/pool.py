@@ -61,10 +61,12 @@ from kvstore.system.tls.certificates import POLL_INTERVAL_S
 # Nodes answer the handshake immediately, so a silent peer is either frozen or not a node.
 HANDSHAKE_TIMEOUT_S = 1.0
 # Reconnection backoff. The minimum suits quick restarts and elections, and the maximum makes dead nodes cheap.
-LINK_BACKOFF_MIN_S, LINK_BACKOFF_MAX_S = 0.02, 0.5
+LINK_BACKOFF_MIN_S = 0.02
+LINK_BACKOFF_MAX_S = 0.5
 # The interval between leader probes. Elections take at least half a second, so ten probes a second are enough. A
 # thousand probing clients cost a node a few per cent of a core.
-PROBE_INTERVAL_MIN_S, PROBE_INTERVAL_MAX_S = 0.02, 0.1
+PROBE_INTERVAL_MIN_S = 0.02
+PROBE_INTERVAL_MAX_S = 0.1
 # Longer than a cross-continent TLS connection takes, but too short for users to notice.
 RELAY_AFTER_S = 0.3
 # Longer than most elections, so a healthy node knows the new leader by then.

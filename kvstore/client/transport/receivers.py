@@ -50,6 +50,7 @@ class Receivers:
 
     def notify_lost(self) -> None:
         receivers = [*self.calls.values(), *self.watches.values()]
-        self.calls, self.watches = {}, {}
+        self.calls = {}
+        self.watches = {}
         for receiver in receivers:
             receiver.on_lost()

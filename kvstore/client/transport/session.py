@@ -275,7 +275,8 @@ class Sessions:
         """Put a call that had no effect at the front of the queue, to be sent in a new session."""
         assert not call.outcome_unknown, "a write with an unknown outcome must not be resent in another session"
         self._in_flight_bytes -= len(call.request)
-        call.session, call.seq = None, 0
+        call.session = None
+        call.seq = 0
         self._queue[call] = None
         self._queue.move_to_end(call, last=False)
         if self._session is None:

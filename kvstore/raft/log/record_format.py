@@ -147,7 +147,8 @@ def _read_header(seed: int, data: bytes, offset: int, position: int) -> _RecordH
 
 def decode_payload(seed: int, record: bytes, position: int) -> bytes | None:
     """Return the payload of the record written at `position`, or None if the record is damaged."""
-    header, payload = _read_header(seed, record, 0, position), record[RECORD_HEADER_BYTES:]
+    header = _read_header(seed, record, 0, position)
+    payload = record[RECORD_HEADER_BYTES:]
     return payload if header is not None and crc32c(0, payload) == header.payload_checksum else None
 
 
@@ -181,7 +182,8 @@ def read_records(
     position = batch_start = header.start_position
     while end_position is None or position < end_position:
         pause()
-        offset, reason = position - base_position, ""
+        offset = position - base_position
+        reason = ""
         record_header = _read_header(seed, data, offset, position)
         if record_header is None:
             reason = "no intact record header"

@@ -54,7 +54,8 @@ class DiskUnresponsive(StorageFailure):
     """A sync is hanging. The node reopens its log once the sync returns."""
 
     def __init__(self, seconds: float) -> None:
-        self.missing_resource, self.required_bytes = "a responsive disk", 0
+        self.missing_resource = "a responsive disk"
+        self.required_bytes = 0
         Unavailable.__init__(
             self,
             f"this node's disk is not responding: a sync has been blocked for {seconds:.0f} s. Check the disk; the "
@@ -67,7 +68,9 @@ class StateDamaged(StorageFailure):
 
     def __init__(self, damage: str, replacement: str = "") -> None:
         self.replacement = replacement
-        self.missing_resource, self.required_bytes, self.damage = "an intact state", 0, damage
+        self.missing_resource = "an intact state"
+        self.required_bytes = 0
+        self.damage = damage
         Unavailable.__init__(self, f"this node has stopped serving: {damage}")
 
 

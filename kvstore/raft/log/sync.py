@@ -23,7 +23,8 @@ from kvstore.system.env import Environment
 from kvstore.system.timing.meters import Meter
 
 # On the loop, a slow sync noticeably delays other work, and a very slow one delays heartbeats.
-SLOW_SYNC_S, VERY_SLOW_SYNC_S = 0.005, 0.05
+SLOW_SYNC_S = 0.005
+VERY_SLOW_SYNC_S = 0.05
 # It takes this many fast syncs to offset a slow one. Three slow syncs in quick succession, or one very slow sync, move
 # syncing to a thread. If CPU wait was not measured, the disk may not be to blame, so the sync counts as merely slow
 # unless it exceeds `BLOCKING_SYNC_S`.
@@ -85,7 +86,8 @@ class LogSync:
         self._uses_thread = False
         self._running = False
         self._slowness = 0
-        self.started_at, self.slow_at = math.inf, -math.inf
+        self.started_at = math.inf
+        self.slow_at = -math.inf
         self.last_s = self.recent_min_s = self.median_s = self.ended_at = 0.0
         self._recent_durations_s = deque([0.0] * 5, maxlen=5)
         self._done: asyncio.Event | None = None
@@ -116,14 +118,16 @@ class LogSync:
             work()
             elapsed_s = clock.monotonic() - started_at
             return elapsed_s, elapsed_s if elapsed_s > BLOCKING_SYNC_S else min(elapsed_s, VERY_SLOW_SYNC_S)
-        cpu_wait_before_s, started_at = clock.cpu_wait_s(), clock.monotonic()
+        cpu_wait_before_s = clock.cpu_wait_s()
+        started_at = clock.monotonic()
         work()
         elapsed_s = clock.monotonic() - started_at
         return elapsed_s, elapsed_s - (clock.cpu_wait_s() - cpu_wait_before_s)
 
     def _record_latency(self, elapsed_s: float, disk_s: float) -> None:
         self._meter.observe(elapsed_s)
-        self.recent_min_s, self.last_s = min(self.last_s, elapsed_s), elapsed_s
+        self.recent_min_s = min(self.last_s, elapsed_s)
+        self.last_s = elapsed_s
         self._recent_durations_s.append(disk_s)
         self.median_s = sorted(self._recent_durations_s)[2]
         if elapsed_s > BLOCKING_SYNC_S:

@@ -179,7 +179,9 @@ class Wal:
         if not entries or entries[0][1] >= self._loaded_from:
             return entries
         unloaded = entries[: self._loaded_from - entries[0][1]]
-        positions, first, starts = self._positions, self.first_index, [start for start, _ in self._segments]
+        positions = self._positions
+        first = self.first_index
+        starts = [start for start, _ in self._segments]
         loaded = []
         for next_segment, group in groupby(unloaded, lambda entry: bisect_right(starts, positions[entry[1] - first])):
             start, path = self._segments[next_segment - 1]
@@ -205,7 +207,9 @@ class Wal:
 
         Use `load_payloads` to read them afterwards. The cost is linear in the number of evicted entries.
         """
-        entries, positions, first = self.entries, self._positions, self.first_index
+        entries = self.entries
+        positions = self._positions
+        first = self.first_index
         offset = max(self._loaded_from - first, 0)
         stop = min(index, self.durable_index) - first
         while offset < stop and positions[offset] < positions[-1] - MEMORY_BYTES_MAX:
@@ -240,7 +244,8 @@ class Wal:
     def set_term(self, term: int, voted_for: str | None) -> None:
         if (term, voted_for) == (self.term, self.voted_for):
             return
-        self.term, self.voted_for = term, voted_for
+        self.term = term
+        self.voted_for = voted_for
         self._write(RecordKind.TERM, int(voted_for is not None), term, (voted_for or "").encode())
         self.term_position = self.position
 
@@ -267,14 +272,16 @@ class Wal:
         if not entries:
             return False
         limit = min(min(index, self.last_index) - entries[0][1], DROP_BATCH_MAX)
-        count, remaining_bytes = 0, self.size_bytes
+        count = 0
+        remaining_bytes = self.size_bytes
         while count < limit and remaining_bytes - len(entries[count][0]) >= keep_bytes:
             remaining_bytes -= len(entries[count][0])
             count += 1
         del entries[:count], self._positions[:count]
         self.size_bytes = remaining_bytes
         self.member_entries = [entry for entry in self.member_entries if entry[1] >= entries[0][1]]
-        segments, first_position = self._segments, self._positions[0]
+        segments = self._segments
+        first_position = self._positions[0]
         obsolete_count = 0
         while obsolete_count + 1 < len(segments) and segments[obsolete_count + 1].start_position <= first_position:
             obsolete_count += 1
@@ -336,7 +343,8 @@ class Wal:
             return None
         assert self._file is not None, "the log is closed"
         batch = _Batch(self._buffer, self.position, self._obsolete_paths)
-        self._buffer, self._obsolete_paths = [], []
+        self._buffer = []
+        self._obsolete_paths = []
         batch_bytes = self.position - self._batch_start
         end_offset = self._end_offset + batch_bytes
         if (in_new_segment or end_offset > self._segment_bytes) and self._end_offset > self._body_start:
@@ -448,7 +456,8 @@ class Wal:
         """Return the header for a new segment that starts with the buffered records."""
         term, voted_for, last_index, last_term = self._state_at_batch_start
         kept_position = self._segments[0].start_position if self._segments else self._batch_start
-        start, size = self._batch_start, self._segment_bytes
+        start = self._batch_start
+        size = self._segment_bytes
         return SegmentHeader(
             self.node_id, start, kept_position, term, voted_for, last_index, last_term, batch_bytes, size
         )
@@ -497,7 +506,8 @@ class Wal:
         """
         self.sync()
         entries = self.entries[max(self._loaded_from - self.first_index, 0) :]
-        self._obsolete_paths, self._segments = [segment.path for segment in self._segments], []
+        self._obsolete_paths = [segment.path for segment in self._segments]
+        self._segments = []
         self.truncate_from(0)
         for entry in entries:
             self.append(*entry)
@@ -549,7 +559,8 @@ class Wal:
                 reason = f"the file ends here, but {allocated_bytes} bytes were allocated"
                 raise _damage_error(segments[-1].path, newest.size_bytes, reason)
             if is_unused and newest.size_bytes < segment_bytes and not read_only:
-                segments, node_id = [], newest.header.node_id
+                segments = []
+                node_id = newest.header.node_id
         if segments:
             wal = cls(files, directory, newest.header.node_id, segment_bytes)
             try:
@@ -653,7 +664,10 @@ class Wal:
 
     def _replay_record(self, record: Record) -> bool:
         """Apply a record to the in-memory log. Return False if it is out of sequence."""
-        kind, index, term, payload = record.kind, record.index, record.term, record.payload
+        kind = record.kind
+        index = record.index
+        term = record.term
+        payload = record.payload
         if kind == RecordKind.ENTRY:
             if index != self.last_index + 1 if self.entries else index < 1:
                 return False

@@ -112,7 +112,8 @@ class Bootstrap:
 
     def on_cluster_mismatch(self, identity: Identity) -> None:
         """Handle a peer that is already bootstrapped, or is bootstrapping with different settings."""
-        name, own_name = identity.name, self._own.name
+        name = identity.name
+        own_name = self._own.name
         if name not in self._peers or self._bootstrapped.done():
             return
         founders = identity.founders

@@ -90,7 +90,8 @@ class MembershipChanges:
         """
 
         def change() -> Configuration:
-            alive, match_index = self._leader.alive(), self._leader.match_index(name)
+            alive = self._leader.alive()
+            match_index = self._leader.match_index(name)
             address = self.members.check_learner(name).peer_address
             is_compatible = self._supports_version(self.members, name, version)
             if name not in alive or not is_compatible:
@@ -184,7 +185,8 @@ class MembershipChanges:
         self._leader.propose_entry(new_config.entry(), on_done)
 
     def _is_change_blocked(self) -> bool:
-        wal, committed = self._wal, self._leader.committed
+        wal = self._wal
+        committed = self._leader.committed
         if self._has_pending_change or wal.term_at(committed) != self._leader.term:
             return True
         return any(entry[0][0] == EntryKind.MEMBERS for entry in wal.entries[committed + 1 - wal.first_index :])

@@ -122,7 +122,8 @@ def is_signed(identity: Identity, recipient: str) -> bool:
 def is_admitted(identity: Identity, trusted: Configuration) -> bool:
     """Return whether the node's chain proves that it was promoted after the `trusted` configuration."""
     roots = {credential.key for credential in trusted.credentials if trusted.is_voter(credential.name)}
-    key, to_check = identity.key, []
+    key = identity.key
+    to_check = []
     for admission in reversed(identity.admissions):
         if admission.number <= trusted.number:
             return False
@@ -146,7 +147,8 @@ def certify(
     """
     if not before.number and any(member.name not in reported_keys for member in after.members):
         return after
-    number, credentials = before.number + 1, []
+    number = before.number + 1
+    credentials = []
     for member in after.members:
         existing = before.credential(member.name, member.node_id)
         if existing is None and member.name not in reported_keys:

@@ -98,9 +98,12 @@ class Roster:
     ) -> None:
         """Set the current and the committed configuration, each with a (term, index) at which it is in effect."""
         members, committed = members.for_cluster(self.own.cluster_id), committed.for_cluster(self.own.cluster_id)
-        self._members, self._members_at = members, members_at
-        self._committed, self._committed_at = committed, committed_at
-        name, node_id = self.own.name, self.own.node_id
+        self._members = members
+        self._members_at = members_at
+        self._committed = committed
+        self._committed_at = committed_at
+        name = self.own.name
+        node_id = self.own.node_id
         if not members.has_member(name, node_id):
             members, members_at = committed, committed_at if committed.has_member(name, node_id) else _NO_POSITION
         credential = members.credential(name, node_id)
@@ -116,7 +119,8 @@ class Roster:
 
     def check_peer(self, identity: Identity) -> tuple[str, str] | None:
         """Return None if the peer may connect, or (error code, message) otherwise."""
-        name, node_id = identity.name, identity.node_id
+        name = identity.name
+        node_id = identity.node_id
         member = self._members.get(name)
         if (member is not None and member.node_id in ("", node_id)) or self._committed.has_member(name, node_id):
             credential = self._members.credential(name, node_id) or self._committed.credential(name, node_id)
@@ -133,7 +137,8 @@ class Roster:
         return proofs.is_admitted(identity, self._committed) and proofs.is_signed(identity, self.own.name)
 
     def _rejection_reason(self, identity: Identity, *, is_name_taken: bool) -> tuple[str, str]:
-        name, own_name = identity.name, self.own.name
+        name = identity.name
+        own_name = self.own.name
         if _NO_POSITION < identity.member_at <= self._committed_at:
             return "removed_from_cluster", f"{name} was removed from the cluster"
         if is_name_taken and identity.member_at <= self._members_at:
@@ -159,7 +164,8 @@ class Roster:
 
     def is_removed_by(self, peer: str, code: str) -> bool:
         """Return whether the peer's rejection of our handshake means that this node was removed."""
-        name, node_id = self.own.name, self.own.node_id
+        name = self.own.name
+        node_id = self.own.node_id
         if peer not in self.voters:
             return False
         if self.own.member_at == _NO_POSITION:  # an initial member that never saw its id recorded

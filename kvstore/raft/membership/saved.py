@@ -19,7 +19,8 @@ class SavedMembers:
     """Persists `applied`, a configuration and its log position, which is empty if the file is missing or damaged."""
 
     def __init__(self, files: Files, data_dir: str) -> None:
-        self._files, self._path = files, f"{data_dir}/MEMBERS"
+        self._files = files
+        self._path = f"{data_dir}/MEMBERS"
         self.applied = Checkpoint(0, 0, b"")
         with suppress(FileNotFoundError):
             content = files.read(self._path)

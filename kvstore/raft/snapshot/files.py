@@ -37,7 +37,9 @@ def take_snapshot(files: Files, machine: StateMachine, path: str, snapshot_id: s
 def describe(files: Files, path: str, name: str) -> FileInfo:
     """Return a file's size and checksum. Reads may be served from the page cache."""
     with closing(files.open(f"{path}/{name}")) as file:
-        size, offset, crc = file.size(), 0, 0
+        size = file.size()
+        offset = 0
+        crc = 0
         while offset < size:
             data = file.read_at(offset, BLOCK_BYTES)
             if not data:

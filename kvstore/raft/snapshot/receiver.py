@@ -282,7 +282,8 @@ class SnapshotReceiver:
 
         Raises `Unavailable` if a chunk is damaged or was not requested, or OSError if the disk fails.
         """
-        file, file_index = None, -1
+        file = None
+        file_index = -1
         try:
             for chunk in chunks:
                 if not wire.is_intact(chunk):
@@ -358,7 +359,8 @@ class SnapshotReceiver:
 
     def _verify(self, transfer: _Transfer) -> list[int]:
         """Sync all files, and return the indexes of those that do not match the offer. Runs in a thread."""
-        files, damaged = self._env.files, []
+        files = self._env.files
+        damaged = []
         for file_index, info in enumerate(transfer.offer.files):
             with closing(self._open(transfer, file_index)) as file:
                 file.sync()

@@ -39,7 +39,8 @@ from kvstore.system.timing.countdown import Countdown
 REPAIRS_MAX = 2
 # How long a peer has to start a snapshot before the next peer is asked. The timeout doubles, because each request makes
 # a healthy node read all its data. The minimum is also the interval at which the peers' alarms are renewed.
-REQUEST_TIMEOUT_MIN_S, REQUEST_TIMEOUT_MAX_S = 2.0, 32.0
+REQUEST_TIMEOUT_MIN_S = 2.0
+REQUEST_TIMEOUT_MAX_S = 32.0
 # The time that a sender has to reconnect, which allows six attempts. It is short because no other peer may send until
 # then, and a sender that has crashed never resumes.
 RECONNECT_TIMEOUT_S = 8.0
@@ -53,7 +54,9 @@ class SnapshotRequester:
     """Asks the other voters in turn for a snapshot, and keeps the alarm active on all of them."""
 
     def __init__(self, roster: Roster, transport: Transport, receiver: SnapshotReceiver) -> None:
-        self._roster, self._transport, self._receiver = roster, transport, receiver
+        self._roster = roster
+        self._transport = transport
+        self._receiver = receiver
         self._last_target = self._sender = ""
         self.reset_backoff()
 
@@ -64,7 +67,8 @@ class SnapshotRequester:
         """Send one round of requests. Call it every `REQUEST_TIMEOUT_MIN_S`."""
         roster = self._roster
         peers = [peer for peer in sorted(roster.voters) if roster.version_of(peer, "") >= messages.REPAIR_VERSION]
-        peers, target = list(filter(self._transport.connected, peers)), ""
+        peers = list(filter(self._transport.connected, peers))
+        target = ""
         if wants_snapshot and peers and now >= self._deadline and not self._receiver.is_active:
             target = self._last_target = next((peer for peer in peers if peer > self._last_target), peers[0])
             self._deadline, self._timeout_s = now + self._timeout_s, min(2 * self._timeout_s, REQUEST_TIMEOUT_MAX_S)
@@ -97,8 +101,11 @@ class Repair:
         failed_entry: int = 0,
     ) -> None:
         """Prepare the repair. Raises OSError, or `StartupError` if the log is damaged or repair is not possible."""
-        self.damage, files = damage, env.files
-        self._env, self._log, self._limited_log = env, log, RateLimitedLog(log, env.clock)
+        self.damage = damage
+        files = env.files
+        self._env = env
+        self._log = log
+        self._limited_log = RateLimitedLog(log, env.clock)
         wal = Wal.open(files, f"{data_dir}/wal", node_id="", read_only=True)
         self._first_index = max(1, wal.first_index)
         saved = SavedMembers(files, data_dir).applied

@@ -31,7 +31,8 @@ from kvstore.system.timing.countdown import Countdown
 
 # With a backoff of 0.1, 0.2, 0.4 … 5 s, this allows about 10 s without progress, which is enough for a restart.
 ATTEMPTS_MAX = 8
-BACKOFF_MIN_S, BACKOFF_MAX_S = 0.1, 5.0
+BACKOFF_MIN_S = 0.1
+BACKOFF_MAX_S = 5.0
 # Chunk checksums catch damage in transit, so a file that repeatedly fails verification is damaged on our disk.
 REFETCHES_MAX = 3
 # A healthy peer replies to an offer immediately, unless it is still writing chunks from an earlier attempt.
@@ -184,7 +185,8 @@ class SnapshotSender:
                 return
         received_bytes = sum(want.positions)
         if received_bytes > self._confirmed_bytes:
-            self._confirmed_bytes, self._attempt_count = received_bytes, 1
+            self._confirmed_bytes = received_bytes
+            self._attempt_count = 1
         self._positions = list(want.positions)
         self._next_file = 0
         self._enter(_State.STREAMING)
@@ -224,11 +226,13 @@ class SnapshotSender:
 
     def _next_blocks(self) -> list[tuple[int, int, int]]:
         """Return the next (file, offset, size) ranges, up to `BLOCK_BYTES` in total, and mark them as sent."""
-        blocks, budget = [], BLOCK_BYTES
+        blocks = []
+        budget = BLOCK_BYTES
         files = self._offer.files
         while budget > 0 and self._next_file < len(files):
             file_index = self._next_file
-            offset, end = self._positions[file_index], files[file_index].size_bytes
+            offset = self._positions[file_index]
+            end = files[file_index].size_bytes
             if offset == end:
                 self._next_file += 1
                 continue

@@ -101,7 +101,8 @@ class Snapshots:
 
         `work` must call `is_cancelled` often, which also throttles it unless a repair or a snapshot is waiting.
         """
-        path, throttle = self._directory.new_checkpoint(), Throttle(self._env.clock.monotonic)
+        path = self._directory.new_checkpoint()
+        throttle = Throttle(self._env.clock.monotonic)
 
         def is_cancelled() -> bool:
             if not (self._is_stopped or self._machine.damage or self._recipients or self.receiver.is_active):

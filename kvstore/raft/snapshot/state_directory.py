@@ -25,7 +25,9 @@ from kvstore.protocol.errors import StartupError
 from kvstore.system.env import Files
 
 _POINTER = "CURRENT"
-_MARKER, _REPAIR, _QUARANTINE = "DAMAGED", "repair", "damaged-"
+_MARKER = "DAMAGED"
+_REPAIR = "repair"
+_QUARANTINE = "damaged-"
 _DIVERGED_PREFIX = "diverged-"
 DIVERGED_NOTE = "DIVERGED"
 """Says why a state must be replaced. A state with this note is quarantined instead of removed."""
@@ -56,7 +58,8 @@ class StateDirectory:
         The state machine creates the directory itself. Raises `StartupError(state_damaged)` or OSError.
         """
         if not self._current:
-            files, directory = self._files, self._directory
+            files = self._files
+            directory = self._directory
             name = self._read_pointer()
             if not files.exists(f"{directory}/{_POINTER}"):
                 files.make_dirs(directory)
@@ -99,7 +102,8 @@ class StateDirectory:
 
     def _read_pointer(self) -> str:
         """Return the current state's name, which defaults to the initial one. Raises `StartupError(state_damaged)`."""
-        files, directory = self._files, self._directory
+        files = self._files
+        directory = self._directory
         pointer = f"{directory}/{_POINTER}"
         name = _INITIAL_STATE
         if files.exists(pointer):
@@ -212,7 +216,8 @@ class StateDirectory:
 
         The pointer is switched before the old files are moved, so a crash leaves either the old state or the new one.
         """
-        files, directory = self._files, self._directory
+        files = self._files
+        directory = self._directory
         quarantine = _first_unused(f"{directory}/{_QUARANTINE}", self.quarantined())
         replacement = _first_unused("state-", files.list_dir(directory))
         is_diverged = bool(self.diverged_states())

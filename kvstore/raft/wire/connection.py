@@ -330,7 +330,9 @@ class Connection(asyncio.Protocol):
             self._buffered.append(data)
             data = b"".join(self._buffered)
             self._buffered.clear()
-        offset, end, needed_bytes = 0, len(data), _HEADER_BYTES
+        offset = 0
+        end = len(data)
+        needed_bytes = _HEADER_BYTES
         while end - offset >= _HEADER_BYTES and self._is_reading:
             size, kind = _HEADER.unpack_from(data, offset)
             size_max = self._frame_bytes_max if self.is_open else HANDSHAKE_BYTES_MAX
@@ -468,7 +470,8 @@ class Connection(asyncio.Protocol):
                 self.abort(Unavailable("handshake timed out", code="timeout"))
             return
         if self._has_received or not self._is_reading:
-            self._has_received, self._silent_ticks = False, 0
+            self._has_received = False
+            self._silent_ticks = 0
         else:
             self._silent_ticks += 1
             if self._silent_ticks >= SILENT_TICKS_MAX:

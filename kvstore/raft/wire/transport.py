@@ -47,7 +47,8 @@ __all__ = ["Connection", "Identity", "Purpose", "StreamHandler", "Transport", "T
 
 QUEUE_BYTES_MAX = 16 * 1024 * 1024
 # Reconnect quickly after a peer restarts, but back off while it stays unavailable.
-RECONNECT_DELAY_MIN_S, RECONNECT_DELAY_MAX_S = 0.05, 2.0
+RECONNECT_DELAY_MIN_S = 0.05
+RECONNECT_DELAY_MAX_S = 2.0
 CONNECT_TIMEOUT_S = 2.0
 # The longest that a normal handshake takes. More recent attempts are not replaced, or two nodes could keep redialling
 # each other forever.
@@ -365,7 +366,8 @@ class Transport:
         return connection
 
     def check_peer(self, connection: Connection, hello: Hello) -> tuple[str, str] | None:
-        local, remote = self.identity, hello.identity
+        local = self.identity
+        remote = hello.identity
         names = connection.certified_names
         if names is not None and remote.name not in names:
             if not names:
@@ -384,7 +386,8 @@ class Transport:
         return self._handler.accept(remote)
 
     def opened(self, connection: Connection) -> None:
-        peer, purpose = connection.peer, connection.purpose
+        peer = connection.peer
+        purpose = connection.purpose
         if not connection.dialled:
             del self._pending_handshakes[connection]
             older = self._incoming_connections.get((peer, purpose))
@@ -462,7 +465,8 @@ class Transport:
 
     def _was_refused_by_peer(self, connection: Connection) -> bool:
         """Return whether the intended peer rejected an identity whose `member_at` is still current."""
-        names, identity = connection.certified_names, connection.sent_identity
+        names = connection.certified_names
+        identity = connection.sent_identity
         is_expected_peer = names is None or connection.peer in names
         return (
             connection.was_refused

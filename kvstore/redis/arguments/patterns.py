@@ -12,7 +12,8 @@ from kvstore.redis.storage.view import View
 _COMPARISONS_PER_STEP = 8192
 # Estimated costs. Neither compiling nor matching can be interrupted, so each must fit in `ATOMIC_US_MAX`. This limits a
 # pattern to about 6,000 bytes, or fewer if it is matched against a very long name.
-_COMPILE_US_PER_BYTE, _COMPARISONS_PER_US = 8, 1024
+_COMPILE_US_PER_BYTE = 8
+_COMPARISONS_PER_US = 1024
 
 
 def build_matcher(view: View, pattern: bytes) -> Callable[[bytes], object]:

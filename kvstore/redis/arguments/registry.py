@@ -19,7 +19,8 @@ CommandHandler = Callable[[Database, Args], Reply]
 TimeoutParser = Callable[[Args], "float | None"]
 
 # Up to `PREPAID_ARGS_MAX` arguments are charged up front. `ARG_COST_US` is the cost of parsing one number or option.
-PREPAID_ARGS_MAX, ARG_COST_US = 512, 2
+PREPAID_ARGS_MAX = 512
+ARG_COST_US = 2
 SHORT_ARGS_MAX = 8
 """The base cost of a command covers this many arguments, which is enough for most calls."""
 
@@ -179,8 +180,11 @@ _FREEING_COMMANDS = {
 }  # fmt: skip
 # The leader's quota check cannot see the commands inside an upload (`uploads.py`). The first byte of the upload's name
 # therefore declares whether they add or free records.
-UPLOAD, UPLOADED = b"_UPLOAD", b"_UPLOADED"
-ADDS_NOTHING, ALSO_FREES, ONLY_ADDS = b"-", b"~", b"+"
+UPLOAD = b"_UPLOAD"
+UPLOADED = b"_UPLOADED"
+ADDS_NOTHING = b"-"
+ALSO_FREES = b"~"
+ONLY_ADDS = b"+"
 
 
 def frees_space(args: Args) -> bool:

@@ -36,12 +36,14 @@ class ScanOptions(Struct, frozen=True):
 
 
 def parse_scan_options(view: View, args: Args) -> ScanOptions:
-    cursor, start = args[0], b""
+    cursor = args[0]
+    start = b""
     if cursor.startswith(CURSOR_PREFIX):
         start = cursor[len(CURSOR_PREFIX) :]
     elif not cursor.isdigit():
         raise CommandError("ERR invalid cursor")
-    count, kind = _DEFAULT_COUNT, b""
+    count = _DEFAULT_COUNT
+    kind = b""
     matches: Callable[[bytes], object] = _match_all
     options = iter(args[1:])
     for option in options:

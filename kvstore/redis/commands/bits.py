@@ -36,13 +36,15 @@ def _parse_offset(text: bytes, unit_bits: int = 1) -> int:
 
 def _read_bits(value: bytes | bytearray, start: int, end: int) -> int:
     """Return the bits in `[start, end)` as an integer. Bits past the end of the value are 0."""
-    first, stop = start // 8, (end + 7) // 8
+    first = start // 8
+    stop = (end + 7) // 8
     return int.from_bytes(value[first:stop].ljust(stop - first, b"\0")) >> -end % 8 & (1 << end - start) - 1
 
 
 def _write_bits(value: bytearray, start: int, end: int, number: int) -> None:
     """Set the bits in `[start, end)` to the low bits of `number`."""
-    first, stop = start // 8, (end + 7) // 8
+    first = start // 8
+    stop = (end + 7) // 8
     flipped_bits = _read_bits(value, start, end) ^ number % (1 << end - start)
     value[first:stop] = (int.from_bytes(value[first:stop]) ^ flipped_bits << -end % 8).to_bytes(stop - first)
 
@@ -77,7 +79,9 @@ class _FieldOperation(Struct, frozen=True):
 
 
 def _parse_operations(args: Args) -> list[_FieldOperation]:
-    operations, overflow, tokens = [], b"WRAP", iter(args)
+    operations = []
+    overflow = b"WRAP"
+    tokens = iter(args)
     for action in map(bytes.upper, tokens):
         count = {b"OVERFLOW": 1, b"GET": 2, b"SET": 3, b"INCRBY": 3}.get(action, 0)
         values = list(islice(tokens, count))
@@ -178,7 +182,9 @@ def bitpos(db: Database, args: Args) -> Reply:
         return -1 if bit else 0
     if len(args) > 5:
         raise syntax_error()
-    first, unit_bits, has_last = parse_int(args[2]) if len(args) > 2 else 0, _parse_unit_bits(args[4:]), len(args) > 3
+    first = parse_int(args[2]) if len(args) > 2 else 0
+    unit_bits = _parse_unit_bits(args[4:])
+    has_last = len(args) > 3
     start, end = _bit_range(db, value, first, parse_int(args[3]) if has_last else -1, unit_bits)
     matching_bits = _read_bits(value, start, end) ^ (0 if bit else (1 << end - start) - 1)
     if matching_bits:
@@ -188,7 +194,8 @@ def bitpos(db: Database, args: Args) -> Reply:
 
 @command("BITOP", -4, KeySpec(2, -1), writes=True)
 def bitop(db: Database, args: Args) -> Reply:
-    action, target = args[0].upper(), args[1]
+    action = args[0].upper()
+    target = args[1]
     if action != b"NOT" and action not in _OPERATORS:
         raise syntax_error()
     if action == b"NOT" and len(args) > 3:
@@ -199,7 +206,8 @@ def bitop(db: Database, args: Args) -> Reply:
         delete(db, (target,))
         return 0
     if action == b"NOT":
-        action, values = b"XOR", [*values, b"\xff" * size_bytes]
+        action = b"XOR"
+        values = [*values, b"\xff" * size_bytes]
     db.shared.view.spend((len(values) + 1) * size_bytes // _BYTES_PER_STEP)
     numbers = (int.from_bytes(value, "little") for value in paced(values, 1 + size_bytes // 256))
     result = reduce(_OPERATORS[action], numbers)

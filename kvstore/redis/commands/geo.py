@@ -80,7 +80,8 @@ def _asin(sine: float) -> float:
 
 
 def _evaluate_series(coefficients: Sequence[float], x: float) -> float:
-    total, square = 0.0, x * x
+    total = 0.0
+    square = x * x
     for coefficient in coefficients:
         total = (total + coefficient) * square
     return x + x * total
@@ -112,19 +113,22 @@ def ranges_around(centre: Point, east_m: float, north_m: float) -> list[tuple[in
     The box reaches `east_m` to the east and west of `centre`, and `north_m` to the north and south.
     """
     half_height = north_m / _EARTH_RADIUS_M / _RADIANS_PER_DEGREE
-    south, north = max(-LATITUDE_MAX, centre.latitude - half_height), min(LATITUDE_MAX, centre.latitude + half_height)
+    south = max(-LATITUDE_MAX, centre.latitude - half_height)
+    north = min(LATITUDE_MAX, centre.latitude + half_height)
     half_width = (
         2
         * _asin(_abs_sin(min(math.pi, east_m / _EARTH_RADIUS_M) / 2) / _cos_latitude(max(-south, north)))
         / _RADIANS_PER_DEGREE
     )
-    west, east = centre.longitude - half_width, centre.longitude + half_width
+    west = centre.longitude - half_width
+    east = centre.longitude + half_width
     # An area that crosses the date line has two parts.
     parts = [(max(-LONGITUDE_MAX, west + offset), min(LONGITUDE_MAX, east + offset)) for offset in (-360, 0, 360)]
     columns = [
         (_cell_index(left, LONGITUDE_MAX), _cell_index(right, LONGITUDE_MAX)) for left, right in parts if left <= right
     ]
-    bottom, top = _cell_index(south, LATITUDE_MAX), _cell_index(north, LATITUDE_MAX)
+    bottom = _cell_index(south, LATITUDE_MAX)
+    top = _cell_index(north, LATITUDE_MAX)
     for shift in range(_COORDINATE_BITS + 1):
         rows = range(bottom >> shift, (top >> shift) + 1)
         column_ranges = [range(left >> shift, (right >> shift) + 1) for left, right in columns]
@@ -290,7 +294,9 @@ class _Search(Struct):
     def _iter_matches(self, db: Database) -> Iterator[_Match]:
         if self.key is None:
             return
-        spend, centre, is_box = db.shared.view.spend, self.centre, b"BYBOX" in self.options
+        spend = db.shared.view.spend
+        centre = self.centre
+        is_box = b"BYBOX" in self.options
         for start, end in ranges_around(centre, self.east_m, self.north_m):
             spend(_STEPS_PER_RANGE)
             for member, packed in scan(self.key, SCORE + pack(start), SCORE + pack(end)):
@@ -375,7 +381,8 @@ def georadiusbymember_ro(db: Database, args: Args) -> Reply:
 
 
 def _search_radius(db: Database, args: Args, origin: bytes, allowed: dict[bytes, int]) -> Reply:
-    search, radius_pos = _Search(db.find(args[0], Kind.SORTED_SET)), 1 + _SEARCH_OPTIONS[origin]
+    search = _Search(db.find(args[0], Kind.SORTED_SET))
+    radius_pos = 1 + _SEARCH_OPTIONS[origin]
     if search.key is not None or origin == b"FROMLONLAT":  # otherwise Redis does not validate the radius
         search.apply_option(origin, args[1:radius_pos])
         search.apply_option(b"BYRADIUS", args[radius_pos : radius_pos + 2])

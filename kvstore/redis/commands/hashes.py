@@ -73,7 +73,8 @@ def hrandfield(db: Database, args: Args) -> Reply:
     if len(args) == 1:
         table = _find_table(db, args[0])
         return None if table is None else table.choose(db.shared.random())[0]
-    count, with_values = parse_sample_count(args[1]), len(args) > 2
+    count = parse_sample_count(args[1])
+    with_values = len(args) > 2
     if len(args) > 3 or (with_values and args[2].upper() != b"WITHVALUES"):
         raise syntax_error()
     if with_values and abs(count) > INT64_MAX // 2:
@@ -100,7 +101,8 @@ def scan_members(db: Database, args: Args, kind: Kind) -> tuple[bytes, list[tupl
     if options.kind:
         raise syntax_error()
     if key.table.is_small:
-        members, cursor = dict(key.table.items()), b"0"
+        members = dict(key.table.items())
+        cursor = b"0"
         names = list(members)
     else:
         members = dict(islice(key.table.scan(options.start), options.count + 1))

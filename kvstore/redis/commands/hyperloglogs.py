@@ -33,7 +33,8 @@ from kvstore.work import pace
 
 _INDEX_BITS, _REST_BITS = 14, 50  # how a 64-bit hash is split
 _REGISTER_COUNT = 1 << _INDEX_BITS
-_DENSE, _SPARSE = b"HYLL\0", b"HYLL\1"
+_DENSE = b"HYLL\0"
+_SPARSE = b"HYLL\1"
 _NO_CACHED_COUNT = bytes(10) + b"\x80"
 _HEADER_BYTES = 16
 _DENSE_BYTES = _HEADER_BYTES + _REGISTER_COUNT * 6 // 8
@@ -46,9 +47,13 @@ _BASE64 = (string.ascii_uppercase + string.ascii_lowercase + string.digits + "+/
 _FROM_BASE64, _TO_BASE64 = bytes.maketrans(_BASE64, bytes(range(64))), bytes.maketrans(bytes(range(64)), _BASE64)
 _HIGH_BITS = int.from_bytes(b"\x80" * _REGISTER_COUNT)
 # Costs in steps (`View.spend`).
-_STEPS_TO_READ, _STEPS_TO_MERGE, _STEPS_TO_ESTIMATE, _RUNS_PER_STEP = 9, 10, 30, 32
+_STEPS_TO_READ = 9
+_STEPS_TO_MERGE = 10
+_STEPS_TO_ESTIMATE = 30
+_RUNS_PER_STEP = 32
 # Costs in microseconds (`View.work`).
-_HASHED_BYTES_PER_US, _STORE_COST_US = 16, 80
+_HASHED_BYTES_PER_US = 16
+_STORE_COST_US = 80
 
 
 @command("PFADD", -2, writes=True)
@@ -84,12 +89,14 @@ def _stays_dense(value: bytes) -> bool:
 def _add_to_dense(db: Database, args: Args, value: bytes) -> int:
     """Run PFADD on the packed registers, which is ten times faster than unpacking them."""
     db.shared.view.spend(_STEPS_TO_READ)
-    body, is_changed = bytearray(value[_HEADER_BYTES:]), False
+    body = bytearray(value[_HEADER_BYTES:])
+    is_changed = False
     for index, run_length in _hash_elements(db, args[1:]):
         offset, shift = index // 4 * 3, index % 4 * 6  # four registers per three bytes
         packed = int.from_bytes(body[offset : offset + 3], "little")
         if (increase := run_length - (packed >> shift & 0x3F)) > 0:
-            body[offset : offset + 3], is_changed = (packed + (increase << shift)).to_bytes(3, "little"), True
+            body[offset : offset + 3] = (packed + (increase << shift)).to_bytes(3, "little")
+            is_changed = True
     if is_changed:
         _set_value(db, args[0], _DENSE + _NO_CACHED_COUNT + body)
     return int(is_changed)
@@ -118,7 +125,8 @@ def _decode_registers(db: Database, value: bytes | None) -> bytes | None:
     if not value.startswith(_SPARSE) or len(value) < _HEADER_BYTES:
         raise CommandError("WRONGTYPE Key is not a valid HyperLogLog string value.")
     db.shared.view.spend(len(body) // _RUNS_PER_STEP)
-    registers, codes = bytearray(), iter(body)
+    registers = bytearray()
+    codes = iter(body)
     for code in codes:
         if code & 0x80:
             registers += bytes([(code >> 2 & 0x1F) + 1]) * ((code & 3) + 1)
@@ -155,8 +163,10 @@ def _encode_run(run: bytes) -> bytes:
 
 def _hash(element: bytes) -> int:
     """Return MurmurHash64A of an element, with Redis's seed."""
-    factor, mask = 0xC6A4A7935BD1E995, (1 << 64) - 1
-    state, aligned_bytes = 0xADC83B19 ^ len(element) * factor & mask, len(element) // 8 * 8
+    factor = 0xC6A4A7935BD1E995
+    mask = (1 << 64) - 1
+    state = 0xADC83B19 ^ len(element) * factor & mask
+    aligned_bytes = len(element) // 8 * 8
     for (word,) in struct.iter_unpack("<Q", element[:aligned_bytes]):
         pace(1)
         mixed = word * factor & mask
@@ -193,7 +203,8 @@ def _estimate_cardinality(registers: bytes) -> int:
 
 def _sigma(fraction: float) -> float:
     """Return the correction for empty registers, given their fraction, which must be below 1."""
-    total, weight = fraction, 1.0
+    total = fraction
+    weight = 1.0
     while fraction := fraction * fraction:  # at most 24 times
         total += fraction * weight
         weight *= 2
@@ -202,8 +213,10 @@ def _sigma(fraction: float) -> float:
 
 def _tau(fraction: float) -> float:
     """Return the correction for saturated registers, given the fraction that is not saturated."""
-    total, weight = 1 - fraction, 1.0
+    total = 1 - fraction
+    weight = 1.0
     for _ in range(64):  # further terms are below double precision
-        fraction, weight = math.sqrt(fraction), weight / 2
+        fraction = math.sqrt(fraction)
+        weight = weight / 2
         total -= (1 - fraction) * (1 - fraction) * weight
     return total / 3

@@ -184,7 +184,8 @@ def renamenx(db: Database, args: Args) -> Reply:
 
 @command("COPY", -3, TWO_KEYS, writes=True)
 def copy(db: Database, args: Args) -> Reply:
-    target, overwrite = db, False
+    target = db
+    overwrite = False
     options = iter(args[2:])
     for option in options:
         if option.upper() == b"REPLACE":

@@ -120,9 +120,11 @@ def _multi_pop(db: Database, args: Args, timeout_arg: bytes = b"0") -> Reply:
     if len(args) < key_count + 2:
         raise syntax_error()
     is_left = _is_left(args[key_count + 1])
-    count, options = 1, args[key_count + 2 :]
+    count = 1
+    options = args[key_count + 2 :]
     if len(options) > 1 and options[0].upper() == b"COUNT":
-        count, options = parse_unsigned(options[1], "ERR count should be greater than 0", 1), options[2:]
+        count = parse_unsigned(options[1], "ERR count should be greater than 0", 1)
+        options = options[2:]
     if options:
         raise syntax_error()
     parse_timeout(timeout_arg)
@@ -166,7 +168,8 @@ def rpoplpush(db: Database, args: Args) -> Reply:
 
 @command("BLMOVE", 6, TWO_KEYS, writes=True, timeout_parser=parse_trailing_timeout)
 def blmove(db: Database, args: Args) -> Reply:
-    from_left, to_left = _is_left(args[2]), _is_left(args[3])
+    from_left = _is_left(args[2])
+    to_left = _is_left(args[3])
     parse_timeout(args[4])
     return _move(db, args[0], args[1], from_left=from_left, to_left=to_left)
 
@@ -185,7 +188,8 @@ def llen(db: Database, args: Args) -> Reply:
 
 @command("LRANGE", 4)
 def lrange(db: Database, args: Args) -> Reply:
-    first, last = parse_int(args[1]), parse_int(args[2])
+    first = parse_int(args[1])
+    last = parse_int(args[2])
     key = db.find(args[0], Kind.LIST)
     return [] if key is None else [element for _, element in slice_members(key, *_index_range(key, first, last))]
 
@@ -207,7 +211,9 @@ def lindex(db: Database, args: Args) -> Reply:
 
 @command("LPOS", -3)
 def lpos(db: Database, args: Args) -> Reply:
-    rank, count, maxlen = 1, -1, 0
+    rank = 1
+    count = -1
+    maxlen = 0
     options = iter(args[2:])
     for argument in options:
         option, value = argument.upper(), next(options, None)
@@ -236,7 +242,9 @@ def _find_indexes(key: Key, target: bytes, rank: int, count: int, maxlen: int) -
 
     A negative rank searches from the end. At most `maxlen` elements are compared. 0 disables either limit.
     """
-    size, indexes, to_skip = key.table.count, [], abs(rank) - 1
+    size = key.table.count
+    indexes = []
+    to_skip = abs(rank) - 1
     for offset, (_, element) in enumerate(scan(key, reverse=rank < 0)):
         if maxlen and offset >= maxlen:
             break
@@ -290,7 +298,8 @@ def lrem(db: Database, args: Args) -> Reply:
 
 @command("LTRIM", 4, writes=True)
 def ltrim(db: Database, args: Args) -> Reply:
-    first, last = parse_int(args[1]), parse_int(args[2])
+    first = parse_int(args[1])
+    last = parse_int(args[2])
     key = db.find(args[0], Kind.LIST)
     if key is not None:
         db.notify("l", "ltrim", args[0])

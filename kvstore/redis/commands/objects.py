@@ -69,7 +69,8 @@ def memory(db: Database, args: Args) -> Reply:
 
 def _memory_usage(db: Database, args: Args) -> Reply:
     """Estimate the key's size on each node, in bytes."""
-    samples, options = _DEFAULT_SAMPLES, args[2:]
+    samples = _DEFAULT_SAMPLES
+    options = args[2:]
     if options:
         if len(options) != 2 or options[0].upper() != b"SAMPLES":
             raise syntax_error()

@@ -43,7 +43,8 @@ class _Query(Struct):
 
 
 def _parse_query(options: Args, *, may_store: bool = True) -> _Query:
-    query, pos = _Query(), 0
+    query = _Query()
+    pos = 0
     while pos < len(options):
         option = options[pos].upper()
         if option not in _OPTION_ARITY or (option == b"STORE" and not may_store):

@@ -56,11 +56,13 @@ _ZADD_OPTIONS = frozenset((b"NX", b"XX", b"GT", b"LT", b"CH", b"INCR"))
 
 @command("ZADD", -4, writes=True)
 def zadd(db: Database, args: Args) -> Reply:
-    options, pos = set(), 1
+    options = set()
+    pos = 1
     while pos < len(args) and (option := args[pos].upper()) in _ZADD_OPTIONS:
         options.add(option)
         pos += 1
-    scores, members = args[pos::2], args[pos + 1 :: 2]
+    scores = args[pos::2]
+    members = args[pos + 1 :: 2]
     if not scores or len(scores) != len(members):
         raise syntax_error()
     if options and options >= {b"NX", b"XX"}:
@@ -158,7 +160,8 @@ def zrandmember(db: Database, args: Args) -> Reply:
         if key is not None and key.table.was_cut:
             return choose(key, -1, db.shared.random)[0][0]
         return None if key is None else key.table.choose(db.shared.random(), MEMBER)[0][len(MEMBER) :]
-    sample_size, with_scores = parse_sample_count(args[1]), len(args) > 2
+    sample_size = parse_sample_count(args[1])
+    with_scores = len(args) > 2
     if len(args) > 3 or (with_scores and args[2].upper() != b"WITHSCORES"):
         raise syntax_error()
     if with_scores and abs(sample_size) > INT64_MAX // 2:
@@ -182,7 +185,8 @@ def zscan(db: Database, args: Args) -> Reply:
     if options.kind:
         raise syntax_error()
     if key.table.is_small:
-        scores, cursor = dict(scan(key)), b"0"
+        scores = dict(scan(key))
+        cursor = b"0"
     else:
         # Scan by member rather than by score, so that a score update cannot make the scan miss a member.
         members = key.table.scan(max(options.start, MEMBER))
@@ -199,13 +203,16 @@ def zscan(db: Database, args: Args) -> Reply:
 
 _Bounds = tuple[bytes, bytes]
 _Selector = Callable[[Key], Iterable[ScoredMember]]
-_RANK, _SCORE, _LEX = b"", b"BYSCORE", b"BYLEX"
+_RANK = b""
+_SCORE = b"BYSCORE"
+_LEX = b"BYLEX"
 _AFTER_MEMBERS = b"u"
 
 
 def _parse_score_range(low: bytes, high: bytes) -> _Bounds:
     """Parse a score range into table names `[start, end)`."""
-    start, end = _parse_score_bound(low), _parse_score_bound(high)
+    start = _parse_score_bound(low)
+    end = _parse_score_bound(high)
     if low[:1] == b"(":
         start = _next_score(start)
     if high[:1] != b"(":
@@ -249,7 +256,9 @@ def _parse_selector(
 
     With `is_generic` (ZRANGE and ZRANGESTORE), options may override `by` and `reverse`. Raises `CommandError`.
     """
-    offset, limit, with_scores = 0, -1, False
+    offset = 0
+    limit = -1
+    with_scores = False
     options = iter(args[2:])
     for argument in options:
         option = argument.upper()
@@ -268,7 +277,8 @@ def _parse_selector(
     if with_scores and by == _LEX:
         raise CommandError("ERR syntax error, WITHSCORES not supported in combination with BYLEX")
     if by == _RANK:
-        first, last = parse_int(args[0]), parse_int(args[1])
+        first = parse_int(args[0])
+        last = parse_int(args[1])
         return lambda key: slice_by_rank(key, *rank_range(key, first, last), reverse=reverse), with_scores
     low, high = (args[1], args[0]) if reverse else args[:2]
     if by == _SCORE:
@@ -281,7 +291,8 @@ def _parse_selector(
 def _score_page(key: Key, bounds: _Bounds, offset: int, limit: int, *, reverse: bool) -> Iterable[ScoredMember]:
     if not key.table.should_use_index(offset):
         return _apply_limit(scan(key, *bounds, reverse=reverse), offset, limit)
-    low, high = rank_of(key, bounds[0]), rank_of(key, bounds[1])
+    low = rank_of(key, bounds[0])
+    high = rank_of(key, bounds[1])
     start, stop = (count(key) - high, count(key) - low) if reverse else (low, high)
     return slice_by_rank(key, start + offset, stop if limit < 0 else min(stop, start + offset + limit), reverse=reverse)
 
@@ -390,7 +401,8 @@ def zrevrank(db: Database, args: Args) -> Reply:
 
 @command("ZREMRANGEBYRANK", 4, writes=True)
 def zremrangebyrank(db: Database, args: Args) -> Reply:
-    first, last = parse_int(args[1]), parse_int(args[2])
+    first = parse_int(args[1])
+    last = parse_int(args[2])
     key = db.find(args[0], Kind.SORTED_SET)
     start, stop = (0, 0) if key is None else rank_range(key, first, last)
     if key is None or start >= stop:

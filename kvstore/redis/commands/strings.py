@@ -56,7 +56,8 @@ def strlen(db: Database, args: Args) -> Reply:
 @command("GETRANGE", 4)
 @command("SUBSTR", 4)
 def getrange(db: Database, args: Args) -> Reply:
-    first, last = parse_int(args[1]), parse_int(args[2])
+    first = parse_int(args[1])
+    last = parse_int(args[2])
     value = get_string(db, args[0]) or b""
     if first < 0 and last < 0 and first > last:
         return b""
@@ -75,7 +76,8 @@ def _set(db: Database, name: bytes, value: bytes, deadline_ms: int = 0) -> None:
 
 @command("SET", -3, writes=True)
 def set_(db: Database, args: Args) -> Reply:
-    name, value = args[0], args[1]
+    name = args[0]
+    value = args[1]
     if len(args) == 2:  # without options, the old value does not matter
         _set(db, name, value)
         return "OK"
@@ -204,7 +206,8 @@ def append(db: Database, args: Args) -> Reply:
 
 @command("SETRANGE", 4, writes=True)
 def setrange(db: Database, args: Args) -> Reply:
-    offset, patch = parse_int(args[1]), args[2]
+    offset = parse_int(args[1])
+    patch = args[2]
     if offset < 0:
         raise CommandError("ERR offset is out of range")
     old = get_string(db, args[0]) or b""
@@ -275,7 +278,8 @@ def incrbyfloat(db: Database, args: Args) -> Reply:
 # Redis's limit, at which our table takes 16 MiB.
 _CELLS_MAX = 1 << 27
 # How many input bytes or table cells cost one step (`View.spend`).
-_BYTES_PER_STEP, _CELLS_PER_STEP = 8, 10_000
+_BYTES_PER_STEP = 8
+_CELLS_PER_STEP = 10_000
 
 
 @command("LCS", -3, TWO_KEYS)
@@ -284,7 +288,9 @@ def lcs(db: Database, args: Args) -> Reply:
     if any(key is not None and key.kind != Kind.STRING for key in keys):
         raise CommandError("ERR The specified keys must contain string values")
     left, right = (b"" if key is None else key.value for key in keys)
-    options, min_length, tokens = set(), 0, iter(args[2:])
+    options = set()
+    min_length = 0
+    tokens = iter(args[2:])
     for option in map(bytes.upper, tokens):
         if option in (b"IDX", b"LEN", b"WITHMATCHLEN"):
             options.add(option)
@@ -316,19 +322,22 @@ def _common_runs(left: bytes, right: bytes, work: Work) -> list[tuple[int, int, 
     common = work.each(set(left) & set(right), 1 + len(right) // 128)
     match_masks = {byte: int(right.translate(b"0" * byte + b"1" + b"0" * (255 - byte))[::-1], 2) for byte in common}
     row = ones = (1 << len(right)) - 1
-    table, row_bytes = bytearray(), (len(right) + 7) // 8
+    table = bytearray()
+    row_bytes = (len(right) + 7) // 8
     for byte in paced(left, 1 + row_bytes // 128):
         matching = row & match_masks.get(byte, 0)
         row = (row + matching | row - matching) & ones
         table += row.to_bytes(row_bytes, "little")
     runs: list[tuple[int, int, int]] = []
-    left_pos, right_pos = len(left) - 1, len(right) - 1
+    left_pos = len(left) - 1
+    right_pos = len(right) - 1
     while left_pos >= 0 and right_pos >= 0:
         pace(1)
         if left[left_pos] == right[right_pos]:
             size = runs.pop()[2] if runs and runs[-1][:2] == (left_pos + 1, right_pos + 1) else 0
             runs.append((left_pos, right_pos, size + 1))
-            left_pos, right_pos = left_pos - 1, right_pos - 1
+            left_pos = left_pos - 1
+            right_pos = right_pos - 1
         elif table[left_pos * row_bytes + right_pos // 8] >> right_pos % 8 & 1:
             right_pos -= 1
         else:

@@ -44,14 +44,16 @@ from kvstore.system.sockets import enable_keepalive
 # Interval between deletions of expired keys, which are invisible to clients in the meantime.
 _CLEANUP_INTERVAL_S = 1.0
 # Sweeps repeat while they delete many records, but only a few times so that expiry is not starved.
-_SWEEPS_MAX, _SWEEP_REPEAT_THRESHOLD = 8, 1000
+_SWEEPS_MAX = 8
+_SWEEP_REPEAT_THRESHOLD = 1000
 # Interval between checks for revoked access keys. The cluster already denies their requests in the meantime.
 _KEY_CHECK_INTERVAL_S = 1.0
 # The gateway stays ready for this long after a cluster reply, so that an election does not take every gateway out of
 # service.
 _READINESS_GRACE_S = 15.0
 # Shutdown grace period for commands from closed connections. systemd and Docker wait at least 10 s.
-_DRAIN_TIMEOUT_S, _DRAIN_POLL_INTERVAL_S = 5.0, 0.01
+_DRAIN_TIMEOUT_S = 5.0
+_DRAIN_POLL_INTERVAL_S = 0.01
 
 _log = logging.getLogger("kvstore")
 

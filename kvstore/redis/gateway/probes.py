@@ -40,13 +40,16 @@ class Probes:
 
     def respond(self, request: bytes) -> bytes:
         if request.startswith(b"GET /readyz ") and not self._is_ready():
-            status, body = b"503 Service Unavailable", _NOT_READY
+            status = b"503 Service Unavailable"
+            body = _NOT_READY
         elif request.startswith((b"GET /livez ", b"GET /readyz ")):
-            status, body = b"200 OK", b"ok"
+            status = b"200 OK"
+            body = b"ok"
         elif request.startswith(b"GET /metrics "):
             status, body = b"200 OK", self._metrics()
         else:
-            status, body = b"404 Not Found", b"this address serves GET /livez, GET /readyz and GET /metrics"
+            status = b"404 Not Found"
+            body = b"this address serves GET /livez, GET /readyz and GET /metrics"
         return b"HTTP/1.1 %b\r\n%b\r\nContent-Length: %d\r\n\r\n%b\n" % (status, _HEADERS, len(body) + 1, body)
 
     def _metrics(self) -> bytes:

@@ -42,7 +42,8 @@ def build_page_read(kind: str, name: bytes, cursor: int) -> Command:
 def build_page_writes(kind: str, cursor: int, reply: Any, target: bytes) -> tuple[list[Command], int]:
     """Return the commands that add a page of members to `target`, and the next cursor (0 after the last page)."""
     if kind == "list":
-        members, next_cursor = reply, cursor + len(reply) if len(reply) == _PAGE_SIZE else 0
+        members = reply
+        next_cursor = cursor + len(reply) if len(reply) == _PAGE_SIZE else 0
     else:
         members, next_cursor = reply[1], int(reply[0])
     if kind == "zset":
@@ -85,7 +86,8 @@ def stream_commands(name: bytes, target: bytes, execute: Execute) -> Iterator[li
 
 
 def _group_commands(name: bytes, target: bytes, info: dict[bytes, Any], execute: Execute) -> Iterator[list[Command]]:
-    group, entries_read = info[b"name"], info.get(b"entries-read")
+    group = info[b"name"]
+    entries_read = info.get(b"entries-read")
     options: Command = () if entries_read is None else ("ENTRIESREAD", entries_read)
     yield [
         ("XGROUP", "CREATE", target, group, info[b"last-delivered-id"], *options),

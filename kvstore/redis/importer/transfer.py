@@ -240,7 +240,8 @@ class Transfer:
         return large_keys
 
     def _copy_large(self, key: Key) -> None:
-        staging_name, read = key.staging_name, self._source.execute_one
+        staging_name = key.staging_name
+        read = self._source.execute_one
         if key.kind == "stream":
             pages = stream_commands(key.name, staging_name, read)
         else:

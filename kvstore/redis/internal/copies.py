@@ -78,7 +78,8 @@ def changes(db: Database, args: Args) -> Reply:
 @command("_RECORDS", -1, ALL_KEYS)
 def records(db: Database, args: Args) -> Reply:
     reply: list[Reply] = [db.now_ms]
-    view, prefix = db.shared.view, db.prefix
+    view = db.shared.view
+    prefix = db.prefix
     for name in args:
         record, stored = _load_record(db, name)
         if stored is None or not stored.deadline_ms:  # no expiry check is needed
@@ -121,8 +122,10 @@ def members_at(db: Database, args: Args) -> Reply:
     key = _key_at(db, args[0], decode_int(args[1]))
     if key is None or not key.table.stored_id:
         return None
-    prefix, view = members_prefix(db.shared.root, key.table.stored_id), db.shared.view
-    values, size_bytes = [], 0
+    prefix = members_prefix(db.shared.root, key.table.stored_id)
+    view = db.shared.view
+    values = []
+    size_bytes = 0
     for suffix in args[2:]:
         values.append(value := view.get(prefix + suffix))
         size_bytes += len(value or b"")
@@ -134,7 +137,8 @@ def members_at(db: Database, args: Args) -> Reply:
 @command("_ENDS", -3, KeySpec(2, -1))
 def ends(db: Database, args: Args) -> Reply:
     """Return one flat list per range: its start and end, followed by the key and value of each record."""
-    count, recorder = decode_int(args[0]), _RecordingView(db.shared.view)
+    count = decode_int(args[0])
+    recorder = _RecordingView(db.shared.view)
     for name in args[1:]:
         _, stored = _load_record(db, name)
         if stored is None or not isinstance(stored.body, LargeTable) or stored.kind not in (Kind.LIST, Kind.SORTED_SET):
@@ -164,7 +168,9 @@ class _RecordingView:
 
     def __init__(self, view: View) -> None:
         self._view = view
-        self.work, self.get, self.spend = view.work, view.get, view.spend
+        self.work = view.work
+        self.get = view.get
+        self.spend = view.spend
         self._remaining_bytes = _ENDS_BYTES_MAX
         self.ranges: list[list[bytes]] = []
 

@@ -17,7 +17,8 @@ from msgspec import DecodeError, Meta, Struct, msgpack
 from kvstore.redis.protocol.errors import RequestRefused
 
 # Checking and writing this much takes a node tens of milliseconds. Beyond that, the commands are usually smaller.
-RECORDS_MAX, PACKED_BYTES_MAX = 4096, 256 * 1024
+RECORDS_MAX = 4096
+PACKED_BYTES_MAX = 256 * 1024
 
 
 class Effects(Struct, array_like=True, forbid_unknown_fields=True, gc=False):

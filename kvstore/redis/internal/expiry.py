@@ -26,7 +26,9 @@ _EXPIRE_BATCH_MAX = 500
 _SWEEP_BATCH_MAX = 2_000
 # The sweep deletes one batch from each of several ranges, so it speeds up when it falls behind. It blocks other writes,
 # so these limits keep one `_SWEEP` command to a few hundred milliseconds.
-_RANGES_MAX, _SWEEP_RECORDS_MAX, _SWEEP_BYTES_MAX = 48, 16_000, 8 * 1024 * 1024
+_RANGES_MAX = 48
+_SWEEP_RECORDS_MAX = 16_000
+_SWEEP_BYTES_MAX = 8 * 1024 * 1024
 _ID_BYTES = 12
 
 
@@ -64,7 +66,8 @@ def expire(db: Database, args: Args) -> Reply:
 @command("_SWEEP", 1, NO_KEYS, writes=True)
 def sweep(db: Database, args: Args) -> Reply:
     """Delete a batch of unreferenced members. Return the number of records changed, or 0 if there is no garbage."""
-    shared, view = db.shared, db.shared.view
+    shared = db.shared
+    view = db.shared.view
     garbage_prefix = shared.root + GARBAGE
     # Read everything before writing, because each scan must also search the request's own writes.
     changes: dict[bytes, bytes | None] = {}
@@ -101,7 +104,8 @@ def _keys_to_sweep(
 
     They include the linked record, which may be much larger, unless it has since been rewritten.
     """
-    keys, size_bytes = [key], len(key) + len(value)
+    keys = [key]
+    size_bytes = len(key) + len(value)
     if garbage.linked:
         name, _ = decode_member(key[len(table_prefix) + len(garbage.tag) :], value)
         linked_name, is_stale = (

@@ -37,7 +37,10 @@ class Listings:
 
     def record(self, database: int, args: Args, reply: Any) -> None:
         """Record the range that a successful listing command covered. SCAN cursors must be in their internal form."""
-        name, start, end, pattern = args[0].upper(), b"", b"", b"*"
+        name = args[0].upper()
+        start = b""
+        end = b""
+        pattern = b"*"
         if name == b"KEYS":
             pattern, start = args[1], literal_prefix(args[1])
             end = prefix_end(start)
@@ -47,7 +50,8 @@ class Listings:
             if start:  # merge consecutive pages into one range
                 start = self._starts.pop((database, pattern, start), start)
         elif name == b"RANDOMKEY" and reply is not None:  # the reply stays valid as long as that key exists
-            start, end = reply, reply + b"\0"
+            start = reply
+            end = reply + b"\0"
         self._starts[database, pattern, end] = min(start, self._starts.get((database, pattern, end), start))
 
     def commands(self, initial_state: SharedState) -> list[tuple[bytes, ...]]:
@@ -59,7 +63,8 @@ class Listings:
 
 
 def digest(db: Database, start: bytes, end: bytes, pattern: bytes) -> bytes:
-    matches, hasher = build_matcher(db.shared.view, pattern), sha256()
+    matches = build_matcher(db.shared.view, pattern)
+    hasher = sha256()
     for name in db.names(start):
         if end and name >= end:
             break

@@ -64,8 +64,11 @@ _CHUNK_BYTES = 512 * 1024
 # Framing adds up to 5 bytes per argument, and up to 16 per watched key.
 _CHUNKS_MAX = (BLOCK_BYTES_MAX + 8 * BLOCK_ARGUMENTS_MAX) // _CHUNK_BYTES
 # A frame ends once it reaches either limit, so that it decodes in under a millisecond.
-_FRAME_ITEMS, _FRAME_BYTES = 4096, 256 * 1024
-_ITEMS_PER_US, _BYTES_PER_US, _HASHED_BYTES_PER_US = 8, 512, 512
+_FRAME_ITEMS = 4096
+_FRAME_BYTES = 256 * 1024
+_ITEMS_PER_US = 8
+_BYTES_PER_US = 512
+_HASHED_BYTES_PER_US = 512
 # No command has a longer name.
 _NAME_BYTES_MAX = 32
 
@@ -79,7 +82,8 @@ def build_commands(block: Block, token: bytes) -> Iterator[tuple[bytes, ...]]:
     `token` must be unique and at most 31 bytes long. Raises `RequestRefused` before yielding anything if the block is
     too large.
     """
-    name, digest = _quota_marker({args[0][:_NAME_BYTES_MAX] for args in block.commands}) + token, sha256()
+    name = _quota_marker({args[0][:_NAME_BYTES_MAX] for args in block.commands}) + token
+    digest = sha256()
     for number, chunk in enumerate(_iter_chunks(block)):
         digest.update(chunk)
         yield UPLOAD, name, b"%d" % number, chunk
@@ -122,7 +126,8 @@ def _iter_frames(block: Block) -> Iterator[list[_Item]]:
             size_bytes += len(item if isinstance(item, bytes) else item.key)
         if len(items) == _FRAME_ITEMS or size_bytes >= _FRAME_BYTES:
             yield items
-            items, size_bytes = [], 0
+            items = []
+            size_bytes = 0
     yield items
 
 
@@ -130,7 +135,8 @@ def add_chunk(shared: SharedState, owner: int, name: bytes, number: int, chunk: 
     """Store a chunk. Return False if earlier chunks are missing. Raises `RequestRefused`."""
     if number >= _CHUNKS_MAX or len(chunk) > _CHUNK_BYTES:
         raise RequestRefused(TOO_LARGE)
-    db, name = shared.database(_DATABASE), _key_name(owner, name)
+    db = shared.database(_DATABASE)
+    name = _key_name(owner, name)
     key = db.find(name) if number else db.replace(name, Kind.HASH)
     if key is None or key.table.count != number:
         return False
@@ -142,11 +148,13 @@ def add_chunk(shared: SharedState, owner: int, name: bytes, number: int, chunk: 
 
 def assemble_block(shared: SharedState, owner: int, name: bytes, digest: bytes, block: Block) -> Block:
     """Delete an upload, and return `block` with the uploaded commands and watched keys. Raises `RequestRefused`."""
-    db, work = shared.database(_DATABASE), shared.view.work
+    db = shared.database(_DATABASE)
+    work = shared.view.work
     key = db.find(_key_name(owner, name))
     if key is None:
         raise RequestRefused(INCOMPLETE)
-    chunks, hasher = deque[bytes](), sha256()
+    chunks = deque[bytes]()
+    hasher = sha256()
     for _, chunk in key.table.scan():
         work.spend(len(chunk) // _HASHED_BYTES_PER_US)
         hasher.update(chunk)
@@ -157,7 +165,8 @@ def assemble_block(shared: SharedState, owner: int, name: bytes, digest: bytes, 
     watched: list[WatchedKey] = []
     args: list[bytes] = []
     names: set[bytes] = set()
-    reader, count = FrameReader(), 0
+    reader = FrameReader()
+    count = 0
     for body in chain.from_iterable(reader.feed(chunks.popleft()) for _ in range(len(chunks))):
         items = _decode(body)
         count += len(items)

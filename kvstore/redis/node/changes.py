@@ -19,7 +19,8 @@ from kvstore.state.storage.layout import HEADER_BYTES, unpack_mod_revision
 from kvstore.work import pace
 
 # This much takes a node a few milliseconds. Beyond it, re-reading the keys is cheaper for the gateway.
-_CHANGES_MAX, _CHANGED_BYTES_MAX = 2048, 256 * 1024
+_CHANGES_MAX = 2048
+_CHANGED_BYTES_MAX = 256 * 1024
 # If the requested keys are larger than this, the gateway reads them without its mirror.
 _REQUESTED_BYTES_MAX = 512 * 1024
 _RECORD_COST_US = 4
@@ -40,7 +41,8 @@ def read_changes(
         if view.is_readable(since_revision)
         else None
     )
-    requested, size_bytes = {}, 0
+    requested = {}
+    size_bytes = 0
     for key in view.budget.work.each([*keys, REDIS_ROOT + SETTINGS], _RECORD_COST_US):
         requested[key] = packed = view.get(key)
         size_bytes += len(key) + len(packed or b"")
@@ -61,7 +63,8 @@ def _pack_batches(batches: list[RecentBatch] | None) -> list[bytes] | None:
     """Return the packed Redis records that each batch changed, or None if they are unavailable or too large."""
     if batches is None or sum([len(batch.changes) for batch in batches]) > _CHANGES_MAX:
         return None
-    packed_batches, size_bytes = [], 0
+    packed_batches = []
+    size_bytes = 0
     for batch in batches:
         if batch.for_mirrors is None:
             records = {key: change.record for key, change in batch.changes.items() if key.startswith(REDIS_ROOT)}

@@ -52,7 +52,9 @@ _UNCHARGED_RECORDS_MAX = model.TXN_OPERATIONS_MAX
 _REPLY_BYTES_MAX = model.RESULT_BYTES_MAX + 8 * 1024
 # The leader cannot yield while screening a request. Inspecting this many arguments takes about 20 ms.
 _SCREENED_ARGS_MAX = 20_000
-_REPLY_BYTES_PER_US, _UNPACKED_BYTES_PER_US, _STORED_BYTES_PER_US = 32, 128, 1024
+_REPLY_BYTES_PER_US = 32
+_UNPACKED_BYTES_PER_US = 128
+_STORED_BYTES_PER_US = 1024
 # Once an entry has written this much, its remaining blocks are returned for a retry.
 _ENTRY_BYTES_MAX = 8 * 1024 * 1024
 _DAMAGED = block_replies.REFUSED + DAMAGED.encode()
@@ -72,7 +74,8 @@ _COMPACTED = "ERR the store compacted its history during this long read; retry t
 # Internal commands that apply to a whole block rather than to keys.
 _MULTIPART_COMMANDS = frozenset({model.AT, registry.UPLOAD, registry.UPLOADED})
 # The fixed cost of a block, and the cost of reading or writing one record.
-_BLOCK_COST_US, _RECORD_COST_US = 10, 3
+_BLOCK_COST_US = 10
+_RECORD_COST_US = 3
 _EFFECT_COST_US = 6  # per record checked or written by script effects
 # A scan searches up to this many buffered writes linearly. Beyond that, their keys are kept sorted.
 _UNSORTED_WRITES_MAX = 256
@@ -198,7 +201,8 @@ def _run_multipart(
     """Run a block that is part of a paginated read or an upload."""
     match block.commands[0]:
         case (model.AT, revision) if isinstance(view, ReadView) and revision[:20].isdigit():
-            current_revision, read_revision = view.revision, int(revision[:20])
+            current_revision = view.revision
+            read_revision = int(revision[:20])
             if not view.is_readable(read_revision):
                 raise RequestRefused(_COMPACTED)
             view.set_revision(read_revision)
@@ -229,7 +233,8 @@ def _write_effects(records: _BlockView, root: bytes, args: tuple[bytes, ...], ri
     if not env.writes or len(args) != 2:
         raise RequestRefused(_BAD_INTERNAL_COMMAND)
     records.work.spend(len(args[1]) // _UNPACKED_BYTES_PER_US)
-    script_effects, time = effects.unpack(args[1]), env.committed_time
+    script_effects = effects.unpack(args[1])
+    time = env.committed_time
     keys = script_effects.read.keys() | script_effects.written.keys()
     records.work.spend(_EFFECT_COST_US * len(keys))
     if keys and not (min(keys).startswith(root) and max(keys).startswith(root)):
@@ -259,8 +264,11 @@ def _run_block(
     current_ms = block.at_ms if records.is_historical and block.at_ms else env.now_ms
     if current_ms is None:
         raise TimeNotCommitted
-    time, context = env.committed_time, env.context
-    now_ms, committed_ms, seed = current_ms, time.now_ms, context.seed if context else view.revision
+    time = env.committed_time
+    context = env.context
+    now_ms = current_ms
+    committed_ms = time.now_ms
+    seed = context.seed if context else view.revision
     watched = block.watched and records.possibly_changed(root, block.watched, max(now_ms, block.at_ms))
     if watched and not _are_unchanged(records, root, watched, now_ms, committed_ms, time.leapt_ms):
         return block_replies.CHANGED
@@ -417,7 +425,8 @@ class _BlockView:
         `keys` is the union of the keys of both. The block must not have written anything yet. This is twice as fast as
         calling `revision`, `put` and `delete`.
         """
-        view, revision = self._view, self._revision
+        view = self._view
+        revision = self._revision
         if write_set and max(map(len, write_set)) > KEY_BYTES_MAX:
             raise RequestRefused(_BAD_INTERNAL_COMMAND)
         view.prefetch(keys.difference(view.changes))
@@ -428,7 +437,9 @@ class _BlockView:
                 count_read(view, key, packed)
             if expected_revision != (0 if packed is None else unpack_mod_revision(packed)):
                 return False
-        writes, replaced, new_header = self._writes, self._before, next_record(None, b"", revision)
+        writes = self._writes
+        replaced = self._before
+        new_header = next_record(None, b"", revision)
         for key, value in paced(write_set.items(), 1):
             before = replaced[key] = get(key)
             if before is None:
@@ -444,7 +455,8 @@ class _BlockView:
 
         Scripts watch every key that they read, and this filter is five times faster than `_are_unchanged`.
         """
-        candidates, get = [], self._view.get
+        candidates = []
+        get = self._view.get
         for watch in self.work.each(watched, _RECORD_COST_US + 2):
             key = b"%b%d/%b" % (root, watch.database, watch.key)
             packed = get(key)
@@ -476,7 +488,8 @@ class _BlockView:
 
     def _scan_merged(self, start: bytes, end: bytes, reverse: bool) -> Iterator[tuple[bytes, bytes]]:
         """Yield the packed records in a range, merging in only the buffered writes that fall within it."""
-        sorted_keys, writes = self._sorted_keys, self._writes
+        sorted_keys = self._sorted_keys
+        writes = self._writes
         new_keys = list(islice(reversed(writes), len(writes) - len(sorted_keys)))
         insert_us = 1 + len(writes) // _SHIFTED_KEYS_PER_US
         if len(new_keys) * insert_us > len(writes):
@@ -485,7 +498,8 @@ class _BlockView:
             for key in self.work.each(new_keys, insert_us):
                 insort(sorted_keys, key)
         last = None
-        written, stored = self._scan_writes(start, end, reverse), self._view.scan(start, end, reverse)
+        written = self._scan_writes(start, end, reverse)
+        stored = self._view.scan(start, end, reverse)
         for key, packed in merge(written, stored, key=itemgetter(0), reverse=reverse):  # buffered writes win ties
             if key == last or packed is None:
                 self.work.spend(1 + len(packed or b"") // BYTES_PER_US)
@@ -536,7 +550,8 @@ class _BlockView:
 
     def commit(self) -> None:
         """Apply the buffered writes. Raises `RequestRefused`, `Refused` or `TooMuchWork` if they exceed a limit."""
-        view, writes = self._view, self._writes
+        view = self._view
+        writes = self._writes
         if not writes:
             return
         if len(writes) > _UNCHARGED_RECORDS_MAX:

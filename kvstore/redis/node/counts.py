@@ -56,7 +56,9 @@ def apply_entry(counts: RedisCounts, view: Overlay) -> RedisCounts:
 
 def apply_changes(counts: RedisCounts, changes: Iterable[RecordChange]) -> RedisCounts:
     """Return the counts updated with `changes`, whose keys must all start with `REDIS_ROOT`."""
-    size_bytes, keys, expires = counts.size_bytes, counts.keys.copy(), counts.expires.copy()
+    size_bytes = counts.size_bytes
+    keys = counts.keys.copy()
+    expires = counts.expires.copy()
     for key, before, record in changes:
         if before is not None and record is not None:
             size_bytes += len(record) - len(before)

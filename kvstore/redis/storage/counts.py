@@ -40,15 +40,20 @@ NODE = b"#"
 BUCKET_SIZE = 100
 # Every change rewrites the nodes on its path, so keep them near 1 KiB. Nodes with long starts have fewer children.
 CHILDREN_MAX = 64
-_NODE_BYTES_MAX, _CHILDREN_MIN = 2048, 4
+_NODE_BYTES_MAX = 2048
+_CHILDREN_MIN = 4
 # The shortest common prefix that is worth factoring out of a node's starts.
 _COMMON_BYTES_MIN = 16
 # No valid tree is this tall, but a client can write arbitrary records, including nodes that form a cycle.
 _HEIGHT_MAX = 40
 # Limits for `SplitBudget`. Splitting reads up to two names per insertion, so allowing three per change also clears any
 # backlog. The caps leave most of the request's budget for its commands.
-_INITIAL_SPLIT_BUDGET, _NAMES_PER_CHANGE, _NAMES_MAX, _READ_BYTES_MAX = 2_000, 3, 50_000, 8 * 1024 * 1024
-_NODE_COST_US, _BYTES_PER_US = 6, 512
+_INITIAL_SPLIT_BUDGET = 2_000
+_NAMES_PER_CHANGE = 3
+_NAMES_MAX = 50_000
+_READ_BYTES_MAX = 8 * 1024 * 1024
+_NODE_COST_US = 6
+_BYTES_PER_US = 512
 # A small record can expand to many long starts. Charging for them limits a request to about 200 MB of memory.
 _RETAINED_BYTES_PER_US = 128
 
@@ -178,7 +183,8 @@ class CountIndex:
     def seek(self, rank: int) -> tuple[bytes, bytes, int]:
         """Return the start and end of the bucket that contains `rank`, and the offset within it."""
         self._apply_pending()
-        node, end = self._nodes[0], self.end
+        node = self._nodes[0]
+        end = self.end
         for _ in range(_HEIGHT_MAX):
             index = 0
             while index < len(node.counts) - 1 and rank >= node.counts[index]:
@@ -201,7 +207,8 @@ class CountIndex:
         return self._bucket_at(self._find_path(name))
 
     def _bucket_at(self, path: _Path) -> _Bucket:
-        end, rank = self.end, 0
+        end = self.end
+        rank = 0
         for _, node, index in path:
             rank += sum(node.counts[:index])
             if index + 1 < len(node.starts):
@@ -211,7 +218,8 @@ class CountIndex:
 
     def _find_path(self, name: bytes) -> _Path:
         path: _Path = []
-        number, node = 0, self._nodes[0]
+        number = 0
+        node = self._nodes[0]
         for _ in range(_HEIGHT_MAX):
             index = node.find_child(name)
             path.append((number, node, index))
@@ -234,7 +242,8 @@ class CountIndex:
     def _expand(self, node: Node) -> None:
         if node.common:
             self._view.work.spend(_NODE_COST_US + len(node.common) * len(node.starts) // _RETAINED_BYTES_PER_US)
-            node.starts[1:], node.common = [node.common + start for start in node.starts[1:]], b""
+            node.starts[1:] = [node.common + start for start in node.starts[1:]]
+            node.common = b""
 
     # --- updating counts ----------------------------------------------------------------------------------------------
 
@@ -311,11 +320,13 @@ class CountIndex:
         self._apply_pending()
         split_budget.names_allowed += _NAMES_PER_CHANGE * self._change_count
         self._change_count = 0
-        unfinished, largest_count = None, 2 * BUCKET_SIZE
+        unfinished = None
+        largest_count = 2 * BUCKET_SIZE
         for name in dict.fromkeys(self._oversized):
             remainder = self._split(name, split_budget, scan)
             if remainder.count > largest_count:
-                unfinished, largest_count = remainder.start, remainder.count
+                unfinished = remainder.start
+                largest_count = remainder.count
         self._oversized = [] if unfinished is None else [unfinished]
         self._dirty_nodes.pop(0, None)
         for number, node in self._dirty_nodes.items():
@@ -371,7 +382,8 @@ class CountIndex:
             self._insert_children(self._nodes[0], 0, parts)
 
     def _split_node(self, node: Node) -> list[Node]:
-        starts, size = node.starts, len(node.starts)
+        starts = node.starts
+        size = len(node.starts)
         self._view.work.spend(_NODE_COST_US + size // 8 + len(starts[-1]) * min(size, CHILDREN_MAX) // _BYTES_PER_US)
         if size <= CHILDREN_MAX and (
             size < 2 * _CHILDREN_MIN or sum(map(len, _compress(node).starts[1:])) <= _NODE_BYTES_MAX

@@ -38,7 +38,8 @@ from kvstore.redis.storage.view import View
 GARBAGE = b"*garbage/"
 """The prefix, under the root, of the records that queue work for the sweep. The table id follows it."""
 # Bounds for all names. Tags sort before `FIRST`.
-FIRST, LAST = b"\x01", b"\xff"
+FIRST = b"\x01"
+LAST = b"\xff"
 TAG_BYTES = 7
 # This many parts take about 200 bytes in the key's record. If there are more after a cut, the same number of parts are
 # examined and merged where possible.
@@ -136,9 +137,11 @@ class Cuts:
 
     def retag(self, start: bytes, end: bytes) -> None:
         """Turn `[start, end)` into a part with an unused tag, which hides its existing records."""
-        starts, tags = self.parts.starts, self.parts.tags
+        starts = self.parts.starts
+        tags = self.parts.tags
         self._view.work.spend(2 + len(starts) // 8)
-        replaced, following_tag = slice(bisect_left(starts, start), bisect_right(starts, end)), self.tag(end)
+        replaced = slice(bisect_left(starts, start), bisect_right(starts, end))
+        following_tag = self.tag(end)
         starts[replaced] = start, end
         tags[replaced] = self._next_number(), following_tag
         self._is_compacted = False
@@ -150,7 +153,8 @@ class Cuts:
 
     def to_stored(self) -> Parts:
         """Return the parts to store in the key's record. After a cut, first merge some redundant parts."""
-        starts, tags = self.parts.starts, self.parts.tags
+        starts = self.parts.starts
+        tags = self.parts.tags
         index = self.parts.number * PARTS_SOFT_MAX  # rotate the starting point between cuts
         for _ in range(0 if self._is_compacted or len(starts) <= PARTS_SOFT_MAX else PARTS_SOFT_MAX):
             index = 1 + (index - 1) % (len(starts) - 1)

@@ -51,7 +51,9 @@ _MESSAGE_OVERHEAD_BYTES = 16
 REDIS_ROOT = b"redis/"
 """The prefix of all records that a gateway uses."""
 # Records under the root that do not belong to a database.
-EXPIRY, MESSAGES, SETTINGS = b"*expiry/", b"*messages", b"*settings"
+EXPIRY = b"*expiry/"
+MESSAGES = b"*messages"
+SETTINGS = b"*settings"
 
 
 class Kind(IntEnum):
@@ -214,7 +216,8 @@ class SharedState:
         self.root = root
         self.now_ms = self.ttl_base_ms = now_ms
         self.committed_ms = committed_ms
-        self.is_time_logged, self.is_time_certain = writes, False
+        self.is_time_logged = writes
+        self.is_time_certain = False
         self.leapt_ms = 0
         self.writes = writes
         self.seed = seed
@@ -264,7 +267,8 @@ class SharedState:
 
         The batch is limited by size as well as count. Otherwise large items would exceed the budget on every attempt.
         """
-        batch, size_bytes = [], 0
+        batch = []
+        size_bytes = 0
         for item in islice(items, limit):
             batch.append(item)
             if (size_bytes := size_bytes + size_of(item)) > _BATCH_BYTES:
@@ -301,7 +305,8 @@ def _split_messages(messages: list[tuple[bytes, bytes]]) -> Iterator[list[tuple[
         size_bytes = len(message[0]) + len(message[1]) + _MESSAGE_OVERHEAD_BYTES
         if part and part_bytes + size_bytes > VALUE_BYTES_MAX:
             yield part
-            part, part_bytes = [], 0
+            part = []
+            part_bytes = 0
         part.append(message)
         part_bytes += size_bytes
     yield part
@@ -377,7 +382,8 @@ class Database:
 
     def remove(self, key: Key) -> None:
         """Delete a key. A large key's member records are swept later by `expiry.py`."""
-        view, table_id = self.shared.view, key.table.stored_id if key.kind != _STRING else b""
+        view = self.shared.view
+        table_id = key.table.stored_id if key.kind != _STRING else b""
         if table_id:
             view.put(self.shared.root + GARBAGE + table_id, b"")
         self._unlink(key)
@@ -445,7 +451,8 @@ class Database:
     def scan(self, start: bytes = b"") -> Iterator[Key]:
         """Yield the unexpired keys from `start` onwards, in order. Do not modify the database while iterating."""
         self.save()
-        prefix, now_ms = self.prefix, self.now_ms
+        prefix = self.prefix
+        now_ms = self.now_ms
         for record_key, record in self.shared.view.scan(prefix + start, prefix_end(prefix)):
             key = self._decode_key(record_key[len(prefix) :], record)
             if not key.deadline_ms or key.deadline_ms > now_ms:
@@ -456,7 +463,9 @@ class Database:
     def names(self, start: bytes) -> Iterator[bytes]:
         """Yield only the names of the keys that `scan` would yield, which is faster."""
         self.save()
-        prefix, now_ms, spend = self.prefix, self.now_ms, self._work.spend
+        prefix = self.prefix
+        now_ms = self.now_ms
+        spend = self._work.spend
         for record_key, record in self.shared.view.scan(prefix + start, prefix_end(prefix)):
             spend(1 + min(len(record), SMALL_BYTES_MAX) // _LISTED_BYTES_PER_US)
             name = record_key[len(prefix) :]
@@ -514,7 +523,8 @@ class Database:
             key.is_changed = key.table.is_changed = False
 
     def _save_table(self, key: Key) -> dict[bytes, bytes] | LargeTable:
-        table, shared = key.table, self.shared
+        table = key.table
+        shared = self.shared
         if key.kind in INDEXED_KINDS:
             return table.to_stored(shared.split_budget, *INDEXED_KINDS[key.kind](key))
         return table.to_stored(shared.split_budget)

@@ -26,7 +26,8 @@ STEP = 1 << 16
 _EMPTY_INFO = ((1 << 63) + STEP, 1 << 63, False)
 _INFO = struct.Struct(">QQ?")
 # Bounds for all names.
-_BEFORE_ALL, _AFTER_ALL = b"$", b"\xfe"
+_BEFORE_ALL = b"$"
+_AFTER_ALL = b"\xfe"
 # Lists up to this length need no count index, because a scan from the nearer end takes at most a millisecond.
 UNINDEXED_LENGTH_MAX = 1000
 # Computing the buckets for this many evenly spaced elements takes about 100 ms.
@@ -129,7 +130,8 @@ INDEXED_KINDS[Kind.LIST] = lambda key: (
 def _prepare_for_gap(key: Key) -> None:
     """Index a long list just before it stops being evenly spaced, while its names can still be computed."""
     if _needs_index(key) and _is_evenly_spaced(key) and not key.table.is_small:
-        first, count = _unpack_info(key)[0], key.table.count
+        first = _unpack_info(key)[0]
+        count = key.table.count
         key.table.create_index(
             _AFTER_ALL, count, min(count, _COMPUTED_NAMES_MAX), lambda index: _name(first + STEP * index)
         )
@@ -166,7 +168,8 @@ def scan(key: Key, *, reverse: bool = False) -> Iterator[tuple[bytes, bytes]]:
 
 def insert(db: Database, key: Key, pivot: bytes, element: bytes, *, is_before: bool) -> bool:
     """Insert an element before or after the first occurrence of `pivot`. Return False if there is none."""
-    left, items = b"", scan(key)
+    left = b""
+    items = scan(key)
     for right, candidate in items:
         if candidate == pivot:
             break
@@ -179,10 +182,13 @@ def insert(db: Database, key: Key, pivot: bytes, element: bytes, *, is_before: b
         push(key, [element], is_left=not left)
         return True
     _prepare_for_gap(key)
-    low, high = _position(left), _position(right)
-    position, step = (low + high + 1) // 2, 1
+    low = _position(left)
+    high = _position(right)
+    position = (low + high + 1) // 2
+    step = 1
     if high - low == 1 and key.table.get(_name(low - 1)) is None:
-        position, step = low, -1
+        position = low
+        step = -1
     # If the position is taken, shift elements by one until a free position is reached. One is usually close, because
     # repeated insertions at the same point tend to leave a gap on one side.
     displaced: bytes | None = element

@@ -41,7 +41,8 @@ ScoredMember = tuple[bytes, bytes]
 """A member and its packed score."""
 
 # Name prefixes. `MEMBER` is also the upper bound of the by-score names.
-SCORE, MEMBER = b"s", b"t"
+SCORE = b"s"
+MEMBER = b"t"
 SCORE_BYTES = 8
 _MEMBER_OFFSET = 9  # within a by-score name
 _SIGN_BIT, _ALL_BITS = 1 << 63, (1 << 64) - 1

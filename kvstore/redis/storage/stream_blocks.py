@@ -72,7 +72,8 @@ def count_up_to(stream: Stream, last: bytes) -> int:
         return count
     block, end, rank = next(item for item in _blocks_newest_first(stream) if item[0].first <= last)
     # The head may be large, so count on both sides of `last` until one side ends.
-    below, above = entries.scan(block.first, last), entries.scan(last, end)
+    below = entries.scan(block.first, last)
+    above = entries.scan(last, end)
     for count, (low, high) in enumerate(zip_longest(below, (entry for entry in above if entry[0] != last))):
         if low is None or high is None:
             return rank + (count if low is None else block.count - count)
@@ -83,7 +84,8 @@ def _id_at(stream: Stream, index: int) -> bytes:
     if index < _direct_scan_limit(stream):
         return next(islice(stream.entries.scan(), index, None))[0]
     block, end, rank = next(item for item in _blocks_newest_first(stream) if item[2] <= index)
-    before, after = index - rank, rank + block.count - 1 - index
+    before = index - rank
+    after = rank + block.count - 1 - index
     return next(islice(stream.entries.scan(block.first, end, reverse=after < before), min(before, after), None))[0]
 
 
@@ -94,8 +96,10 @@ def _direct_scan_limit(stream: Stream) -> int:
 
 def _blocks_newest_first(stream: Stream) -> Iterator[tuple[Block, bytes, int]]:
     """Yield each block with its highest possible id and its starting rank, from the newest block to the head."""
-    newest, state = stream.state.block, stream.entries.state
-    end, rank = HIGHEST, state.count
+    newest = stream.state.block
+    state = stream.entries.state
+    end = HIGHEST
+    rank = state.count
     if newest is not None and newest.first > state.low:
         for blocks in ([newest], _full_blocks(stream, HIGHEST)):
             for block in blocks:

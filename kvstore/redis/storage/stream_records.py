@@ -75,7 +75,8 @@ class IdMap:
         state = self.state
         if self._table.put(self._prefix + entry_id, value):
             if not state.count or entry_id <= state.low:
-                state.low, state.gone = entry_id, 0
+                state.low = entry_id
+                state.gone = 0
             state.count += 1
 
     def delete(self, entry_id: bytes) -> bool:
@@ -93,14 +94,17 @@ class IdMap:
             self._table.delete(self._prefix + entry_id)
         if entry_ids:
             self.state.count -= len(entry_ids)
-            self.state.low, self.state.gone = entry_ids[-1], 1
+            self.state.low = entry_ids[-1]
+            self.state.gone = 1
 
     def cut_first(self, count: int, last: bytes) -> None:
         """Remove the first `count` members, which may be arbitrarily many. `last` is the highest id among them."""
-        state, end = self.state, self._prefix + last + b"\0"
+        state = self.state
+        end = self._prefix + last + b"\0"
         self._table.remove(self._prefix + state.low, end, count, (self._prefix, end))
         state.count -= count
-        state.low, state.gone = last, 1
+        state.low = last
+        state.gone = 1
 
     def discard(self, linked: LinkKind = LinkKind.NOTHING, links: bytes = b"") -> None:
         """Leave all members to the sweep, as `Table.discard` does. The prefix must never be reused."""
@@ -113,7 +117,8 @@ class IdMap:
         if not state.count:
             return LOWEST
         if state.gone:
-            state.low, state.gone = next(self.scan())[0], 0
+            state.low = next(self.scan())[0]
+            state.gone = 0
         return state.low
 
     def refresh_lower_bound(self, scan: Callable[[], Iterator[tuple[bytes, object]]] | None = None) -> None:
@@ -122,7 +127,8 @@ class IdMap:
         Pass `scan` if the map contains records that must be skipped.
         """
         if self.state.count and self.state.gone >= _TOMBSTONES_MAX:
-            self.state.low, self.state.gone = next((scan or self.scan)())[0], 0
+            self.state.low = next((scan or self.scan)())[0]
+            self.state.gone = 0
 
     def scan(
         self, first: bytes = LOWEST, last: bytes = HIGHEST, *, reverse: bool = False
@@ -217,14 +223,16 @@ class Stream:
 
     def has_gap_after(self, entry_id: bytes) -> bool:
         """Return whether XDEL may have deleted entries at or after this id, which makes their count unknown."""
-        deleted_id, entries = self.state.deleted_id, self.entries
+        deleted_id = self.state.deleted_id
+        entries = self.entries
         if deleted_id == LOWEST or entry_id > deleted_id or not entries.state.count:
             return False
         return entries.first() <= deleted_id
 
     def position(self, entry_id: bytes) -> int:
         """Return how many entries were ever added up to this id, or -1 if this is not known."""
-        state, count = self.state, self.entries.state.count
+        state = self.state
+        count = self.entries.state.count
         if not state.added:
             return 0
         if entry_id == state.last_id or (not count and entry_id < state.last_id):

@@ -37,7 +37,9 @@ _HASH_BYTES = 16
 _TRUNCATED_BYTES = NAME_BYTES_MAX + 1 - _HASH_BYTES
 # Up to this many members or bytes are deleted individually, which takes a few milliseconds. Larger ranges are cut. The
 # threshold rises with the number of parts, because each cut in the middle of a table enlarges the key's record.
-EAGER_DELETE_MAX, _EAGER_DELETE_BYTES_MAX, _EAGER_DELETE_FACTOR_MAX = 500, 1024 * 1024, 10
+EAGER_DELETE_MAX = 500
+_EAGER_DELETE_BYTES_MAX = 1024 * 1024
+_EAGER_DELETE_FACTOR_MAX = 10
 SAFE_DELETE_COUNT = 16
 """One request can always delete this many members, whatever their size."""
 # Up to this size, a random member is chosen uniformly from a full scan, which takes a millisecond. In a larger table,
@@ -51,9 +53,11 @@ _RANK_SAMPLES_MAX = 100
 # A larger sample cannot fit in a result, because even an empty member takes six bytes.
 _SAMPLES_MAX = RESULT_BYTES_MAX // 6
 # How many random samples or in-memory names cost one step (`View.spend`).
-_SAMPLES_PER_STEP, _NAMES_PER_STEP = 8, 256
+_SAMPLES_PER_STEP = 8
+_NAMES_PER_STEP = 256
 # Bytes copied, hashed or parsed, and names compared, per microsecond of counted work (`View.work`).
-_BYTES_PER_US, _NAMES_PER_US = 128, 8
+_BYTES_PER_US = 128
+_NAMES_PER_US = 8
 _UNPACED_NAMES_MAX = 32_768
 DICT_SLOTS_PER_US = 512
 """Iterating over a dict also visits the slots of its deleted entries."""
@@ -257,7 +261,8 @@ class Table:
         if self.count <= _UNIFORM_CHOICE_MAX:
             members = list(self.scan(start, end))
             return members[int(fraction * len(members))]
-        first, last = next(self.scan(start, end)), next(self.scan(start, end, reverse=True))
+        first = next(self.scan(start, end))
+        last = next(self.scan(start, end, reverse=True))
         self._view.work.spend(min(len(first[0]), len(last[0])) // 4)
         pos = 0
         while first[0][pos : pos + 1] == last[0][pos : pos + 1] and pos < len(first[0]):
@@ -383,7 +388,8 @@ class Table:
 
     def collect_if_few(self, members: Iterable[tuple[bytes, bytes]]) -> list[tuple[bytes, bytes]] | None:
         """Return the members as a list, or None as soon as they are too many or too large to delete individually."""
-        batch, size_bytes = [], 0
+        batch = []
+        size_bytes = 0
         for member in members:
             batch.append(member)
             size_bytes += len(member[0]) + len(member[1])

@@ -69,7 +69,8 @@ _LINGER_TIMEOUT_S = 1.0
 # The work budget that all connections share per loop iteration. Each frame is charged the worst case for its size: a
 # status request, or a request that consists of many tiny operations.
 _ITERATION_BUDGET_US = 30_000
-_FRAME_COST_US, _FRAME_BYTES_PER_US = 25, 16
+_FRAME_COST_US = 25
+_FRAME_BYTES_PER_US = 16
 _MALFORMED_FRAME = "malformed_frame"
 # The number of timed-out requests to reject per pass, which takes 1 to 2 ms.
 _EXPIRED_PER_PASS = 256
@@ -121,7 +122,8 @@ class NativeListener:
         """`rate` is the limit per connection in requests per second, or 0 for no limit."""
         self.rate = rate
         self.handle = handler.handle
-        self.time, self.cpu_account = handler.time, handler.cpu_account
+        self.time = handler.time
+        self.cpu_account = handler.cpu_account
         self._handler = handler
         self.call_soon = env.scheduler.call_soon
         self._env = env
@@ -398,7 +400,8 @@ class _Connection(asyncio.Protocol):
     def data_received(self, data: bytes) -> None:
         if self._closing:
             return
-        listener, time_shares = self._listener, self._listener.time
+        listener = self._listener
+        time_shares = self._listener.time
         if listener.budget_us <= 0:
             self._reader.append(data)
             self._yield_to_loop()
@@ -474,7 +477,8 @@ class _Connection(asyncio.Protocol):
         self._send(frame)
 
     def _run_postponed(self) -> None:
-        postponed, listener = self._postponed, self._listener
+        postponed = self._postponed
+        listener = self._listener
         while postponed and not self.congested:
             if listener.budget_us <= 0:
                 self._yield_to_loop()
@@ -636,7 +640,8 @@ class _Connection(asyncio.Protocol):
 
     def _serve_throttled(self) -> None:
         """Serve the requests that the rate limit allows, reject those that timed out, and reschedule the rest."""
-        listener, throttle = self._listener, self._throttle
+        listener = self._listener
+        throttle = self._throttle
         self._throttle_timer = None
         if throttle is None or self._closing:
             return
@@ -713,7 +718,8 @@ class _Connection(asyncio.Protocol):
             held_bytes = self._reader.held_bytes + self._transport.get_write_buffer_size()
             held_bytes += self._in_flight_bytes + _SMALL_FRAME_BYTES * self._in_flight
             held_bytes += 0 if self._throttle is None else self._throttle.held_bytes
-        growth, self._held_bytes = held_bytes - self._held_bytes, held_bytes
+        growth = held_bytes - self._held_bytes
+        self._held_bytes = held_bytes
         buffers = self._listener.buffers
         if growth > 0 and not self._closing and not buffers.allows(BUFFERS_BYTES_MAX, self.share_owner, growth):
             self._listener.record_slow_client(self.peer, "its access key has exceeded its fair share of buffer memory")

@@ -133,7 +133,8 @@ class Relay:
 
     def forward(self, relayed: codec.Relayed, reply: Reply, connection: ClientConnection | None) -> None:
         """Route a frame to its target node, which may be this one."""
-        frame, raft = relayed.frame, self._raft
+        frame = relayed.frame
+        raft = self._raft
         if relayed.to:
             peer = next((member.name for member in raft.members if member.client_address == relayed.to), "")
         else:

@@ -29,7 +29,8 @@ QUEUED_BYTES_MAX = 8 * 1024 * 1024
 _REQUEST_OVERHEAD_BYTES = 256
 # Bounds on the polling interval. The minimum batches requests at high rates, and the maximum sets how soon a request is
 # retried when the node was too busy for it.
-POLL_MIN_S, POLL_MAX_S = 0.01, 0.05
+POLL_MIN_S = 0.01
+POLL_MAX_S = 0.05
 
 
 class _Bucket:

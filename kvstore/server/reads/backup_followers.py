@@ -23,7 +23,8 @@ _UNKNOWN_FOLLOWER = -1
 
 class BackupFollowers:
     def __init__(self, clock: Clock, machine: Callable[[], Machine]) -> None:
-        self._clock, self._machine = clock, machine
+        self._clock = clock
+        self._machine = machine
         # By follower id.
         self._next_revisions: TTLCache[int, int] = TTLCache(_FOLLOWERS_MAX, FOLLOWER_TTL_S, clock.monotonic)
         self._delayed_since = self._last_delayed_at = -FOLLOWER_TTL_S
@@ -44,11 +45,13 @@ class BackupFollowers:
         Returns False after `model.COMPACTION_WAIT_S` regardless of the followers. That timeout restarts if calls are
         `FOLLOWER_TTL_S` or more apart.
         """
-        machine, now = self._machine(), self._clock.monotonic()
+        machine = self._machine()
+        now = self._clock.monotonic()
         is_valid = machine.compacted_revision < revision <= machine.revision  # the state machine rejects others
         if not is_valid or revision < min(self._next_revisions.values(), default=model.INT64_MAX):
             return False
         if now - self._last_delayed_at >= FOLLOWER_TTL_S or machine.compacted_revision >= self._delayed_revision:
-            self._delayed_since, self._delayed_revision = now, revision
+            self._delayed_since = now
+            self._delayed_revision = revision
         self._last_delayed_at, self._delayed_revision = now, min(revision, self._delayed_revision)
         return now - self._delayed_since < model.COMPACTION_WAIT_S

@@ -44,7 +44,8 @@ class Exports:
 
     def read(self, request: model.Export, share_owner: int = ADMINS) -> bytes:
         """Return the encoded result of a request. Raises `Unavailable(overloaded)`, or OSError if the disk fails."""
-        export_id, now = request.export, self._env.clock.monotonic()
+        export_id = request.export
+        now = self._env.clock.monotonic()
         if not export_id:
             closed_ids = [old_id for old_id, old in self._cursors.items() if not old.export.is_open]
             usage = Usage()

@@ -58,7 +58,8 @@ class SerialExecutor:
 
     def _run_waiting(self) -> None:
         while self.waiting:
-            calls, self.waiting = list(self.waiting), {}
+            calls = list(self.waiting)
+            self.waiting = {}
             for function, *arguments in calls:
                 function(*arguments)
                 pace(_CALL_COST_US)

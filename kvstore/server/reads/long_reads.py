@@ -38,7 +38,8 @@ class LongReads:
         self._env = env
         self._time_shares = time_shares
         self._machine = machine
-        self._trial, self._running = Slices(), Slices()
+        self._trial = Slices()
+        self._running = Slices()
         self._queues: dict[object, deque[Job]] = {}  # by connection; the first queue's first job may be running
         self._job_started = self._is_scheduled = False
         self._slice_count = 0  # slices used by the running job
@@ -82,7 +83,8 @@ class LongReads:
 
     def _select_queue(self) -> bool:
         """Return whether a slice can run now. Between reads, first move an eligible queue to the front."""
-        queues, time_shares = self._queues, self._time_shares
+        queues = self._queues
+        time_shares = self._time_shares
         if self._job_started:
             # Pausing a running read whenever its key is over its share would make the client time out.
             if not all(time_shares.is_at_limit(queue[0].cpu_account) for queue in queues.values()):
@@ -102,7 +104,8 @@ class LongReads:
         if not self._queues or not self._select_queue():
             return
         connection, queue = next(iter(self._queues.items()))
-        job, started_at = queue[0], self._time_shares.now()
+        job = queue[0]
+        started_at = self._time_shares.now()
         try:
             self._step(job)
         finally:

@@ -181,7 +181,9 @@ class Reads:
         self._exports.stop()
         self.long_reads.stop(shutdown_error())
         waiting = [*self._next_round, *self._ready, *self._throttled, *(entry.read for entry in self._revision_waiters)]
-        self._next_round, self._throttled, self._revision_waiters = [], [], []
+        self._next_round = []
+        self._throttled = []
+        self._revision_waiters = []
         self._ready.clear()
         self._catch_up_timer.stop()
         self._reject(waiting, shutdown_error())
@@ -219,8 +221,10 @@ class Reads:
     def _serve(self) -> None:
         """Serve ready reads in order, for one time slice."""
         self._is_serve_scheduled = False
-        ready, time_shares = self._ready, self._time_shares
-        cpu_account, started_at = next(iter(ready)).cpu_account if ready else ADMINS, time_shares.now()
+        ready = self._ready
+        time_shares = self._time_shares
+        cpu_account = next(iter(ready)).cpu_account if ready else ADMINS
+        started_at = time_shares.now()
         deadline = started_at + SLICE_S
         served_bytes = 0
         count = min(len(ready), SLICE_READS)
@@ -317,7 +321,8 @@ class Reads:
             if type(request) is model.Range:
                 result = self._machine().read(request)
             elif type(request) is model.RunCommands:
-                now_ms, bounds = 0 if read.at_state_time else self._command_time_ms(), self._raft.clocks.real_time()
+                now_ms = 0 if read.at_state_time else self._command_time_ms()
+                bounds = self._raft.clocks.real_time()
                 latest_ms = bounds and bounds.high_ms
                 result = self._machine().run_commands(request, credential_id, now_ms, latest_ms, self._cluster_id)
             elif type(request) is model.DescribeLease:

@@ -87,9 +87,11 @@ SLICE_CHANGES = 512
 SLICE_S = 0.002
 # Limits for `_watched_keys`. With more prefix and range watches, most changes match one anyway. Searching this many
 # keys takes about 2 ms.
-_PREFILTER_RANGES_MAX, _PREFILTER_KEYS_MAX = 32, 4096
+_PREFILTER_RANGES_MAX = 32
+_PREFILTER_KEYS_MAX = 4096
 # The cost of opening or closing a watch or searching the ranges, and of sending events (`kvstore/work.py`).
-_WATCH_COST_US, _SENT_BYTES_PER_US = 50, 512
+_WATCH_COST_US = 50
+_SENT_BYTES_PER_US = 512
 # The interval between progress notifications, which let an idle watch resume from an uncompacted revision. The same
 # sweep checks for watches that must be closed.
 PROGRESS_INTERVAL_S = 1.0
@@ -500,7 +502,8 @@ class WatchHub:
 
     def _send_missed(self, watch: _Watch) -> None:
         """Catch a watch up, directly from its single record if possible, and otherwise from history."""
-        first, missed = cursor_revision(watch.cursor), None
+        first = cursor_revision(watch.cursor)
+        missed = None
         can_use_record = watch.end is None and not watch.mid_revision and first <= self._revision
         if can_use_record and watch.has_room and watch.watcher.cpu_account not in self._time_shares.waiting:
             pace(_WATCH_COST_US)
@@ -631,14 +634,18 @@ class WatchHub:
         encode = machine.event
         matching = self._index.matching
         touched: dict[_Watch, None] = {}
-        cursor, time_shares = first, self._time_shares
-        started_at, throttled, matched_accounts = time_shares.now(), time_shares.waiting, list[int]()
+        cursor = first
+        time_shares = self._time_shares
+        started_at = time_shares.now()
+        throttled = time_shares.waiting
+        matched_accounts = list[int]()
         for change in changes:
             if isinstance(change, LargeRevision):
                 self._defer_large_revision(change)
                 cursor = make_cursor(change.revision + 1)
                 continue
-            change_cursor, cursor = change.place, change.after
+            change_cursor = change.place
+            cursor = change.after
             encoded: dict[bool, bytes] = {}
             for watch in matching(change.key):
                 pace(2)
@@ -749,7 +756,8 @@ class WatchHub:
                 self._pause_watch(watch, watch.cursor)
         if not self._behind:
             return
-        machine, started_at = self._machine(), time_shares.now()
+        machine = self._machine()
+        started_at = time_shares.now()
         watch = next(iter(self._behind))
         first = watch.cursor
         if cursor_revision(first) <= machine.compacted_revision:

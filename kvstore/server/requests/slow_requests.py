@@ -22,7 +22,8 @@ from kvstore.system.env import Clock
 # A healthy cluster responds in a few milliseconds.
 SLOW_THRESHOLD_S = 0.01
 # Requests are bucketed by minute, so that one slow minute cannot crowd out the others.
-_RETENTION_MINUTES, _SAMPLES_PER_MINUTE_MAX = 60, 16
+_RETENTION_MINUTES = 60
+_SAMPLES_PER_MINUTE_MAX = 16
 _REPORTED_SAMPLES_MAX = 50
 
 
@@ -57,8 +58,10 @@ class SlowRequests:
 
     def visible_to(self, credential_id: int) -> tuple[model.SlowRequest, ...]:
         """Return the slowest requests of the client's own access key, or of all keys for an admin."""
-        access, oldest = self._access(), self._minute() - _RETENTION_MINUTES
-        permissions, share_owner = access.rights(credential_id), access.share_owner(credential_id)
+        access = self._access()
+        oldest = self._minute() - _RETENTION_MINUTES
+        permissions = access.rights(credential_id)
+        share_owner = access.share_owner(credential_id)
         assert permissions is not None, "the read should already have been rejected"
         recent = (sample for minute, slowest in self._buckets if minute > oldest for sample in slowest)
         visible = [sample.request for sample in recent if permissions.is_admin or sample.share_owner == share_owner]
@@ -88,7 +91,8 @@ class SlowRequests:
             key.name for key in access.by_name.values() if key.number == permissions.number and credential_id != NODE
         )
         key = _first_key(request)[: model.ACCESS_PREFIX_BYTES_MAX]  # enough to check read permission
-        kind, now_ms = type(request).__name__, self._clock.wall_ms()
+        kind = type(request).__name__
+        now_ms = self._clock.wall_ms()
         slow_request = model.SlowRequest(now_ms, seconds, kind, key, size_bytes, next(names, ""), batch_size)
         slowest = self._buckets[-1][1]
         slowest.append(_Sample(slow_request, access.share_owner(credential_id)))

@@ -9,7 +9,8 @@ from kvstore.protocol.model import NodeEvent
 from kvstore.system.env import Clock, Log
 
 # A full buffer holds about 100 KB, which fits in one response.
-EVENTS_MAX, _DETAIL_LENGTH_MAX = 200, 500
+EVENTS_MAX = 200
+_DETAIL_LENGTH_MAX = 500
 # Any client can trigger these at will, which would crowd out important events such as elections.
 _IGNORED_EVENTS = frozenset({"connection_refused", "slow_connection_closed"})
 

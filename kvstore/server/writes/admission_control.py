@@ -65,7 +65,8 @@ class AdmissionControl:
 
     def submit(self, write: codec.Write, mutation: model.Mutation, reply: Reply, credential_id: int) -> None:
         machine = self._machine()
-        share_owner, size_bytes = machine.access.share_owner(credential_id), max(len(write.request), _REQUEST_BYTES_MIN)
+        share_owner = machine.access.share_owner(credential_id)
+        size_bytes = max(len(write.request), _REQUEST_BYTES_MIN)
         if not self._usage.allows(PENDING_BYTES_MAX, share_owner, size_bytes):
             reply(self._failure(write.id, fair_share_error("pending writes")))
             return
@@ -114,7 +115,8 @@ class AdmissionControl:
             self._start_barrier()
 
     def _recheck(self, write: codec.Write, reply: Reply, credential_id: int) -> None:
-        machine, mutation = self._machine(), codec.decode_mutation(write.request)
+        machine = self._machine()
+        mutation = codec.decode_mutation(write.request)
         rejection = machine.authorize_write(mutation, credential_id)
         if rejection is None:
             self._admit(write, mutation, reply, credential_id)

@@ -58,7 +58,8 @@ _ITEM_OVERHEAD_BYTES = 32
 DECODED_BYTES_MAX = ENTRY_BYTES_MAX
 
 # Backpressure starts at about a second of queued work, which is more than one client or key can have in flight.
-WAITING_REQUESTS_HIGH, WAITING_REQUESTS_LOW = 32_768, 16_384
+WAITING_REQUESTS_HIGH = 32_768
+WAITING_REQUESTS_LOW = 16_384
 WAITING_BYTES_HIGH, WAITING_BYTES_LOW = 16 * ENTRY_BYTES_MAX, 8 * ENTRY_BYTES_MAX
 # Leave headroom, because each paused connection may still submit up to 256 KiB that it has already read.
 WAITING_REQUESTS_MAX = 4 * WAITING_REQUESTS_HIGH
@@ -193,7 +194,10 @@ class Batcher:
                 reply(self._failure(write.id, fair_share_error("pending writes")))
                 return
             queue.append(entry := _Entry(self._env.clock.monotonic()))
-        session, seq, acked_below, request = write.session, write.seq, write.acked_below, write.request
+        session = write.session
+        seq = write.seq
+        acked_below = write.acked_below
+        request = write.request
         if credential_id:
             entry.items.append(codec.RawAuthenticatedItem(session, seq, acked_below, request, credential_id))
         else:
@@ -289,10 +293,12 @@ class Batcher:
         if len(self._last_turn) > 4 * model.ACCESS_KEYS_MAX:  # most of these keys no longer exist
             self._last_turn.clear()
         self._last_turn[cpu_accounts[0]] = self.proposed_entries
-        entry, included_accounts = self._pop(cpu_accounts[0]), cpu_accounts[:1]
+        entry = self._pop(cpu_accounts[0])
+        included_accounts = cpu_accounts[:1]
         for cpu_account in cpu_accounts[1:]:
             part = self._queues[cpu_account][0]
-            size_bytes, operations = entry.size_bytes + part.size_bytes, entry.operations + part.operations
+            size_bytes = entry.size_bytes + part.size_bytes
+            operations = entry.operations + part.operations
             if size_bytes > ENTRY_BYTES_MAX or operations > ENTRY_OPERATIONS_MAX:
                 continue
             self._pop(cpu_account)
@@ -301,7 +307,8 @@ class Batcher:
             entry.decoded += part.decoded
             entry.allowed_by += part.allowed_by
             entry.waiters += part.waiters
-            entry.size_bytes, entry.operations = size_bytes, operations
+            entry.size_bytes = size_bytes
+            entry.operations = operations
             included_accounts.append(cpu_account)
         self._subtract_waiting(entry)
         return entry, included_accounts
@@ -313,7 +320,8 @@ class Batcher:
         return queue.popleft()
 
     def _propose(self, entry: _Entry, cpu_accounts: list[int]) -> None:
-        clocks, log_time_ms = self._command_clock.stamp(), self._log_clock.stamp()
+        clocks = self._command_clock.stamp()
+        log_time_ms = self._log_clock.stamp()
         payload = codec.encode_batch(log_time_ms, entry.items, self.entry_version, clocks)
         number = self.proposed_entries
         if len(entry.decoded) == len(entry.items):

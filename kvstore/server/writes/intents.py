@@ -57,13 +57,16 @@ from kvstore.system.env import Environment
 from kvstore.system.timing.countdown import Countdown
 
 # An intent counts as at least 1 KiB, so there are at most 1,024. More would not be granted within the default timeout.
-ALL_INTENTS_BYTES_MAX, _INTENT_BYTES_MIN = 1024 * 1024, 1024
+ALL_INTENTS_BYTES_MAX = 1024 * 1024
+_INTENT_BYTES_MIN = 1024
 # A write counts as at least 4 KiB, so at most 4,096 are delayed. All of them may resume in one loop iteration.
-DELAYED_BYTES_MAX, _DELAYED_WRITE_BYTES_MIN = 16 * 1024 * 1024, 4096
+DELAYED_BYTES_MAX = 16 * 1024 * 1024
+_DELAYED_WRITE_BYTES_MIN = 4096
 # Limits both the ranges that a written key is compared with, and the intents that it waits for.
 GUARDS_MAX = 32
 # Extracting keys from commands cannot yield to the event loop. These limits keep it to about 20 ms.
-_KEYS_MAX, _ARGUMENTS_MAX = 10_000, 50_000
+_KEYS_MAX = 10_000
+_ARGUMENTS_MAX = 50_000
 # A gateway sends one read for each of its 8 script queues. Reads beyond this limit do not wait, and may be stale.
 _EARLY_READS_MAX = 16
 
@@ -158,7 +161,8 @@ class WriteIntents:
         self._failure = failure
         self._intents: dict[_RequestId, _Intent] = {}
         self._held: dict[_RequestId, _Waiter] = {}
-        self._intents_usage, self._delayed_usage = Usage(), Usage()
+        self._intents_usage = Usage()
+        self._delayed_usage = Usage()
         self._readers: dict[bytes, dict[_Intent, None]] = {}  # key -> granted intents that read it
         self._range_readers: dict[_Intent, None] = {}
         # Maps a connection to its early intent and the reads that are waiting for earlier writes.
@@ -198,13 +202,16 @@ class WriteIntents:
             return
         if existing is not None:  # the client is retrying after a lost connection
             self._release([existing])
-        share_owner, size_bytes = access.share_owner(credential_id), max(len(frame.request), _INTENT_BYTES_MIN)
+        share_owner = access.share_owner(credential_id)
+        size_bytes = max(len(frame.request), _INTENT_BYTES_MIN)
         if not self._intents_usage.allows(ALL_INTENTS_BYTES_MAX, share_owner, size_bytes):
             respond(fair_share_error("write intents"))
             return
         self._intents_usage.add(share_owner, size_bytes)
         intent = _Intent(request, permissions, credential_id, self._grant, Countdown(self._call_later))
-        intent.respond, intent.connection, intent.share = respond, connection, (share_owner, size_bytes)
+        intent.respond = respond
+        intent.connection = connection
+        intent.share = (share_owner, size_bytes)
         conflicting = set() if intent.is_guard else set(filter(intent.conflicts_with, self._intents.values()))
         for earlier in conflicting:
             if earlier.waiter.foreign_blockers <= conflicting:
@@ -239,11 +246,10 @@ class WriteIntents:
                 break
         if not blockers:
             return False
-        machine, write_id = self._machine(), (credential_id, write.session, write.seq)
-        share_owner, size_bytes = (
-            machine.access.share_owner(credential_id),
-            max(len(write.request), _DELAYED_WRITE_BYTES_MIN),
-        )
+        machine = self._machine()
+        write_id = (credential_id, write.session, write.seq)
+        share_owner = machine.access.share_owner(credential_id)
+        size_bytes = max(len(write.request), _DELAYED_WRITE_BYTES_MIN)
         if not self._delayed_usage.allows(DELAYED_BYTES_MAX, share_owner, size_bytes):
             return False
         if machine.authorize_write(mutation, credential_id) is not None:
@@ -287,7 +293,9 @@ class WriteIntents:
 
     def _conflicting_keys(self, request: model.RunCommands, credential_id: int) -> Iterator[tuple[int, bytes]]:
         """Yield (block index, key) for each written key that a granted intent reads. Ranges are ignored."""
-        permissions, argument_count, key_count = self._machine().access.rights(credential_id), 0, 0
+        permissions = self._machine().access.rights(credential_id)
+        argument_count = 0
+        key_count = 0
         for index, block in enumerate(request.blocks):
             argument_count += sum(map(len, block.commands))
             if permissions is None or argument_count > _ARGUMENTS_MAX:

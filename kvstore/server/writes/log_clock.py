@@ -82,7 +82,8 @@ class LogClock:
         """Return the log time for the next entry, which is never less than the previous stamp."""
         now = self._clock.monotonic()
         limit_ms = max(self._limit_ms(now), float(self._floor_ms))
-        self._base_ms, self._base_at = limit_ms, now
+        self._base_ms = limit_ms
+        self._base_at = now
         self._floor_ms = int(limit_ms)
         return self._floor_ms
 

@@ -73,7 +73,8 @@ class Quota:
             return
         if type(mutation) is model.RunCommands:
             growth = self._machine().extension.growth(mutation)
-            may_grow, only_adds = growth != "none", growth == "only"
+            may_grow = growth != "none"
+            only_adds = growth == "only"
         else:
             may_grow, only_adds = _may_grow(mutation), _only_adds(mutation)
         has_reserve = self._machine().size_bytes < self._quota_bytes * _HARD_LIMIT_RATIO

@@ -57,7 +57,8 @@ from kvstore.state.storage.layout import (
 )
 from kvstore.state.storage.storage import Batch, Storage
 
-NOBODY, NODE = 0, 1
+NOBODY = 0
+NODE = 1
 # Enough to replace every key ten times while a backup follower is offline.
 _RETAINED_CHANGES = 10 * model.ACCESS_KEYS_MAX
 
@@ -169,14 +170,16 @@ class Access:
         """Return a copy with the request applied, recording `revision` in `changed_at`. Raises `Refused`."""
         if isinstance(request, model.RevokeCertificates):
             return self._with_revocation(request)
-        by_name, last_number = dict(self.by_name), self.last_number
+        by_name = dict(self.by_name)
+        last_number = self.last_number
         key = by_name.get(request.name)
         if isinstance(request, SetAccess) and request.is_new:
             if key is not None:
                 raise Refused(f"there is an access key {request.name!r} already", code="access_key_exists")
             if len(by_name) >= model.ACCESS_KEYS_MAX:
                 raise Refused(f"there are {len(by_name)} access keys; remove some first", code="too_many_access_keys")
-            number, secrets = NOBODY, tuple[AccessSecret, ...]()
+            number = NOBODY
+            secrets = tuple[AccessSecret, ...]()
             if request.name != ANYBODY:
                 number = last_number = last_number + 1
             if request.secret:

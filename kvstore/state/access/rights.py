@@ -205,7 +205,9 @@ class Rights:
     def _check_txn(self, txn: Txn) -> None:
         pace(len(txn.compare) + len(txn.success) + len(txn.failure))
         # Hot path on every node: allow common cases inline, and call `check` only for the rest.
-        readable, read_write, append_only = self.reads.prefixes, self._read_write, self.appends.prefixes
+        readable = self.reads.prefixes
+        read_write = self._read_write
+        append_only = self.appends.prefixes
         for compare in txn.compare:
             if compare.end is not None or not compare.key.startswith(readable):
                 self.check_read(compare.key, compare.end)

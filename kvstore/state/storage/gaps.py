@@ -44,7 +44,9 @@ class Gaps:
 
         `key` must not be in a gap. The run stops at `end`, or at the first range that may contain several keys.
         """
-        bounds, mark_used, keys = self._bounds, self._sizes.move_to_end, []
+        bounds = self._bounds
+        mark_used = self._sizes.move_to_end
+        keys = []
         first = bisect_right(bounds, key)
         for index in range(first, min(len(bounds), first + 2 * count_max), 2):
             if key >= end or bounds[index] != key + b"\0":
@@ -69,7 +71,8 @@ class Gaps:
         if low >= high:
             return
         bounds = self._bounds
-        first, last = bisect_left(bounds, low), bisect_right(bounds, high)
+        first = bisect_left(bounds, low)
+        last = bisect_right(bounds, high)
         if first & 1:
             first -= 1
             low = bounds[first]
@@ -104,7 +107,9 @@ class Gaps:
         last = b""
         for key in compress(keys, is_in_gap):
             index = bisect_right(bounds, key)
-            low, after, high = bounds[index - 1], key + b"\0", bounds[index]
+            low = bounds[index - 1]
+            after = key + b"\0"
+            high = bounds[index]
             # Drop the part of the gap that the remaining keys could fall into.
             if len(keys_in_gaps) >= TRACKED_KEYS_MAX:
                 last = last or max(keys)
@@ -115,7 +120,8 @@ class Gaps:
         return keys_in_gaps
 
     def _replace(self, first: int, last: int, new_bounds: list[bytes]) -> None:
-        bounds, sizes = self._bounds, self._sizes
+        bounds = self._bounds
+        sizes = self._sizes
         for index in range(first, last, 2):
             self._bytes -= sizes.pop(bounds[index])
         bounds[first:last] = new_bounds

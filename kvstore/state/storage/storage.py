@@ -157,29 +157,35 @@ _SCAN_SKIP_LIMIT = 24
 # before the first scan, even on followers, and evicts gaps without tombstones.
 _PROBE_INTERVAL = 256
 # Probes delay the write, so limit their number and the consecutive tombstones that each one may skip.
-_PROBES_MAX, _PROBE_SKIP_LIMIT = 16, 2048
+_PROBES_MAX = 16
+_PROBE_SKIP_LIMIT = 2048
 # The cost of stepping from one mark to the next (`tombstones.py`), and the skip limit for a step over several marks.
-_MARK_STEP_COST_US, _MULTI_MARK_SKIP_LIMIT = 2500, 256
+_MARK_STEP_COST_US = 2500
+_MULTI_MARK_SKIP_LIMIT = 256
 # Isolated keys between gaps are cheaper to read in batches. A batch of the largest values takes 32 MiB.
 _MULTI_GET_KEYS_MAX = 32
 # How many edges (keys just before a gap) to cache. With the longest keys, they take 16 MiB.
 _EDGES_MAX = 4096
 # The time that a tombstone, a jump over a gap and a search cost a scan. `Compactor` weighs this against the cost of
 # compacting, so the unit is the bytes that a compaction rewrites in that time (about 128 per microsecond).
-_TOMBSTONE_COST, _JUMP_COST, _SEARCH_COST = 128, 512, 4096
+_TOMBSTONE_COST = 128
+_JUMP_COST = 512
+_SEARCH_COST = 4096
 # Even fully compacted files are up to 20% larger than their contents, because of indexes and filters.
 _SPACE_AMPLIFICATION_MAX = 4 / 3
 # The minimum wasted space worth a compaction. Even an empty memtable accounts for a few MiB.
 _WASTE_BYTES_MIN = 16 * 1024 * 1024
 # Copying a batch of this size takes about 1 ms.
-_SMALL_BATCH_KEYS, _SMALL_BATCH_BYTES = 2048, 1024 * 1024
+_SMALL_BATCH_KEYS = 2048
+_SMALL_BATCH_BYTES = 1024 * 1024
 # The reserved prefix for tombstone marks. Callers never use keys this high.
 _AFTER_ALL_KEYS = b"\xff" * 8
 # The prefix for the undo log of a staged batch (`undo.py`), which sorts after the marks.
 _UNDO_PREFIX = _AFTER_ALL_KEYS + b"\xff"
 # RocksDB holds the GIL for up to 2 us per key written, so larger batches are staged in steps.
 UNSTAGED_KEYS_MAX = 16_384
-_STEP_KEYS, _STEP_US_PER_KEY = 1024, 5
+_STEP_KEYS = 1024
+_STEP_US_PER_KEY = 5
 
 # Maps our metric names to RocksDB properties.
 _PROPERTIES = {
@@ -332,11 +338,13 @@ class _RocksBatch:
 
         Keys inside deleted ranges stay in the batch, because they must be written after the range deletes. May pause.
         """
-        written, ranges = self.written, self.ranges
+        written = self.written
+        ranges = self.ranges
         keys = (key for key, _ in groupby(paced_sorted(chain(written, self.deleted))))
         if ranges:
             keys = (key for key in keys if not any(begin <= key < end for begin, end in ranges))
-        self._native, self.deleted = WriteBatch(raw_mode=True), []
+        self._native = WriteBatch(raw_mode=True)
+        self.deleted = []
         for begin, end in ranges:
             self._native.delete_range(begin, end)
         while step := {key: written.pop(key, None) for key in islice(keys, _STEP_KEYS)}:
@@ -344,7 +352,8 @@ class _RocksBatch:
 
     def to_native(self) -> WriteBatch:
         """Build the RocksDB `WriteBatch`. May pause if the batch is large."""
-        put, written = self._native.put, self.written
+        put = self._native.put
+        written = self.written
         if len(written) <= _SMALL_BATCH_KEYS and sum(map(len, written.values())) <= _SMALL_BATCH_BYTES:
             keys = sorted(written)  # RocksDB starts each insert from the position of the previous key
             list(map(put, keys, map(written.__getitem__, keys)))
@@ -420,14 +429,17 @@ class RocksStorage:
     _db: Any  # the type stub does not cover raw mode, in which keys and values are always bytes
 
     def __init__(self, path: str, read_only: bool = False, *, open_files_max: int = _OPEN_FILES_MAX) -> None:
-        self._path, self.damage, known_damage = path, "", ""
+        self._path = path
+        self.damage = ""
+        known_damage = ""
         self._is_read_only = read_only
         try:
             if read_only:
                 self._db = _open_read_only(path, open_files_max)
             else:
                 check_manifest(path)
-                options, known_damage = _options(open_files_max), read_damage_note(path)
+                options = _options(open_files_max)
+                known_damage = read_damage_note(path)
                 options.set_disable_auto_compactions(bool(known_damage))
                 # Unless the column family is named, rocksdict opens an existing database with its saved options and an
                 # 8 MiB block cache.
@@ -490,7 +502,8 @@ class RocksStorage:
         """Return the undo log, creating it if necessary and routing reads through it to hide staged changes."""
         if self._undo is None:
             self._undo = Undo()
-            old_values, db_get = self._undo.values, self._db.get
+            old_values = self._undo.values
+            db_get = self._db.get
 
             def get(key: Any, *options: Any) -> Any:
                 if isinstance(key, list):
@@ -529,11 +542,16 @@ class RocksStorage:
         if self._undo is not None and not include_staged:
             yield from self._undo.scan(self._scan_up(begin, end, True), begin, end, False)
             return
-        snapshot, edges, position, jumps = self._snapshot, self._edges, begin, 0
+        snapshot = self._snapshot
+        edges = self._edges
+        position = begin
+        jumps = 0
         snapshot.scans += 1
         try:
             cursor = self._cursor(end, _SCAN_SKIP_LIMIT)
-            get_key, get_value, step = cursor.key, cursor.value, cursor.next
+            get_key = cursor.key
+            get_value = cursor.value
+            step = cursor.next
             while True:
                 if snapshot is self._snapshot:
                     position, high = self._gaps.above(position)
@@ -613,9 +631,13 @@ class RocksStorage:
 
     def _scan_down_to(self, snapshot: _Snapshot, cursor: Any, floor: bytes, end: bytes) -> Iterator[Pair]:
         """Yield the pairs strictly between `floor` and `end`, in reverse. `floor` must be an existing key."""
-        edges, position, jumps = self._edges, end, 0
+        edges = self._edges
+        position = end
+        jumps = 0
         try:
-            get_key, get_value, step = cursor.key, cursor.value, cursor.prev
+            get_key = cursor.key
+            get_value = cursor.value
+            step = cursor.prev
             while True:
                 if snapshot is self._snapshot:
                     low, position = self._gaps.below(position)
@@ -686,7 +708,8 @@ class RocksStorage:
             if pair is not None:
                 return pair
             if stride == 1 or self._gaps.above(position)[0] >= high:
-                position, stride = high, 2 * stride
+                position = high
+                stride = 2 * stride
             else:
                 stride = 1
                 pace(_MARK_STEP_COST_US)
@@ -702,7 +725,8 @@ class RocksStorage:
             low = self._marks.below(position, stride, floor)
             pair = self._probe_gap(low, position, 0 if stride == 1 else _MULTI_MARK_SKIP_LIMIT)
             if pair is None and (stride == 1 or self._gaps.above(low)[0] >= position):
-                position, stride = low, 2 * stride
+                position = low
+                stride = 2 * stride
             elif stride == 1:
                 return position
             else:
@@ -720,7 +744,8 @@ class RocksStorage:
                 return snapshot.limited.key(), snapshot.limited.value()
         reached = self._walk_down(floor + b"\0", end)
         if snapshot is not self._snapshot:
-            cursor, deleted = snapshot.unlimited, self._recent.within(snapshot.deletions, reached, end)
+            cursor = snapshot.unlimited
+            deleted = self._recent.within(snapshot.deletions, reached, end)
             _seek_below(cursor, max((high for _, high in deleted), default=reached))
             cursor.status()
             return cursor.key(), cursor.value()
@@ -774,7 +799,8 @@ class RocksStorage:
             pace(_STEP_US_PER_KEY * len(changes) + len(encoded) // 256)
 
     def write(self, batch: _RocksBatch) -> None:
-        native, undo = batch.to_native(), self._undo
+        native = batch.to_native()
+        undo = self._undo
         if undo is not None:
             for number in range(undo.steps):
                 native.delete(_undo_key(number))

@@ -46,7 +46,8 @@ class Undo:
         self, current: Iterator[tuple[bytes, bytes]], begin: bytes, end: bytes, reverse: bool
     ) -> Iterator[tuple[bytes, bytes]]:
         """Yield the old pairs in `[begin, end)`. `current` must be an unstarted scan of that range. May pause."""
-        keys, values = self._keys, self.values
+        keys = self._keys
+        values = self.values
         indexes = range(bisect_left(keys, begin), bisect_left(keys, end))
         old = ((keys[index], values[keys[index]]) for index in (reversed(indexes) if reverse else indexes))
         last = None

@@ -6,12 +6,14 @@ import time
 from collections.abc import Callable
 
 # The thread competes with the event loop for the GIL 10 % of the time, in bursts too short to notice.
-_WORK_S, _SLEEP_S = 0.001, 0.009
+_WORK_S = 0.001
+_SLEEP_S = 0.009
 
 
 class Throttle:
     def __init__(self, monotonic: Callable[[], float]) -> None:
-        self._monotonic, self._resumed_at = monotonic, monotonic()
+        self._monotonic = monotonic
+        self._resumed_at = monotonic()
 
     def pause(self) -> None:
         """Sleep if the calling thread has used up its share. Call it often, and never on the event loop."""

@@ -131,7 +131,9 @@ class Reloader(Generic[T]):
                 self._reported_signature = signature
                 self._report(error)
         else:
-            self._loaded_signature, self._failed_signature, self._reported_signature = signature, None, None
+            self._loaded_signature = signature
+            self._failed_signature = None
+            self._reported_signature = None
 
     def _signature(self) -> object:
         return tuple(_file_signature(path) for path in self._paths)
@@ -312,7 +314,8 @@ def _handshake(
 
     Raises `ssl.SSLCertVerificationError`.
     """
-    to_acceptor, to_dialler = ssl.MemoryBIO(), ssl.MemoryBIO()
+    to_acceptor = ssl.MemoryBIO()
+    to_dialler = ssl.MemoryBIO()
     flags = accepting.verify_flags, dialling.verify_flags
     accepting.verify_flags |= _NO_CHECK_TIME
     dialling.verify_flags |= _NO_CHECK_TIME

@@ -40,7 +40,8 @@ HANDSHAKE_TIMEOUT_S = 5.0
 # The maximum TLS record size, so that one `read` returns a whole record and leaves nothing buffered in OpenSSL.
 _RECORD_BYTES = 16 * 1024
 # Record types. A TLS connection starts with a handshake record, although a server may also respond with an alert.
-_HANDSHAKE, _ALERT = 0x16, 0x15
+_HANDSHAKE = 0x16
+_ALERT = 0x15
 
 AppProtocol = asyncio.Protocol | asyncio.BufferedProtocol
 Factory = Callable[[], AppProtocol]
@@ -302,7 +303,8 @@ class TlsStream(asyncio.Transport, asyncio.Protocol):
 
     def _decrypt(self) -> tuple[list[bytes], bool]:
         """Return the complete records, and whether the peer sent close_notify after them."""
-        incoming, read = self._incoming, self._tls.read
+        incoming = self._incoming
+        read = self._tls.read
         records: list[bytes] = []
         at_eof = False
         try:

@@ -38,7 +38,8 @@ class Trust:
 
     def validation_error(self, certificate: Certificate, purpose: Purpose | None = None) -> Refused | None:
         """Return the error that makes a certificate untrusted, or None. `purpose` is checked only if given."""
-        name, expires_at = certificate.name, certificate.expires_at(self._authorities())
+        name = certificate.name
+        expires_at = certificate.expires_at(self._authorities())
         if purpose not in (None, certificate.purpose):
             return Refused(
                 f"the certificate of {name!r} is for a {certificate.purpose}, but a {purpose} certificate is "

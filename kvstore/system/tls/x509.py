@@ -33,7 +33,8 @@ BACKDATE_PERIOD_S: Final = 86400
 
 _PEM = re.compile(rb"-----BEGIN (?:TRUSTED |X509 )?CERTIFICATE-----(.*?)-----END", re.DOTALL)
 # Tags and object identifiers of RFC 5280.
-_VERSION, _EXTENSIONS = 0xA0, 0xA3
+_VERSION = 0xA0
+_EXTENSIONS = 0xA3
 _EXTENDED_KEY_USAGE = bytes.fromhex("551d25")
 _SERVER_AUTH, _CLIENT_AUTH = bytes.fromhex("2b06010505070301"), bytes.fromhex("2b06010505070302")
 
@@ -86,7 +87,8 @@ def _build_certificate(chain: list[Any], sent: list[Any]) -> Certificate:
     fields = [_parse_fields(_pem_to_der(cert.public_bytes().encode())[0]) for cert in chain]
     # The last certificate in the chain always comes from the local file, even if the peer also sent it.
     is_sent = [cert in sent for cert in chain[:-1]] + [False]
-    leaf, name = fields[0], _common_name(info["subject"])
+    leaf = fields[0]
+    name = _common_name(info["subject"])
     hosts = frozenset(host for kind, host in info.get("subjectAltName", ()) if kind == "DNS")
     purpose = infer_purpose(server_auth=leaf.server_auth, client_auth=leaf.client_auth, has_names=bool(hosts))
     issued_by_own_ca = _common_name(info["issuer"]).startswith(OWN_CA_PREFIX)
@@ -160,9 +162,12 @@ def _parse_fields(der: bytes) -> _Fields:
 
 def _elements(der: bytes) -> list[tuple[int, bytes]]:
     """Return the (tag, content) of each DER element. Raises IndexError for a truncated header."""
-    elements, offset = [], 0
+    elements = []
+    offset = 0
     while offset < len(der):
-        tag, size, start = der[offset], der[offset + 1], offset + 2
+        tag = der[offset]
+        size = der[offset + 1]
+        start = offset + 2
         if size & 0x80:  # long form: the length follows
             start += size & 0x7F
             size = int.from_bytes(der[offset + 2 : start], "big")

@@ -32,7 +32,8 @@ ENTRY_CHANGED: Final = declare(
 
 async def check_audit_log(view: View, service: Service) -> int:
     """Check a service's audit log, and return the number of entries."""
-    prefix, count = entries_prefix(service), 0
+    prefix = entries_prefix(service)
+    count = 0
     # Entries from this key onwards are past their TTL, and their records may be deleted at different revisions.
     first_expired_key = prefix + time_boundary(now_ms() - int(RETENTION_S * 1000))
     for index in (b"about/", b"account/"):

@@ -93,7 +93,8 @@ class BooksPass:
         self._view = View(store, 0, findings)
         self._books = books
         self._findings = findings
-        self._unseen_charges, self._unseen_refunds = set(expected_charges), set(expected_refunds)
+        self._unseen_charges = set(expected_charges)
+        self._unseen_refunds = set(expected_refunds)
         self.charges = self.refunds = self.foreign_count = self.skipped_count = 0
 
     async def run(self) -> None:
@@ -124,7 +125,8 @@ class BooksPass:
         compare: Callable[[E, OrderPayments | None], None],
         seen: set[str],
     ) -> int:
-        count, after = 0, ""
+        count = 0
+        after = ""
         while entries := await read_page(after):
             count += len(entries)
             own_entries = {get_id(entry): entry for entry in entries if _REQUEST_KEY.fullmatch(entry.key)}
@@ -196,7 +198,8 @@ class BooksPass:
         return [record.mod_revision if record is not None else 0 for record in records]
 
     def _compare_charge(self, entry: ChargeEntry, payment: Payment | None, order: OrderPayments | None) -> None:
-        key, charge = entry.key.encode(), entry.charge
+        key = entry.key.encode()
+        charge = entry.charge
         if payment is None or order is None:
             if not 0 < charge.captured == charge.refunded:  # staff fully refund charges orphaned by a restore
                 self._findings.add(CHARGE_UNKNOWN, key, "a payment for this charge", "no payment")
@@ -268,7 +271,8 @@ class BooksPass:
 
 def _allowed_amounts(payment: Payment, charge: Charge) -> tuple[range, range]:
     """Return the ranges of authorised and captured amounts that the books may show, given the payment's state."""
-    authorised, captured = payment.authorised, payment.captured
+    authorised = payment.authorised
+    captured = payment.captured
     match str(payment.state):
         case "authorising" | "unknown" | "requires_action" | "voiding" if _has_unreported_capture(payment, charge):
             return range(payment.amount + 1), range(charge.authorised, charge.authorised + 1)

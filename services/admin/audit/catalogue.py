@@ -120,7 +120,8 @@ async def _check_categories(view: View) -> None:
             sibling_names.add((category.parent_id, category.name))
             tree[category.id] = category
     for category in tree.values():
-        seen, ancestor_id = {category.id}, category.parent_id
+        seen = {category.id}
+        ancestor_id = category.parent_id
         while ancestor_id in tree and ancestor_id not in seen:
             seen.add(ancestor_id)
             ancestor_id = tree[ancestor_id].parent_id

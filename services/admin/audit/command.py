@@ -25,7 +25,9 @@ from services.shared.http.connections import create_connector
 from services.shared.store.connecting import connect_service
 from services.shared.store.owners import Service
 
-EXIT_CLEAN, EXIT_VIOLATIONS, EXIT_ERROR = 0, 1, 2
+EXIT_CLEAN = 0
+EXIT_VIOLATIONS = 1
+EXIT_ERROR = 2
 _CELL_WIDTH_MAX: Final = 90  # longer cells are wrapped
 _UNBOUNDED_WIDTH: Final = 100_000  # avoids truncation when the output is not a terminal
 

@@ -86,7 +86,8 @@ async def check_recorded_changes(orders: View, users: View) -> int:
     roles: defaultdict[str, AuditTrail] = defaultdict(AuditTrail)
     staff_actions: dict[int, bytes] = {}  # user id -> the key of an entry that requires staff
     admin_actions: dict[int, bytes] = {}  # user id -> the key of an entry that requires an admin
-    oldest_ms, count = now_ms() - int(RETENTION_S * 1000), 0
+    oldest_ms = now_ms() - int(RETENTION_S * 1000)
+    count = 0
     async for record in orders.scan(entries_prefix(Service.ORDERS)):
         if (entry := orders.decode(decode_entry, record)) is None:
             continue

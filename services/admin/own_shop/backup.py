@@ -66,7 +66,9 @@ class Backup:
     """Backs up `shop_dir` and its store to `target`."""
 
     def __init__(self, endpoints: str, shop_dir: Path, target: Path) -> None:
-        self._endpoints, self._shop_dir, self._target = endpoints, shop_dir, target
+        self._endpoints = endpoints
+        self._shop_dir = shop_dir
+        self._target = target
         self._default_target = local_backups(shop_dir)
         self._keys = Keys(shop_dir / KEYS_FILE)
         self._write_key = ""  # lets the follower encrypt backups, but not decrypt them
@@ -80,7 +82,8 @@ class Backup:
         assert task is not None
         async with connect_service(self._endpoints, "backup") as store:
             while True:
-                retry_at_s, has_failed = time.monotonic() + _RETRY_INTERVAL_S, False
+                retry_at_s = time.monotonic() + _RETRY_INTERVAL_S
+                has_failed = False
                 try:
                     await self._follow(store, self.generation(await _wait_for_cluster_id(store)))
                 except* (OSError, kvstore.KvError) as errors:
@@ -117,7 +120,8 @@ class Backup:
         async with self._spawn_backup("--follow", *options) as follower, asyncio.TaskGroup() as tasks:
             assert follower.stdin is not None
             tasks.create_task(self._verify_periodically(generation))
-            last_error, label = "", 0
+            last_error = ""
+            label = 0
             while follower.returncode is None:
                 require_disk(self._target, self._default_target)
                 _reject_links(generation)
@@ -161,7 +165,8 @@ class Backup:
             state = archive, [(path, path.stat().st_ctime_ns, path.stat().st_size) for path in files]
             if state != self._archived_state or not archive.exists():
                 _write(archive, self._keys.pack(self._shop_dir, files, saved_ms := now_ms()))
-                self._archived_state, self._saved_at_ms = state, saved_ms
+                self._archived_state = state
+                self._saved_at_ms = saved_ms
         except (OSError, kvstore.StartupError) as error:
             return str(error)
         return ""
@@ -175,7 +180,8 @@ class Backup:
                 self._has_check_failed = False
             except (OSError, kvstore.StartupError) as error:
                 log.error("backup verification failed", error=str(error))
-                self._has_check_failed, self._archived_state = True, None
+                self._has_check_failed = True
+                self._archived_state = None
                 # Verification stops at the first damaged file, so later damage in this generation would go unnoticed.
                 if _start_next_generation(generation):
                     raise
@@ -245,8 +251,10 @@ def require_disk(target: Path, default_target: Path) -> None:
         return
     if not target.is_dir():
         raise kvstore.StartupError(f"BACKUP_DIRECTORY {target} is missing: mount its disk, or create it")
-    target, mount_list = target.resolve(), default_target / "mount-points"
-    mount, known_mounts = _mount_point(target), []
+    target = target.resolve()
+    mount_list = default_target / "mount-points"
+    mount = _mount_point(target)
+    known_mounts = []
     with suppress(OSError):  # this also runs as root, and the backup user may have replaced the list with a link
         known_mounts = os.fsdecode(read_inside(default_target, mount_list.name)).splitlines()
     for point in map(Path, [*known_mounts, *_fstab_mount_points()]):

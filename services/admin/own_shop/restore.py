@@ -135,7 +135,8 @@ def _restore_to_staging(
     is_base = source.match(f"{keys.shop}/*/store/*.base")
     _reject_special_files((source.parents[3] if is_base else source) / keys.shop)
     if is_base:  # a single base needs no manifest
-        restore_args, source = [str(source)], source.parents[3]
+        restore_args = [str(source)]
+        source = source.parents[3]
         archives = sorted(source.glob(f"{keys.shop}/*/files-*.zip.age"), key=os.path.getmtime, reverse=True)
     else:
         generations = sorted(map(_read_generation, source.glob(f"{keys.shop}/*/")), reverse=True)

@@ -329,7 +329,8 @@ def move_shop(link: Path, target: Path) -> None:
 def _prepare_shop_dir(backups: str) -> None:
     """Create the files that the units cannot create themselves, and make each unit the owner of those it writes."""
     make_private_directory(node := MAIN_STORE.directory / "n1")
-    names, settings = ["USERS_EVENTS_SECRET", "STORE_CREDIT_SECRET", "PAGES_SECRET"], read_settings(SETTINGS)
+    names = ["USERS_EVENTS_SECRET", "STORE_CREDIT_SECRET", "PAGES_SECRET"]
+    settings = read_settings(SETTINGS)
     if not FIRST_ADMIN_MARKER.exists():  # only on the first run, because regenerating the keys would mask their loss
         names += [Path(path).name for path in MASTER_KEYS]
     make_private_directory(SECRETS)
@@ -442,7 +443,8 @@ def _watch_units(process: subprocess.Popen[bytes]) -> None:
 
 async def _wait_until_backed_up(hint: str) -> None:
     """Wait until the backups cover the current time, and print that time. Raises `click.ClickException`."""
-    target_time, reason = int(time.time()) + 1, "see `journalctl -u kvstore-backup`"
+    target_time = int(time.time()) + 1
+    reason = "see `journalctl -u kvstore-backup`"
     try:
         async with kvstore.connect(_STORE.url(ADMIN)) as store:
             size_bytes = (await store.report()).statistics["records_bytes"]

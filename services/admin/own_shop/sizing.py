@@ -46,7 +46,8 @@ def node_variables(settings: Mapping[str, str]) -> dict[str, str]:
 
 
 def _usable_cores() -> int:
-    cores, memory_bytes = os.cpu_count() or 1, os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
+    cores = os.cpu_count() or 1
+    memory_bytes = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
     for file in (path for group in _CGROUPS for name in _LIMIT_FILES for path in group.glob(name)):
         match file.name, file.read_text().split():
             case "cpu.max", [quota_us, period_us] if quota_us != "max":

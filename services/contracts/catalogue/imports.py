@@ -153,7 +153,8 @@ class FieldChange(Struct, frozen=True):
         """Create a change with truncated, printable values. Long values start just before their first difference."""
         start = sum(takewhile(bool, map(str.__eq__, old, new))) - VALUE_CHARS_MAX // 4
         if start > 0 and max(len(old), len(new)) > VALUE_CHARS_MAX:
-            old, new = f"…{old[start:]}", f"…{new[start:]}"
+            old = f"…{old[start:]}"
+            new = f"…{new[start:]}"
         return cls(row, _excerpt(product), sku, field, _excerpt(old), _excerpt(new))
 
 

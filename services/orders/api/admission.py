@@ -38,7 +38,8 @@ class OrderAdmission:
         self._tickets: TTLCache[int, Ticket] = TTLCache(_TICKETS_MAX, CALL_TTL_S)
 
     def stage_of(self, endpoint: Endpoint) -> Stage:
-        path, is_read = endpoint.path, endpoint.method == "GET"
+        path = endpoint.path
+        is_read = endpoint.method == "GET"
         if path.startswith("/v1/orders/{id}"):
             return Stage.CONFIRMATION if is_read and "/documents" not in path else Stage.ORDER
         if not is_read and path in (*_ORDER_PATHS, "/v1/carts", "/v1/quote"):

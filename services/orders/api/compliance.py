@@ -119,7 +119,8 @@ class ComplianceApi:
 
         Returns at most 200 brands. Those without a manufacturer come first, in descending order of product count.
         """
-        brands_with_manufacturer, index = set(await self._key_suffixes(MANUFACTURERS)), await self._search.fresh_index()
+        brands_with_manufacturer = set(await self._key_suffixes(MANUFACTURERS))
+        index = await self._search.fresh_index()
         sort_keys = ((code in brands_with_manufacturer, -count, code) for code, count in index.brands.counts())
         top_brands = heapq.nsmallest(_LISTED_BRANDS_MAX, sort_keys)
         return json_response(
@@ -188,7 +189,8 @@ class ComplianceApi:
         """
         ids = [body.product_id] if body.product_id else (await self._search.fresh_index()).unconfirmed_ids
         start = bisect_right(ids, body.after)
-        batch, confirmed_count = ids[start : start + _CONFIRM_BATCH_SIZE], 0
+        batch = ids[start : start + _CONFIRM_BATCH_SIZE]
+        confirmed_count = 0
         next_after = batch[-1] if len(ids) > start + len(batch) else None
         for product_id in batch:
             before = await self._catalogue.product(product_id)

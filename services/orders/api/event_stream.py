@@ -79,7 +79,8 @@ class EventFeed:
             yield await decrypt_strings(self._store, b"".join(map(checked_frame, events)))
             if not page.more:  # a short page is not necessarily the last, because pages are also limited in bytes
                 break
-            after_seq, events = events[-1].seq, []
+            after_seq = events[-1].seq
+            events = []
         async with self._store.watch(
             prefix=prefix, from_revision=page.revision + 1, future=True, deletes=False
         ) as changes:

@@ -328,7 +328,8 @@ class OrderEndpoints:
 
     async def _overview(self, call: Call, full_order: FullOrder) -> OverviewBody:
         needs_colleague = call.caller.role is Role.STAFF and await self._orders.is_own(call.caller, full_order)
-        order, is_staff = full_order.order, call.caller.is_staff
+        order = full_order.order
+        is_staff = call.caller.is_staff
         if order.withdrawals and order.user_id != call.caller.user_id:  # withdrawals contain personal data
             await self._audit.record_view(call.staff, order.user_id)
         is_unpaid = order.state is OrderState.PENDING_PAYMENT and not order.awaits_initial_payment
@@ -618,7 +619,8 @@ class OrderEndpoints:
         Use it only to respond to a dispute or other claim. Access is recorded in the audit log. Returns 404 if the
         order has no `proof_kept_until`.
         """
-        full_order, record = await self._orders.read_for(call.caller, id), await self._store.get(proof_key(id))
+        full_order = await self._orders.read_for(call.caller, id)
+        record = await self._store.get(proof_key(id))
         if record is None:
             raise Problem("not_found", "No proof of purchase is retained for this order")
         await self._audit.record_view(call.staff, full_order.order.user_id)

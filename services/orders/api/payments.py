@@ -313,7 +313,8 @@ class PaymentEndpoints:
         you also send `If-None-Match`, it blocks while the ETag matches. After `wait` seconds, it returns the current
         state. It may also return early, for example during a shutdown, in which case retry after a second.
         """
-        caller, request = call.caller, call.request
+        caller = call.caller
+        request = call.request
 
         def is_ready(payment: Payment, revision: int) -> bool:
             should_wait = payment.state in AWAITING_PROVIDER or is_not_modified(request, etag(revision))

@@ -136,7 +136,8 @@ class PriceApi:
     async def read_shipping_and_payment(self, call: Call) -> web.Response:
         """Read the shipping rates and payment methods offered to customers"""
         tables = (await self._pricing.read()).tables
-        exports, rates = tables.config.export_countries, tables.config.shipping_rates
+        exports = tables.config.export_countries
+        rates = tables.config.shipping_rates
         return json_response(encode(ShippingAndPaymentBody(tables.countries, exports, rates, self._methods.offered())))
 
     @get("/v1/price-tables", {200: PriceTables, 304: None}, access=Access.STAFF)
@@ -274,10 +275,8 @@ def validate_coupon(code: str, body: CouponInput) -> StoredCoupon:
         _check_currency(body.currency, "/currency")
     elif body.amount or body.goods_min:
         raise field_problem("/currency", "needs_currency", "An amount requires a currency")
-    starts_at, ends_at = (
-        _validate_timestamp(body.starts_at, "/starts_at"),
-        _validate_timestamp(body.ends_at, "/ends_at"),
-    )
+    starts_at = _validate_timestamp(body.starts_at, "/starts_at")
+    ends_at = _validate_timestamp(body.ends_at, "/ends_at")
     if starts_at and ends_at and ends_at <= starts_at:
         raise field_problem("/ends_at", "ends_too_early", "ends_at must be later than starts_at")
     return replace(StoredCoupon(code.upper(), **asdict(body)), starts_at=starts_at, ends_at=ends_at)

@@ -242,7 +242,8 @@ class ShopApi:
 
         The previous version is not kept.
         """
-        is_legal, has_markup = name in tuple(TextName), is_html(body.text)
+        is_legal = name in tuple(TextName)
+        has_markup = is_html(body.text)
         if not (is_legal or body.title):
             raise unusable_value("/title", "required", "A page needs a title")
         text = _sanitise(body.text) if has_markup else body.text
@@ -390,7 +391,8 @@ class ShopApi:
         return json_response(encode(shop))
 
     async def _change_text(self, call: Call, name: str, language: str, new: StoredText | None) -> int:
-        key, title_key = texts_prefix(name) + language.encode(), TITLES + f"{name}/{language}".encode()
+        key = texts_prefix(name) + language.encode()
+        title_key = TITLES + f"{name}/{language}".encode()
         title_write: kvstore.Operation = kvstore.Delete(title_key)
         if new is not None and new.title:
             title_write = kvstore.Put(title_key, encode(StoredTitle(name, language, new.title)))

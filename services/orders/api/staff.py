@@ -151,7 +151,8 @@ class BackOfficeEndpoints:
         if query.orders is not None:
             return await self._export_selection(call, _parse_ids(query.orders), only_new=query.only_new)
         rows: list[list[str]] = []
-        cursor, restore = query.starting_after, await read_restore(self._store)
+        cursor = query.starting_after
+        restore = await read_restore(self._store)
         for _ in range(EXPORT_ORDERS_MAX // SLIPS_MAX):
             page_query = StaffQuery(
                 waits_for=WaitsFor.SHIPMENT, oldest_first=True, limit=SLIPS_MAX, starting_after=cursor

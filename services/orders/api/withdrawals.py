@@ -100,7 +100,8 @@ class WithdrawalEndpoints:
 
         async def prepare(_: Sequence[kvstore.RangeResult]) -> Attempt:
             declaration = Declaration(self._ids.next(), now_ms(), body.order, body.name, email, body.items or "")
-            key, value = declaration_key(declaration.id), await self._personal.encode(declaration, SHOP)
+            key = declaration_key(declaration.id)
+            value = await self._personal.encode(declaration, SHOP)
             put = kvstore.Put(key, value, lease=kvstore.lease_for(DECLARATION_TTL_S))
             response = Response(202, encode(WithdrawalReceipt(timestamp(declaration.received_ms))))
             return Attempt(
@@ -123,7 +124,8 @@ class WithdrawalEndpoints:
         Unshipped units are cancelled and refunded, and a return is approved for shipped units. If staff need to review
         the withdrawal, it stays `open`.
         """
-        shop, needs_staff = await self._shop_cache.get(), await self._needs_staff(call, id)
+        shop = await self._shop_cache.get()
+        needs_staff = await self._needs_staff(call, id)
 
         def declare(draft: Draft) -> Withdrawal:
             _check_offered(shop)

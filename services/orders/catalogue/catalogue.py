@@ -179,7 +179,9 @@ class Catalogue:
         `files` are images that may not be stored yet. Raises `Problem`: `invalid_body`, `handle_taken`, `sku_taken`,
         `product_too_large`.
         """
-        old, now, user_id = before.product if before else None, now_ms(), staff.user_id if staff else 0
+        old = before.product if before else None
+        now = now_ms()
+        user_id = staff.user_id if staff else 0
         product = build_product(data, old, self._ids.next(), now, user_id, is_imported=is_imported)
         assert stock.keys() <= {variant.sku for variant in product.variants}
         if old is None or old.handle != product.handle:
@@ -203,7 +205,8 @@ class Catalogue:
 
         Raises `Problem`: `contended`, `product_too_large`, `insufficient_stock`, `stock_too_large`, `invalid_token`.
         """
-        compare, operations = write.compare, write.operations
+        compare = write.compare
+        operations = write.operations
         if staff is not None:
             compare = [*compare, *staff.session_guards]
         if staff is not None and operations:
@@ -298,7 +301,8 @@ class Catalogue:
         key_funcs = _STAFF_KEYS if for_staff else _PUBLIC_KEYS
         result = await self._store.txn(success=[kvstore.Range(key_func(sku)) for sku in skus for key_func in key_funcs])
         in_flight = await read_in_flight(self._store, result.revision) if for_staff else EMPTY
-        records, levels = list(map(record_of, result.ranges)), {}
+        records = list(map(record_of, result.ranges))
+        levels = {}
         for index, sku in enumerate(skus):
             stored, *counters = sku_records = records[index * len(key_funcs) : (index + 1) * len(key_funcs)]
             if stored is None:
@@ -306,7 +310,8 @@ class Catalogue:
             item, version = decode_item(stored.value), tuple(map(revision_of, sku_records))
             on_hand, *others = (int(counter.value) if counter else 0 for counter in counters)
             if for_staff:
-                reserved, total = others[0] + in_flight[sku], others[1]
+                reserved = others[0] + in_flight[sku]
+                total = others[1]
                 levels[sku] = StockLevel(item, (*version, reserved), on_hand, reserved, total - on_hand - reserved)
             else:
                 levels[sku] = StockLevel(item, version, on_hand)

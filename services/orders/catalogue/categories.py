@@ -129,7 +129,8 @@ class Categories:
             raise Problem("too_many_categories", f"Categories may have at most {DEPTH_MAX} levels")
         async with self._write_lock:
             for _ in range(UPDATE_ATTEMPTS_MAX + len(names)):
-                tree, parent_id = await self.tree(), 0
+                tree = await self.tree()
+                parent_id = 0
                 for name in names:
                     child_id = tree.find([name], parent_id)
                     if child_id is None:
@@ -145,7 +146,8 @@ class Categories:
         """Create a category. Raises the same problems as `Tree.check`."""
 
         async def prepare(_: Sequence[kvstore.RangeResult]) -> Attempt:
-            tree, category = await self.tree(), Category(self._ids.next(), name, parent_id)
+            tree = await self.tree()
+            category = Category(self._ids.next(), name, parent_id)
             compare, operations, change = _build_transaction(tree, category.id, category)
             return Attempt(Response(201, encode(tree.body(category))), compare, operations, change=change)
 

@@ -29,12 +29,15 @@ def adapt_logo(background: Background, file: bytes) -> bytes:
     """Return the logo unchanged or, if it would be hard to see, with its lightness inverted and its hues preserved."""
     image = Image.open(io.BytesIO(file), formats=["PNG"]).convert("RGBA")
     *bands, alpha = image.split()
-    min_channel, grey = reduce(ImageChops.darker, bands), image.convert("L")
-    lighter, darker = grey.point(lambda value: 255 - 2 * value), grey.point(lambda value: 2 * value - 255)
+    min_channel = reduce(ImageChops.darker, bands)
+    grey = image.convert("L")
+    lighter = grey.point(lambda value: 255 - 2 * value)
+    darker = grey.point(lambda value: 2 * value - 255)
     inverted = [ImageChops.subtract(ImageChops.add(band, lighter), darker) for band in bands]
     opaque = alpha.point(lambda value: 255 * (value > 127))
     if 0 in opaque.tobytes():  # only the outline touches the background
-        outline, body = grey.histogram(opaque.filter(ImageFilter.FIND_EDGES)), grey.histogram(opaque)
+        outline = grey.histogram(opaque.filter(ImageFilter.FIND_EDGES))
+        body = grey.histogram(opaque)
         faint_outline, faint_body = (
             sum(part[_FAINT_LEVELS[background]]) / (sum(part) or 1) for part in (outline, body)
         )

@@ -46,7 +46,8 @@ def _history_of(product: Product, variant: Variant) -> PriceHistory:
 
 
 def _next_history(before: Product, old: Variant, new: Variant, is_for_sale: bool, at_ms: int) -> PriceHistory | None:
-    was_for_sale, history = before.is_active and old.is_active, _history_of(before, old)
+    was_for_sale = before.is_active and old.is_active
+    history = _history_of(before, old)
     is_announced_late = new.is_reduced and not old.is_reduced and at_ms - history.since_ms > _ANNOUNCEMENT_GRACE_MS
     if new.price == old.price and is_for_sale == was_for_sale and not is_announced_late:
         return (

@@ -95,7 +95,8 @@ class StockCounts:
     async def prepare(self, counts: Sequence[CountInput], reason: str, user_id: int) -> CountWrite:
         """Build the transaction for up to `COUNTS_MAX` counts. Raises the same problems as `apply`."""
         records = await self._store.get_many(key(count.sku) for count in counts for key in _KEY_FUNCS)
-        results, adjustments = [], []
+        results = []
+        adjustments = []
         compare: list[kvstore.Compare] = []
         for index, count in enumerate(counts):
             sku, (item, *counters) = count.sku, records[index * len(_KEY_FUNCS) : (index + 1) * len(_KEY_FUNCS)]

@@ -133,7 +133,8 @@ def _write_handle(write: ProductWrite, old: Product | None) -> None:
 
 def _write_items(write: ProductWrite, old: Product | None, reused_revisions: Mapping[str, int]) -> list[str]:
     """Add writes for the changed items, and return their SKUs."""
-    old_items, items = _items(old), _items(write.product)
+    old_items = _items(old)
+    items = _items(write.product)
     write.compare.extend(
         kvstore.unchanged(item_key(sku), reused_revisions.get(sku, 0)) for sku in items if sku not in old_items
     )
@@ -152,7 +153,8 @@ def _items(product: Product | None) -> dict[str, Item]:
 
 
 def _write_images(write: ProductWrite, old: Product | None, files: Sequence[ResizedImage]) -> None:
-    product, uploads = write.product, {image.hash: image for image in files}
+    product = write.product
+    uploads = {image.hash: image for image in files}
     old_hashes = {image.hash for image in old.pictures} if old else set()
     new_hashes = {image.hash for image in product.pictures}
     for image_hash in sorted(new_hashes - old_hashes):
@@ -211,7 +213,8 @@ def _audit_change(old: Product | None, product: Product, adjustments: Sequence[A
         if fields[1]:
             variants_before[variant.sku], variants_after[variant.sku] = fields[0] or None, fields[1]
     for sku, variant in old_variants.items():
-        variants_before[sku], variants_after[sku] = {"price": variant.price}, None
+        variants_before[sku] = {"price": variant.price}
+        variants_after[sku] = None
     if variants_after:
         after["variants"] = variants_after
         if old is not None:
@@ -224,7 +227,8 @@ def _audit_change(old: Product | None, product: Product, adjustments: Sequence[A
         before["metadata"], after["metadata"] = old.metadata, product.metadata
     if old is not None and old.safety_information != product.safety_information:
         texts = diff_fields(old, product, ("safety_information",))
-        before, after = before | texts[0], after | texts[1]
+        before = before | texts[0]
+        after = after | texts[1]
     if adjustments:
         after["adjustments"] = {str(adjustment.id): adjustment.delta for adjustment in adjustments}
     return Change(target=events.product(product.id), before=before, after=after)

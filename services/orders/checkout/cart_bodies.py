@@ -152,9 +152,11 @@ def _line_body(line: CartLine, offer: _Offer | None, currency: str, limits: Limi
     max_quantity = limits.max_quantity(product.customer_limit)
     problem: LineProblem | None = None
     if product.currency != currency:
-        total, problem = None, LineProblem.MIXED_CURRENCIES
+        total = None
+        problem = LineProblem.MIXED_CURRENCIES
     elif total > TOTAL_MAX:
-        total, problem = None, LineProblem.TOTAL_TOO_LARGE
+        total = None
+        problem = LineProblem.TOTAL_TOO_LARGE
     elif line.name and line.name != product.name:
         problem = LineProblem.PRODUCT_CHANGED
     elif line.quantity > max_quantity:

@@ -571,7 +571,8 @@ def _explain_refusal(
 
 
 def _build_ship_to(body: OrderInput) -> ShipTo | None:
-    contact, bill_to = body.contact, None
+    contact = body.contact
+    bill_to = None
     if body.ship_to is UNSET:
         if contact is not UNSET or body.bill_to is not UNSET or body.note is not UNSET:
             raise field_problem("/ship_to", "missing", "ship_to is required with contact, bill_to or note")

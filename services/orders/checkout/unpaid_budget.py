@@ -48,7 +48,8 @@ async def reservation_limits(store: kvstore.Client, order: Order, flow: PaymentF
         return None
     if (percent := budget_from_record(await store.get(BUDGET_KEY)).stock_percent) == 100:
         return {}
-    limits, in_flight = {}, units_in_flight(order)
+    limits = {}
+    in_flight = units_in_flight(order)
     counters = await read_stock_counters(store, list(order.units), on_hand_key, reserved_key, counts.product_count_key)
     for sku, (on_hand, reserved, long_reserved) in counters.items():
         unsold = on_hand + max(reserved, long_reserved) + in_flight.get(sku, 0)

@@ -129,9 +129,11 @@ async def summary_values(store: kvstore.Client, job: unstable.Job, language: str
 
     Orders that staff have since handled are omitted, so that nobody ships or refunds twice. Raises `KvError`.
     """
-    news, topics = msgspec.convert(job.arguments["news"], dict[str, DigestSection]), []
+    news = msgspec.convert(job.arguments["news"], dict[str, DigestSection])
+    topics = []
     for name in filter(news.__contains__, _KIND_BY_HEADING):
-        count, orders = news[name].count, []
+        count = news[name].count
+        orders = []
         for order_id in news[name].ids:
             try:
                 full_order = await OrderStore(store).read(order_id)

@@ -134,7 +134,8 @@ class OrderEmails:
 
         Return the write for a new job if the email is deferred. Raises `NotSent`.
         """
-        order_id, kind = job.arguments["order"], OrderEmail(job.arguments["mail"])
+        order_id = job.arguments["order"]
+        kind = OrderEmail(job.arguments["mail"])
         contact = await self._contact(address)
         if record is None or address is None or contact is None:
             return []
@@ -171,7 +172,8 @@ class OrderEmails:
     async def _render_and_send(
         self, job: unstable.Job, snapshot: FullOrder, notice: Notice, contact: ShipTo, link: str
     ) -> None:
-        kind, language = notice.kind, contact.language.replace("_", "-")
+        kind = notice.kind
+        language = contact.language.replace("_", "-")
         if kind is OrderEmail.SHIPPED:
             parcel = snapshot.shipments[notice.number]
             carrier, tracking = [await decrypt_text(self._store, text) for text in (parcel.carrier, parcel.tracking)]
@@ -222,7 +224,8 @@ class OrderEmails:
 
 def email_job(email: DueEmail) -> unstable.Job:
     # The job subject determines the Message-ID, which mailboxes use to drop duplicates.
-    subject, now = f"{email.order_id}-{email.version}-{email.kind}-{email.number}", now_ms()
+    subject = f"{email.order_id}-{email.version}-{email.kind}-{email.number}"
+    now = now_ms()
     arguments = {"order": email.order_id, "mail": email.kind, "number": email.number, "detail": email.detail}
     if email.message is not None:
         arguments["message"] = email.message

@@ -301,7 +301,8 @@ def _format_local_time(at_ms: int, language: str, legal: LegalInfo) -> str:
 
 
 def _format_datetime(moment: datetime, locale: Locale) -> str:
-    day, time = dates.format_date(moment, locale=locale), dates.format_time(moment, "short", locale=locale)
+    day = dates.format_date(moment, locale=locale)
+    time = dates.format_time(moment, "short", locale=locale)
     return f"{day} {time} ({dates.get_timezone_name(moment, locale=locale)})"
 
 

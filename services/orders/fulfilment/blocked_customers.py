@@ -82,7 +82,9 @@ async def apply_block_event(store: kvstore.Client, txn: kvstore.Transaction, eve
 async def hold_blocked_orders(store: kvstore.Client, orders: OrderStore, run: JobRun) -> None:
     """Handle `HOLD_BLOCKED_JOB`. Each run scans one page: first the account's orders, then all open orders."""
     arguments = run.job.arguments
-    key, user_id, step = str(arguments["key"]), int(arguments["user_id"]), int(arguments["step"])
+    key = str(arguments["key"])
+    user_id = int(arguments["user_id"])
+    step = int(arguments["step"])
     # Scan unpaid orders before confirmed ones, so that an order paid during the scan is not missed.
     states = (OrderState.PENDING_PAYMENT, OrderState.CONFIRMED)
     indexes = [user_orders_prefix(user_id), *(b"%b%b/" % (STATE_INDEX, state.encode()) for state in states)]

@@ -23,7 +23,8 @@ async def match_withdrawal(store: kvstore.Client, orders: OrderStore, run: unsta
 
     Alert staff instead if the order is unknown, has no email address, or has reached its withdrawal limit.
     """
-    key, personal = declaration_key(int(run.job.subject)), personal_data(store, Service.ORDERS)
+    key = declaration_key(int(run.job.subject))
+    personal = personal_data(store, Service.ORDERS)
     if (record := await store.get(key)) is None:
         await run.finish()
         return

@@ -37,7 +37,9 @@ async def read_buyer(store: kvstore.Client, order_id: int, edition: int) -> Post
 
 async def preserve_buyer(store: kvstore.Client, order_id: int) -> None:
     """Copy an invoiced order's buyer into a separate record, unless that record already exists."""
-    codec, key, buyer = personal_data(store, Service.ORDERS), buyer_key(order_id), _NO_BUYER
+    codec = personal_data(store, Service.ORDERS)
+    key = buyer_key(order_id)
+    buyer = _NO_BUYER
     address = await store.get(address_key(order_id))
     if address is not None:
         try:

@@ -41,7 +41,8 @@ def build_document(
             references = [doc for doc in earlier if doc.kind is DocumentKind.INVOICE][-1:]
             sold_on = earlier[0].issued_on
     elif cause.kind is DocumentKind.CANCELLATION:
-        lines, references = _charged_lines(cause, order), invoices
+        lines = _charged_lines(cause, order)
+        references = invoices
         if sum_by_rate(line.amount for line in lines) != _balance(invoices):  # the invoices covered partial payments
             lines = _amount_lines(_balance(invoices))
     elif cause.kind is DocumentKind.CREDIT_NOTE:
@@ -49,7 +50,8 @@ def build_document(
         balance = _balance([doc for doc in earlier if doc.kind.is_for_customer])
         is_covered = sum(part.gross for part in balance) >= cause.amount  # otherwise the same change adds a correction
         parts = allocate_by_rate(balance, cause.amount, cause.by_rate) if is_covered else cause.by_rate
-        lines, references = _amount_lines(parts), invoices
+        lines = _amount_lines(parts)
+        references = invoices
     elif cause.kind is DocumentKind.CORRECTION:
         references = [doc for doc in earlier if doc.refund == cause.refund][-1:]
         lines = _amount_lines(references[0].by_rate)
@@ -119,7 +121,8 @@ def _charged_lines(cause: Cause, order: Order) -> list[DocumentLine]:
 
     Units that were cancelled too late to avoid the charge are included, because their refund gets a credit note.
     """
-    lines, zeros = [], [0] * len(order.lines)
+    lines = []
+    zeros = [0] * len(order.lines)
     for line, cancelled, uncharged in zip(order.lines, cause.cancelled or zeros, cause.uncharged or zeros, strict=True):
         uncharged_units = bisect_right(range(1, cancelled + 1), uncharged, key=partial(price_of_units, line))
         if uncharged_units < line.quantity:

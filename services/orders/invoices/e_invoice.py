@@ -31,7 +31,8 @@ def render_xml(document: DocumentBody) -> bytes:
     """Return the document as UTF-8 XML. Raises `Problem` `no_e_invoice`."""
     from facturx import generate_cii_xml  # slow to import, and most processes never need it
 
-    summary, seller = document.summary, document.seller
+    summary = document.summary
+    seller = document.seller
     if summary.kind not in _TYPE_CODES:
         raise Problem("no_e_invoice", "This document is for internal accounting only")
     if MINOR_DIGITS.get(summary.currency, 0) > 2:
@@ -39,7 +40,8 @@ def render_xml(document: DocumentBody) -> bytes:
             "no_e_invoice", f"EN 16931 allows two decimals, but {summary.currency} has more: print the document instead"
         )
     format_money = partial(format_decimal, currency=summary.currency)
-    net, reference = sum(part.net for part in summary.by_rate), summary.refers_to
+    net = sum(part.net for part in summary.by_rate)
+    reference = summary.refers_to
     anonymous_buyer = {"name": "Customer", "country_code": _country(summary.country or seller.address.country)}
     refunded_items = [*document.refunded_goods, *["Shipping"] * document.refunds_shipping]
     fields = {

@@ -72,7 +72,8 @@ async def _first_number_at(store: kvstore.Client, at_ms: int, counter: Counter) 
     Issue times never decrease, which allows a binary search. A number that is unused (between two series) or whose
     document is damaged takes the issue time of the next readable document.
     """
-    low, high = 1, counter.number + 1
+    low = 1
+    high = counter.number + 1
     while low < high:
         middle = (low + high) // 2
         number, issued_ms = await _next_readable(store, middle, counter)

@@ -132,7 +132,8 @@ async def issue_batch(store: kvstore.Client, prefix: bytes = PENDING_DOCUMENTS) 
                 jobs.put(Service.ORDERS, FAILED_JOB, str(order_id), traceparent=""),
             ]
         writes |= {put.key: put for put in puts} | {record.key: kvstore.Delete(record.key)}
-        size_bytes, processed = size_bytes + sum(len(put.value) for put in puts), processed + 1
+        size_bytes = size_bytes + sum(len(put.value) for put in puts)
+        processed = processed + 1
         if size_bytes > _BATCH_TARGET_BYTES:
             break
     # Compare the oldest cause too, because a batch that only sets causes aside does not advance the counter.

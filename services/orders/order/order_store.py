@@ -95,7 +95,8 @@ class OrderStore:
         return await self._with_availability(snapshot) if order.is_waiting_unreserved else snapshot
 
     async def _with_availability(self, snapshot: FullOrder) -> FullOrder:
-        order, code = snapshot.order, snapshot.order.quote.coupon
+        order = snapshot.order
+        code = snapshot.order.quote.coupon
         keys = [build_key(line.sku) for line in order.lines for build_key in (item_key, on_hand_key)]
         keys += [coupon_key(code), uses_key(code), customer_uses_key(code, order.user_id)] if code else []
         values = {record.key: record.value for record in await self._store.get_many(keys) if record is not None}
@@ -210,7 +211,8 @@ class OrderStore:
         if known is not None:
             known = replace(known, order=await upgrade_order(self._store, known.order))
         for _ in range(ATTEMPTS_MAX):
-            snapshot, known = known or await self.read(order_id), None
+            snapshot = known or await self.read(order_id)
+            known = None
             if snapshot is None:
                 return False
             tracing.join(snapshot.order.trace)

@@ -218,8 +218,10 @@ class CardLimit:
 
     async def _watch(self, declines: DeclineCounter) -> None:
         try:
-            revision, keys = (await self._store.range(DECLINES)).revision, []
-            start, end = window_start_key(now_ms()), kvstore.prefix_end(DECLINES)
+            revision = (await self._store.range(DECLINES)).revision
+            keys = []
+            start = window_start_key(now_ms())
+            end = kvstore.prefix_end(DECLINES)
             async for record in self._store.scan(start, end, revision=revision, keys_only=True, reverse=True):
                 keys.append(record.key)
                 if len(keys) == _PRELOADED_DECLINES_MAX:

@@ -42,7 +42,9 @@ class Inbox:
         marker, record = await self._store.get_many(
             (key, part_key("refund" if is_refund else "payment", order_id, number))
         )
-        kind, subject, is_stored = PAYMENT_JOB, job_subject(order_id, attempt), False
+        kind = PAYMENT_JOB
+        subject = job_subject(order_id, attempt)
+        is_stored = False
         for refund in await decode_intact(self._store, [record] if is_refund else [], decode_refund):
             kind, subject, state = REFUND_JOB, job_subject(order_id, number), refund.state
             may_be_reversed = state is RefundState.SUCCEEDED and event.news is not News.ANSWER

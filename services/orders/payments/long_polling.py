@@ -57,12 +57,15 @@ class PaymentResults:
         If the request has just written the payment, pass `write_revision` to skip the initial read. The result is then
         None unless the payment changes.
         """
-        latest, revision, state = None, write_revision, request.app[STATE]
+        latest = None
+        revision = write_revision
+        state = request.app[STATE]
         if not write_revision:
             result = await self._store.range(key)
             if not result.records:
                 return None
-            latest, revision = self._observe(result.records[0]), result.revision
+            latest = self._observe(result.records[0])
+            revision = result.revision
         is_full = len(self._watches) >= self._waiters_max or self._waiters_by_user[user_id] >= WAITERS_PER_USER_MAX
         if not wait_s or is_full or state.stopping or (latest is not None and is_ready(*latest)):
             return latest

@@ -41,8 +41,11 @@ async def ensure_polling_jobs(store: kvstore.Client, providers: Iterable[Provide
 
 async def read_changes(run: JobRun, provider: object, inbox: Inbox) -> None:
     """Process one page of events and schedule the next run. `provider` is None if this worker lacks it."""
-    name, arguments, now = run.job.subject, run.job.arguments, now_ms()
-    since_ms, started_ms = int(arguments["since_ms"]), int(arguments.get("began_ms", now))
+    name = run.job.subject
+    arguments = run.job.arguments
+    now = now_ms()
+    since_ms = int(arguments["since_ms"])
+    started_ms = int(arguments.get("began_ms", now))
     next_job = _job(name, POLL_INTERVAL_MS, since_ms=since_ms)  # after a failure, all pages are read again
     if isinstance(provider, Changes):
         try:

@@ -65,7 +65,8 @@ def has_no_grant(record: kvstore.Record) -> bool:
 async def to_grant(store: kvstore.Client, record: kvstore.Record) -> Conversion:
     """Create the grant for a refund. The refund keeps its legacy fields, because `record_debts` needs them."""
     old = msgspec.json.decode(record.value, type=_OldRefund)
-    is_ours, is_paid = old.origin is RefundOrigin.SHOP, old.state not in (RefundState.PENDING, RefundState.FAILED)
+    is_ours = old.origin is RefundOrigin.SHOP
+    is_paid = old.state not in (RefundState.PENDING, RefundState.FAILED)
     origin = GrantOrigin.CANCELLATION if any(line.is_cancelled for line in old.lines) else GrantOrigin.STAFF
     grant = Grant(
         old.order_id,
@@ -160,7 +161,8 @@ def _migrate_failed(draft: Draft, failed: _OldRefund, refunds: list[_OldRefund],
     may_be_covered = any(refund.number > failed.number and _may_cover_same_items(refund, failed) for refund in refunds)
     # The units of a lost shipment may have been replaced.
     is_lost = any(shipment.missing or shipment.reason for shipment in draft.shipments.values())
-    grant, totals = draft.grants[failed.number], refund_rules.grant_totals(draft)
+    grant = draft.grants[failed.number]
+    totals = refund_rules.grant_totals(draft)
     if is_attended or may_be_covered or is_lost or failed.amount > totals.ungranted:
         draft.flag_for_review(Attention.REFUND_UNCLEAR)
     else:
@@ -190,12 +192,15 @@ def _grant_unpaid(draft: Draft) -> None:
     Earlier versions skipped the refund if the customer had been repaid through the provider, or a dispute was open. If
     the order ended without a sale, the grant covers the whole remaining amount.
     """
-    order, totals = draft.order, refund_rules.grant_totals(draft)
-    purpose, amount = totals.all_remaining(is_cancelled=True), totals.ungranted
+    order = draft.order
+    totals = refund_rules.grant_totals(draft)
+    purpose = totals.all_remaining(is_cancelled=True)
+    amount = totals.ungranted
     is_paused = order.has_open_dispute
     if order.state in _SOLD_STATES:
         external_amount = refund_rules.unassigned_amount(order, list(draft.grants.values())) + order.disputes.open
-        purpose, is_paused = totals.unpaid(), False
+        purpose = totals.unpaid()
+        is_paused = False
         purpose = replace(purpose, lines=tuple(line for line in purpose.lines if not totals.manual_amounts[line.sku]))
         if external_amount + order.disputes.won:
             refund_rules.flag_if_underpaid(draft)  # `rebalance` clears the flag if nothing is under-refunded

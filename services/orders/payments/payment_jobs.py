@@ -290,7 +290,8 @@ class PaymentJobs:
     async def _record_authorisation(
         self, run: JobRun, full_order: FullOrder, payment: Payment, result: Result | ProviderRefused
     ) -> None:
-        order_id, attempt = payment.order_id, payment.attempt
+        order_id = payment.order_id
+        attempt = payment.attempt
 
         def apply_result(draft: Draft) -> None:
             _check_state(draft, payment)

@@ -62,9 +62,11 @@ async def ensure_reconciliation_jobs(store: kvstore.Client) -> None:
 
 async def reconcile_page(store: kvstore.Client, run: JobRun) -> None:
     """Enqueue polls for the next page of orders, and schedule the next run."""
-    arguments, now = run.job.arguments, now_ms()
+    arguments = run.job.arguments
+    now = now_ms()
     state = OrderState(arguments.get("state", run.job.subject))
-    started_ms, after = int(arguments.get("began_ms", now)), str(arguments.get("after", ""))
+    started_ms = int(arguments.get("began_ms", now))
+    after = str(arguments.get("after", ""))
     prefix = STATE_INDEX + state.encode() + b"/"
     page = await store.range(prefix + after.encode(), kvstore.prefix_end(prefix), limit=PAGE_SIZE, keys_only=True)
     suffixes = [record.key[len(prefix) :] for record in page.records]
@@ -85,9 +87,12 @@ async def reconcile_page(store: kvstore.Client, run: JobRun) -> None:
         if may_have_old_parcels(order, now)
     ]
     if page.more and len(recent_orders) == len(orders):  # newest first, so stop at the first order that is too old
-        after, due_ms = suffixes[-1].decode() + "\0", now + PAGE_DELAY_MS
+        after = suffixes[-1].decode() + "\0"
+        due_ms = now + PAGE_DELAY_MS
     elif state in _NEXT_STATE:
-        state, after, due_ms = _NEXT_STATE[state], "", now + PAGE_DELAY_MS
+        state = _NEXT_STATE[state]
+        after = ""
+        due_ms = now + PAGE_DELAY_MS
     else:
         state, after, due_ms = OrderState(run.job.subject), "", max(now + PAGE_DELAY_MS, started_ms + ROUND_INTERVAL_MS)
         started_ms = due_ms

@@ -79,8 +79,10 @@ class UnknownPayments:
         if run.job.subject != str(restore.orders_ms):  # a newer restore has its own job
             await run.finish()
             return
-        name, page_count = str(arguments.get("provider", "")), int(arguments.get("pages", 0))
-        is_incomplete, from_ms = bool(arguments.get("is_cut")), int(arguments["from_ms"])
+        name = str(arguments.get("provider", ""))
+        page_count = int(arguments.get("pages", 0))
+        is_incomplete = bool(arguments.get("is_cut"))
+        from_ms = int(arguments["from_ms"])
         writes: list[kvstore.Operation] = []
         remaining_providers = sorted(other for other in self._providers if other > name and self._should_scan(other))
         next_page: dict[str, Any] | None = {"provider": remaining_providers[0]} if remaining_providers else None
@@ -125,7 +127,8 @@ class UnknownPayments:
         records = await self._store.get_many([part_key("payment", *payment_id) for payment_id in payment_ids])
         writes: dict[tuple[int, int], kvstore.Operation] = {}
         for (order_id, attempt), entry, record in zip(payment_ids, entries, records, strict=True):
-            charge, key = entry.charge, b"%b%016d/%06d" % (UNKNOWN_PAYMENTS, order_id, attempt)
+            charge = entry.charge
+            key = b"%b%016d/%06d" % (UNKNOWN_PAYMENTS, order_id, attempt)
             amount = 0 if charge.is_voided else (charge.captured or charge.authorised)
             amount -= charge.refunded + charge.charged_back
             write: kvstore.Operation = kvstore.Delete(key)

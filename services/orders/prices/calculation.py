@@ -68,9 +68,11 @@ def calculate(
     groups: dict[int, list[LinePrice]] = {}
     subtotal = 0
     for item in items:  # rule 1
-        price, rate = item.price, item.rate
+        price = item.price
+        rate = item.rate
         if is_export:  # rule 5
-            price, rate = price - _tax(price, rate, is_gross) if is_gross else price, 0
+            price = price - _tax(price, rate, is_gross) if is_gross else price
+            rate = 0
         line = LinePrice(price, rate, price * item.quantity)
         subtotal += line.total
         lines.append(line)

@@ -38,7 +38,9 @@ class Tables:
         self.version = version
         self.is_invoicing = is_invoicing
         self.unchanged = kvstore.unchanged(VERSION_KEY, version)
-        self._prices, self._home, self._exports = config.prices, config.home or "", frozenset(config.export_countries)
+        self._prices = config.prices
+        self._home = config.home or ""
+        self._exports = frozenset(config.export_countries)
         self._tax: dict[tuple[str, str], list[tuple[int, int]]] = {}  # (start, rate) pairs, latest first
         for start_ms, row in sorted(
             ((_parse_ms(row.starts_at), row) for row in config.tax_rates), key=lambda pair: -pair[0]
@@ -52,7 +54,8 @@ class Tables:
         tax_countries = self._exports | {country for country, _ in self._tax}
         self._served = frozenset(self._shipping) or tax_countries
         self._served_without_shipping = tax_countries and tax_countries | self._served  # empty means all countries
-        served, without_shipping = tuple(sorted(self._served)), tuple(sorted(self._served_without_shipping))
+        served = tuple(sorted(self._served))
+        without_shipping = tuple(sorted(self._served_without_shipping))
         main_country = self._home if self._home in served or not served else served[0]
         rates = tuple(replace(row, countries=(main_country,)) for row in self.shipping_rates(main_country))
         self.countries = CountriesBody(config.home, served, config.prices, without_shipping, main_country, rates)
@@ -185,7 +188,8 @@ class Terms(Struct, frozen=True):
         """
         if not self.code:
             return self.tables.price(goods, country, NO_DISCOUNT, at_ms, method_id)
-        offer, currency = self.offer, goods[0][0].currency
+        offer = self.offer
+        currency = goods[0][0].currency
         if offer is None or not offer.is_published(at_ms):
             raise coupon_problem("coupon_unknown", "There is no such coupon: check the code")
         coupon = offer.coupon

@@ -29,7 +29,9 @@ class Surveyor:
 
     def __init__(self, tables: Tables, survey: Survey, can_pay: Callable[[int, str], bool] | None = None) -> None:
         self.survey = replace(survey, obstacles=[replace(obstacle) for obstacle in survey.obstacles])
-        self._tables, self._can_pay, self._at_ms = tables, can_pay, now_ms()
+        self._tables = tables
+        self._can_pay = can_pay
+        self._at_ms = now_ms()
         self._country = tables.countries.main_country
         self._cached_country_without_rate = cache(self._country_without_rate)
 
@@ -77,7 +79,8 @@ class Surveyor:
         return "too_heavy" if rows else "no_shipping_currency"
 
     def _count(self, item: Item, code: ObstacleCode, value: str = "", country: str = "") -> None:
-        obstacles, skus = self.survey.obstacles, (item.sku,) if code == "untaxed" else ()
+        obstacles = self.survey.obstacles
+        skus = (item.sku,) if code == "untaxed" else ()
         is_full = len(obstacles) >= _OBSTACLES_MAX
         for obstacle in obstacles:
             if obstacle.code == code and (obstacle.value == value or (is_full and not obstacle.value)):
@@ -96,10 +99,13 @@ class ShopSurvey:
     def __init__(
         self, store: kvstore.Client, pricing: Pricing, boundary_items: Callable[[], Awaitable[list[Item]]]
     ) -> None:
-        self._store, self._pricing, self._extreme_items = store, pricing, boundary_items
+        self._store = store
+        self._pricing = pricing
+        self._extreme_items = boundary_items
 
     async def read(self, can_pay: Callable[[int, str], bool]) -> Survey:
-        surveyor, start = Surveyor((await self._pricing.read()).tables, Survey(), can_pay), ITEMS
+        surveyor = Surveyor((await self._pricing.read()).tables, Survey(), can_pay)
+        start = ITEMS
         for _ in range(_SAMPLE_PAGES):
             page = await self._store.range(start, kvstore.prefix_end(ITEMS), limit=_PAGE_SIZE)
             await self._add(surveyor, [decode_item(record.value) for record in page.records])

@@ -120,7 +120,8 @@ async def _forget_orders(
     """
     has_open_orders = False
     decode_error: msgspec.DecodeError | None = None
-    index, after = user_orders_prefix(user_id), b""
+    index = user_orders_prefix(user_id)
+    after = b""
     while True:
         page = await store.range(index + after, kvstore.prefix_end(index), limit=_BATCH_SIZE, keys_only=True)
         ids = [int(record.key.rpartition(b"/")[2]) for record in page.records]

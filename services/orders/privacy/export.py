@@ -131,7 +131,9 @@ class ExportEndpoints:
                 raise parameter_problem("user_id", "not_combinable", "Specify user_id or guest_email, not both")
             prefix, page = ADDRESSES, await self._find_addresses(query.guest_email, query)
         exports: list[Raw] = []
-        size, cursor, guests = 0, page.next_cursor, set()
+        size = 0
+        cursor = page.next_cursor
+        guests = set()
         for record in page.data:
             snapshot = await self._orders.read(int(record.key.rpartition(b"/")[2]))
             if snapshot is None or (query.guest_email is not None and not is_guest(snapshot.order.user_id)):

@@ -83,10 +83,14 @@ class Rig:
         user_id: int = 1,
         patience_s: float = 60.0,
     ) -> None:
-        self.provider, self.reopen = provider, reopen
-        self.token, self.declined_token = token, declined_token
-        self.amount, self.currency = amount, currency
-        self.user_id, self.patience_s = user_id, patience_s
+        self.provider = provider
+        self.reopen = reopen
+        self.token = token
+        self.declined_token = declined_token
+        self.amount = amount
+        self.currency = currency
+        self.user_id = user_id
+        self.patience_s = patience_s
 
     async def pay(self, action: RequiresAction) -> None:
         """Complete the payment as a customer would, on the provider's page or by scanning the QR code."""
@@ -109,7 +113,8 @@ class _Payment:
     """A test payment for a new order. Builds the requests that a worker would send."""
 
     def __init__(self, rig: Rig, *, capture_later: bool = False) -> None:
-        self._rig, self.provider = rig, rig.provider
+        self._rig = rig
+        self.provider = rig.provider
         self.sent_ms = now_ms()
         method = self.provider.method
         self.request = Authorise(
@@ -224,7 +229,8 @@ def _check(check: Check) -> Check:
 
 @_check
 async def first_response_matches_the_flow(rig: Rig) -> str | None:
-    result, flow = await _Payment(rig).send(), rig.provider.method.flow
+    result = await _Payment(rig).send()
+    flow = rig.provider.method.flow
     field = {PaymentFlow.REDIRECT: "url", PaymentFlow.QR: "qr", PaymentFlow.TRANSFER: "instructions"}.get(flow)
     if field is not None:
         action = _expect_type(RequiresAction, result, f"an action for the flow {flow}")
@@ -285,7 +291,8 @@ async def request_is_found_after_a_lost_response(rig: Rig) -> str | None:
     """Look up requests by key and time alone, after making the provider forget its keys if the rig supports that."""
     if reason := _skip_reason(rig):
         return reason
-    lost_payment, paid_payment = _Payment(rig), _Payment(rig)
+    lost_payment = _Payment(rig)
+    paid_payment = _Payment(rig)
     await lost_payment.send()
     await paid_payment.pay()
     refunds = [paid_payment.refund(rig.amount // 4, number) for number in (1, 2)]
@@ -319,7 +326,8 @@ async def lost_response_raises_provider_unknown(rig: Rig) -> str | None:
         raise aiohttp.ClientConnectionError("response dropped by the contract test")
 
     await (payment := _Payment(rig)).pay()
-    refund, tracing = payment.refund(rig.amount // 4), aiohttp.TraceConfig()
+    refund = payment.refund(rig.amount // 4)
+    tracing = aiohttp.TraceConfig()
     tracing.on_request_end.append(drop_response)
     async with aiohttp.ClientSession(trace_configs=[tracing]) as session:
         adapter = rig.reopen(session)
@@ -345,7 +353,8 @@ async def late_refund_failure_is_reported(rig: Rig) -> str | None:
         _expect_type(Declined, await payment.find(refund.key, known_id), "`find` to report the failed refund")
     await payment.expect_charge(captured=rig.amount, refunded=0)
     if isinstance(rig.provider, Changes):  # with an event feed, closed orders are not polled
-        keys, after = set[str](), ""
+        keys = set[str]()
+        after = ""
         while True:
             page = await rig.provider.changes(payment.sent_ms - _CLOCK_SKEW_MS, after)
             keys |= {payment_key(event.key) for event in page.events}
@@ -370,7 +379,8 @@ async def declined_card_is_reported(rig: Rig) -> str | None:
 async def authorisation_can_be_captured_later(rig: Rig) -> str | None:
     if reason := _skip_reason(rig, Ability.CAPTURE_LATER):
         return reason
-    payment, part = _Payment(rig, capture_later=True), rig.amount // 2
+    payment = _Payment(rig, capture_later=True)
+    part = rig.amount // 2
     await payment.authorise()
     await payment.expect_charge(authorised=rig.amount, captured=0)
     _expect((result := await payment.find(payment.key(Operation.CAPTURE))) is None, "None before the capture", result)
@@ -436,7 +446,8 @@ async def payment_voided_in_advance_has_no_effect(rig: Rig) -> str | None:
 
 @_check
 async def refunds_cannot_exceed_the_captured_amount(rig: Rig) -> str | None:
-    payment, part = _Payment(rig), rig.amount // 4
+    payment = _Payment(rig)
+    part = rig.amount // 4
     if _skip_reason(rig):
         await payment.send()
         _expect_type(Pending, await rig.provider.refund(payment.refund(part)), "a pending manual refund")
@@ -487,7 +498,8 @@ async def each_charge_and_refund_is_listed_once(rig: Rig) -> str | None:
     await payment.pay()
     refund = payment.refund(rig.amount // 4)
     await payment.expect_success(rig.provider.refund, refund)
-    amounts, after = [], ""
+    amounts = []
+    after = ""
     while charges := await books.charges(after):
         amounts += [entry.charge.captured for entry in charges if entry.key == payment.request.key]
         after = charges[-1].charge.id

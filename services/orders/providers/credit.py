@@ -124,7 +124,9 @@ class StoreCredit:
         return result
 
     async def _send(self, request: CreditRequest, traceparent: str | None) -> CreditResult:
-        request_id, body, secrets = token_hex(16), encode(request), self._secrets()
+        request_id = token_hex(16)
+        body = encode(request)
+        secrets = self._secrets()
         headers = {"Content-Type": "application/json", **sign(secrets, request_id, body, time.time())}
         if traceparent:
             headers["traceparent"] = traceparent
@@ -155,7 +157,9 @@ def _to_result(key: str, response: CreditResult) -> Result | None:
 
     A charge's id is the key of its hold, and a refund's id is its own key.
     """
-    charge_id, operation, hold = payment_key(key), parts_of_key(key)[2], response.hold
+    charge_id = payment_key(key)
+    operation = parts_of_key(key)[2]
+    hold = response.hold
     if not response.is_done:
         is_declined = operation is Operation.AUTHORISE and response.refusal in _DECLINES
         return Declined(*_DECLINES[response.refusal], charge_id) if response.refusal and is_declined else None

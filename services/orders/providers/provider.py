@@ -119,7 +119,8 @@ class Method(Struct, frozen=True, kw_only=True):
         """Return the range of accepted amounts in a currency, which is empty if the currency is unsupported."""
         if self.currencies and currency not in self.currencies:
             return range(0)
-        minimums, maximums = self.least, self.most
+        minimums = self.least
+        maximums = self.most
         return range(
             minimums.get(currency) or minimums.get("", 1), (maximums.get(currency) or maximums.get("", AMOUNT_MAX)) + 1
         )

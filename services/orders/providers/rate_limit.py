@@ -23,7 +23,8 @@ class RateLimiter:
     """Limits one worker's calls to one provider. `share` returns the worker's fraction of the queue, from 0 to 1."""
 
     def __init__(self, calls_per_s: float, share: Callable[[], float]) -> None:
-        self._calls_per_s, self._share = calls_per_s, share
+        self._calls_per_s = calls_per_s
+        self._share = share
         self._lock = asyncio.Lock()  # first come, first served
         self._waiter_count = 0
         self._next_call_at = float("-inf")

@@ -332,7 +332,8 @@ class _ApiError(ProviderUnknown):
     def __init__(self, status: int, error: _Error, headers: Mapping[str, str]) -> None:
         message = re.sub(r"\S+@\S+", "(email)", (error.message or error.type)[:1000])  # redacted for logging
         super().__init__("provider_failed", f"Stripe responded with {status}: {message[:300]}")
-        self.status, self.error = status, error
+        self.status = status
+        self.error = error
         self.is_replayed = headers.get("Idempotent-Replayed") == "true"
 
 
@@ -406,7 +407,9 @@ class StripeProvider:
     ) -> None:
         stripe.enable_telemetry = False  # the SDK only offers this as a global setting
         self.method = method
-        self._api_key, self._secrets, self._url = api_key, webhook_secrets, url
+        self._api_key = api_key
+        self._secrets = webhook_secrets
+        self._url = url
         self._transport = _Transport(session, timeout_s)
         self._client: tuple[str, stripe.StripeClient] | None = None
         self._sessions = _SessionIndex(lambda parameters: self._api.v1.checkout.sessions.list_async(parameters))
@@ -557,7 +560,8 @@ class StripeProvider:
 
     async def changes(self, since_ms: int, after: str = "") -> ChangesPage:
         kinds = [kind for kind, news in EVENTS.items() if news is News.CHANGE]
-        list_method, since = self._api.v1.events.list_async, {"gte": since_ms // 1000}
+        list_method = self._api.v1.events.list_async
+        since = {"gte": since_ms // 1000}
         page = await _fetch_page(list_method, _Page[_Event], after, types=kinds, created=since)
         return ChangesPage(
             tuple([converted for event in page.data for converted in await self._convert_event(event)]), page.after
@@ -681,11 +685,9 @@ class _SessionIndex:
 
     async def find(self, lookup: Lookup) -> str | None:
         """Return the id of the payment's session, or None if there is none. Raises `ProviderUnknown`."""
-        key, since_s, scan_on_entry = (
-            payment_key(lookup.key),
-            max(0, lookup.sent_ms // 1000 - _CLOCK_SKEW_S),
-            self._last_started_scan,
-        )
+        key = payment_key(lookup.key)
+        since_s = max(0, lookup.sent_ms // 1000 - _CLOCK_SKEW_S)
+        scan_on_entry = self._last_started_scan
         async with self._lock:
             is_covered = self._last_finished_scan > 0 and self._from_s <= since_s <= self._until_s + 2 * _CLOCK_SKEW_S
             if key in self._ids or (is_covered and self._last_finished_scan > scan_on_entry):
@@ -698,7 +700,8 @@ class _SessionIndex:
                 ids |= {session.key: session.id for session in page}
                 until_s = max([until_s, *(session.created - _LIST_LAG_S for session in page)])
             if not is_covered:
-                self._ids, self._from_s = {}, since_s
+                self._ids = {}
+                self._from_s = since_s
             self._ids |= ids
             self._until_s, self._last_finished_scan = until_s, self._last_started_scan
             return self._ids.get(key)

@@ -50,7 +50,9 @@ def is_nearly_full(free_bytes: float, total_bytes: float) -> bool:
 
 async def read_backup(store: kvstore.Client) -> tuple[BackupBody, set[Alarm]]:
     """Return the backup status and the active alarms. Raises `KvError`."""
-    record, stats, node = await store.get(BACKUP_KEY), (await store.report()).statistics, await store.status()
+    record = await store.get(BACKUP_KEY)
+    stats = (await store.report()).statistics
+    node = await store.status()
     (stored,) = await decode_intact(store, [record] if record else [], decode_backup) or [StoredBackup()]
     is_late = record is not None and stats.get("backup_follower_age_seconds", math.inf) > _BACKUP_AGE_MAX_S
     is_full = is_nearly_full(stats.get("disk_free_bytes", 0), stats.get("disk_total_bytes", 0))

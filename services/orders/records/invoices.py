@@ -176,7 +176,8 @@ def _reissue_documents(
 def _movement_documents(old: Books, new: Books) -> Iterator[Cause]:
     for attempt, payment in new.payments.items():
         previous = old.payments.get(attempt)
-        account, invoiced = (payment.provider, payment.charge), previous.captured if previous else 0
+        account = (payment.provider, payment.charge)
+        invoiced = previous.captured if previous else 0
         # Tax on a partial payment is an estimate, since goods may still be cancelled. Once the order is fully paid, one
         # invoice replaces the partial ones.
         if invoiced and payment.captured == new.order.captured and _is_paid(new.order) and not _is_paid(old.order):
@@ -193,7 +194,8 @@ def _movement_documents(old: Books, new: Books) -> Iterator[Cause]:
             yield _grant_document(DocumentKind.CORRECTION, new.grants[number], new)
         for number in sorted(after - before):
             yield _grant_document(DocumentKind.CREDIT_NOTE, new.grants[number], new)
-        old_totals, new_totals = _adjustments(old), _adjustments(new)
+        old_totals = _adjustments(old)
+        new_totals = _adjustments(new)
         for account in new_totals | old_totals:
             if change := new_totals[account] - old_totals[account]:
                 kind = DocumentKind.ADJUSTMENT_IN if change > 0 else DocumentKind.ADJUSTMENT_OUT

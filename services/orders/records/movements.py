@@ -68,7 +68,8 @@ def record_movement(before: Order, after: Order, refunded_twice: int, revision: 
         lost = (after.state in _LOST_SALE_STATES) - (before.state in _LOST_SALE_STATES)
         paid = 0 if after.state in _LOST_SALE_STATES else (after.state in _PAID_STATES) - (before.state in _PAID_STATES)
     if after.paid_ms != before.paid_ms and (first := first_movement(after)):
-        amount, paid = amount - first.amount, paid - first.paid
+        amount = amount - first.amount
+        paid = paid - first.paid
     if not (amount or paid or lost):
         return []
     key = b"%b/%d/%d" % (movements_from(after.updated_ms), after.id, revision)

@@ -98,7 +98,8 @@ def email_entries(emails: list[DueEmail]) -> list[RawEvent]:
 
 def parse_notifications(record: kvstore.Record) -> Notifications | None:
     """Return the notifications in a log record, or None if it is damaged."""
-    entries, notifications = EVENT_LOG.raw_events(record), Notifications([], [])
+    entries = EVENT_LOG.raw_events(record)
+    notifications = Notifications([], [])
     try:
         for type_, _, data in entries or ():
             if type_ == _SHOP_NOTICES:
@@ -146,7 +147,8 @@ def _expand(stored: RawEvent) -> Iterator[RawEvent]:
         yield stored
         return
     order_id, user_id, total, currency, quantities = data.get("paying") or data["of"]
-    subject, ids = events.order(order_id), {"order_id": order_id, "user_id": user_id}
+    subject = events.order(order_id)
+    ids = {"order_id": order_id, "user_id": user_id}
     if "metadata" in data:
         ids["metadata"] = data["metadata"]
     lines = [{"sku": sku, "quantity": quantity} for sku, quantity in quantities.items()]

@@ -44,6 +44,7 @@ def reservation_counts(order: Order | None) -> dict[bytes, int]:
 
 def reservation_writes(before: Order | None, after: Order, limits: Mapping[bytes, int]) -> list[kvstore.Operation]:
     """Return the counter updates for a new or changed order. The store rejects them if they exceed `limits`."""
-    old, new = reservation_counts(before), reservation_counts(after)
+    old = reservation_counts(before)
+    new = reservation_counts(after)
     deltas = {key: new.get(key, 0) - old.get(key, 0) for key in old | new}
     return [kvstore.Add(key, delta, max=limits.get(key)) for key, delta in deltas.items() if delta]

@@ -99,9 +99,11 @@ def build_overview(
 
 
 def _build_balance(snapshot: FullOrder) -> Balance:
-    order, grants = snapshot.order, list(snapshot.grants.values())
+    order = snapshot.order
+    grants = list(snapshot.grants.values())
     granted = sum(grant.amount for grant in grants if grant.is_valid)
-    pending, owed = order.refunds_pending, order.outstanding
+    pending = order.refunds_pending
+    owed = order.outstanding
     unassigned = refund_rules.unassigned_amount(order, grants)
     return Balance(order.captured, granted, granted - pending - owed, pending, owed, unassigned)
 

@@ -340,7 +340,8 @@ class Draft:
 
     def put(self, part: P, **changes: Any) -> P:
         """Add or update a part, and record an event if its state is new."""
-        parts, noun = parts_of(self, type(part)), part.machine.noun
+        parts = parts_of(self, type(part))
+        noun = part.machine.noun
         before = parts.get(part.number)
         if self._shop_key is not None:
             changes |= self._seal_fields(asdict(part) | changes, self._shop_key)
@@ -554,9 +555,11 @@ class Draft:
 
     def hold_stock_as(self, held: StockHeld) -> None:
         """Move the unshipped units to another stock level. `NONE` returns them to the stock on hand."""
-        source, target = _HELD_POSITIONS.get(self.order.stock, _ON_HAND), _HELD_POSITIONS.get(held, _ON_HAND)
+        source = _HELD_POSITIONS.get(self.order.stock, _ON_HAND)
+        target = _HELD_POSITIONS.get(held, _ON_HAND)
         for line in self.order.lines:
-            changes, quantity = self._stock[line.sku], line.held
+            changes = self._stock[line.sku]
+            quantity = line.held
             changes[source] -= quantity
             changes[target] += quantity
         self.set(stock=held)
@@ -596,7 +599,8 @@ class Draft:
             raise Problem("contended", "This order's refunds have not been migrated yet: try again in a minute")
         if self.order.forget_by_ms and not self.must_keep_contact_details:
             self.forget_contact()
-        order, before = self._next_record(), self.before.order
+        order = self._next_record()
+        before = self.before.order
         stock = {sku: changes for sku, changes in sorted(self._stock.items()) if any(changes)}
         for line in order.lines:
             if not line.is_counted:
@@ -628,7 +632,8 @@ class Draft:
 
     def _next_record(self) -> Order:
         reservation = self.order.reservation if self.order.is_unpaid and not self.order.shipments else None
-        order, before = replace(self.order, updated_ms=self.now_ms, reservation=reservation), self.before.order
+        order = replace(self.order, updated_ms=self.now_ms, reservation=reservation)
+        before = self.before.order
         refunds_changed = (order.refunded, order.outstanding) != (before.refunded, before.outstanding)
         refunds_changed |= order.disputes is not before.disputes
         if self._actor or refunds_changed or order.needs_attention != before.needs_attention:
@@ -743,7 +748,8 @@ def new_order_writes(
     """
     if payment is not None:
         order = replace(order, with_payment=True, payments=1, live_payment=1, events=INITIAL_PAYMENT_SEQ)
-    stored, in_flight = encode(order), units_in_flight(order)
+    stored = encode(order)
+    in_flight = units_in_flight(order)
     # With a payment, the provider has to act next, so nobody is notified yet.
     snapshot = FullOrder(order, 0, {}, {}, {}, {}, bool(ship_to)) if payment is None else None
     notices = new_shop_notices(None, snapshot) if snapshot else list(order.attention_codes)
@@ -789,7 +795,8 @@ def settle(draft: Draft) -> None:
 
     Rules that move money or goods call this last.
     """
-    order, payment = draft.order, draft.live_payment
+    order = draft.order
+    payment = draft.live_payment
     is_captured = payment is not None and payment.state in CAPTURED_STATES
     if order.state is OrderState.PENDING_PAYMENT and (payment is None or is_captured):
         # The expiry job does nothing during a payment, so schedule it again. A captured payment on an unpaid order is

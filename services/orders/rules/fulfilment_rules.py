@@ -142,7 +142,8 @@ def require_new_label(draft: Draft) -> None:
 def send_replacement(draft: Draft, items: tuple[LineItem, ...], carrier: str, tracking: str) -> Shipment:
     """Ship free replacements for delivered units from the stock on hand. The order's lines and money do not change.
     Raises `Problem`: `order_state`, `order_held`, `no_delivery_address`, `not_in_order`, `invalid_body`."""
-    order, now_ms = draft.order, draft.now_ms
+    order = draft.order
+    now_ms = draft.now_ms
     if order.state not in (OrderState.CONFIRMED, OrderState.COMPLETED):
         raise Problem("order_state", f"An order that is {order.state} is not eligible for replacements")
     _check_dispatch(draft)
@@ -150,7 +151,8 @@ def send_replacement(draft: Draft, items: tuple[LineItem, ...], carrier: str, tr
     goods = resolve_lines(draft, items, lambda line: replaceable[line.sku], "were delivered and not refunded")
     for line, quantity in goods:
         draft.take_replacement_stock(line.sku, quantity)
-    number, state = order.shipments + 1, SHIPMENT.next(None, ShipmentEvent.SHIP)
+    number = order.shipments + 1
+    state = SHIPMENT.next(None, ShipmentEvent.SHIP)
     draft.set(shipments=number)
     return draft.put(Shipment(order.id, number, state, (), carrier, tracking, now_ms, now_ms, replacements=items))
 
@@ -301,7 +303,8 @@ def _match_lines(draft: Draft, goods: tuple[LineItem, ...]) -> list[tuple[OrderL
 
 def _reopen(draft: Draft, lost: tuple[LineItem, ...]) -> None:
     """Reopen lost units for shipping, without holding stock for them."""
-    totals, withdrawn = grant_totals(draft), draft.order.withdrawn_units
+    totals = grant_totals(draft)
+    withdrawn = draft.order.withdrawn_units
     changed_lines = []
     for line, quantity in _match_lines(draft, lost):
         if quantity > line.returnable:
@@ -310,7 +313,9 @@ def _reopen(draft: Draft, lost: tuple[LineItem, ...]) -> None:
             draft.hold(HoldReason.WITHDRAWN)  # otherwise the packing list asks for a replacement
         if totals.manual_amounts[line.sku] and totals.remaining(line):
             draft.hold(HoldReason.LOST_AFTER_REFUND)
-        shipped, unheld, missed = line.shipped - quantity, line.unheld + quantity, line.missed + quantity
+        shipped = line.shipped - quantity
+        unheld = line.unheld + quantity
+        missed = line.missed + quantity
         changed_lines.append(replace(line, shipped=shipped, unheld=unheld, missed=missed))
     draft.set_lines(changed_lines)
     if lost:  # a label for the rest of the order does not include these units

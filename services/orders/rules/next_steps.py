@@ -33,7 +33,8 @@ class OrderWithParts(Protocol):
 
 
 def pending_steps(snapshot: OrderWithParts) -> Iterator[Turn]:
-    order, payment = snapshot.order, snapshot.payments.get(snapshot.order.payments)
+    order = snapshot.order
+    payment = snapshot.payments.get(snapshot.order.payments)
     if payment is not None and payment.state in AWAITING_PROVIDER:
         yield Turn(Step.PROCESS_PAYMENT, payment.attempt)
     elif order.waits_for_stock:

@@ -149,7 +149,8 @@ def new_payment(
         raise Problem("payment_needs_account", f"{method.title} requires an account: sign in, or choose another method")
     if method.flow is PaymentFlow.ON_DELIVERY and not order.is_proved:
         raise Problem("email_not_verified", f"{method.title} requires your account's verified email as the contact")
-    amount, amounts = order.owed, method.amounts(order.currency)
+    amount = order.owed
+    amounts = method.amounts(order.currency)
     if amount not in amounts:
         raise _amount_problem(order, method, amounts)
     attempt = order.payments + 1
@@ -196,7 +197,8 @@ def _amount_problem(order: Order, method: Method, amounts: range) -> Problem:
 
 def _abandon_pending_payments(draft: Draft, method: Method, token: str) -> None:
     """Abandon the payments in progress so that the customer can try another card. Reject a double submit."""
-    live, queued = draft.live_payment, draft.queued_payment
+    live = draft.live_payment
+    queued = draft.queued_payment
     for payment in (live, queued):
         if payment is None or (payment.provider, payment.token) != (method.name, token):
             continue
@@ -216,7 +218,8 @@ def capture(draft: Draft, attempt: int) -> Payment:
 
     Raises `Problem`: `order_state`, `not_found`.
     """
-    order, payment = draft.order, draft.find(Payment, attempt)
+    order = draft.order
+    payment = draft.find(Payment, attempt)
     state = PAYMENT.next(payment.state, PaymentEvent.CAPTURE)
     if order.state is not OrderState.CONFIRMED:
         raise Problem("order_state", f"Cannot capture a payment for an order that is {order.state}")
@@ -398,7 +401,8 @@ def wait_for_customer(draft: Draft, attempt: int, polled_ms: int = 0) -> None:
     Only one poll is scheduled at a time, even if webhooks trigger extra ones. `polled_ms` is the due time of the job
     that just polled. A payment that is still wanted is not polled while its order waits for stock.
     """
-    order, payment = draft.order, draft.find(Payment, attempt)
+    order = draft.order
+    payment = draft.find(Payment, attempt)
     if order.waits_for_stock and not payment.is_unwanted:
         return
     if payment.is_unwanted or draft.now_ms >= order.expires_ms:

@@ -104,7 +104,8 @@ def set_disputes(draft: Draft, taken: int, lost: int) -> list[str]:
 
 def _compare_refunds(draft: Draft, attempt: int, minimum: int, maximum: int) -> None:
     """Record external refunds, which total between `minimum` and `maximum` minor units according to the charge."""
-    origin, reason = RefundOrigin.PROVIDER, HoldReason.REFUNDED_AT_PROVIDER
+    origin = RefundOrigin.PROVIDER
+    reason = HoldReason.REFUNDED_AT_PROVIDER
     recorded = [
         refund
         for refund in draft.refunds.values()

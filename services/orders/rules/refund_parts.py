@@ -65,7 +65,9 @@ class GrantTotals:
         self._order = order
         self._grants = [grant for grant in grants if grant.is_valid and grant.origin is not GrantOrigin.PROVIDER]
         self._amounts: Counter[str] = Counter()
-        self._units, self.manual_amounts, self.manual_units = Counter[str](), Counter[str](), Counter[str]()
+        self._units = Counter[str]()
+        self.manual_amounts = Counter[str]()
+        self.manual_units = Counter[str]()
         for grant in self._grants:
             for line in grant.lines:
                 self._amounts[line.sku] += line.amount
@@ -165,7 +167,8 @@ class GrantTotals:
         A withdrawal excludes the surcharge for a faster method (Directive 2011/83/EU, Art. 13(2)), unless staff have
         already refunded that much.
         """
-        order, withdrawn = self._order, self._order.withdrawn_units
+        order = self._order
+        withdrawn = self._order.withdrawn_units
         is_withdrawal = all(max(line.cancelled, withdrawn[line.sku]) >= line.quantity for line in order.lines)
         manual_shipping = sum(
             Purpose.from_grant(grant).shipping for grant in self._grants if grant.origin is GrantOrigin.STAFF

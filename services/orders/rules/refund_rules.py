@@ -78,7 +78,9 @@ def refund(
     Raises `Problem`: `order_state`, `not_in_order`, `invalid_body`, `amount_too_large`, `too_many_refunds`,
     `refund_outstanding`, and those of `pay_out`.
     """
-    order, totals, purpose = draft.order, grant_totals(draft), NO_PURPOSE
+    order = draft.order
+    totals = grant_totals(draft)
+    purpose = NO_PURPOSE
     if order.outstanding and not in_addition:
         owed = format_amount(order.outstanding, order.currency)
         raise Problem("refund_outstanding", f"A refund of {owed} is outstanding: pay it first, or set in_addition")
@@ -109,7 +111,8 @@ def pay_new_grant(draft: Draft, number: int, *, to_credit: bool) -> Grant:
 
 
 def _build_purpose(draft: Draft, lines: Sequence[RefundLine], shipping: int) -> Purpose:
-    order, totals = draft.order, grant_totals(draft)
+    order = draft.order
+    totals = grant_totals(draft)
 
     def check(pointer: str, amount: int, remaining: int, label: str) -> None:
         if not 0 < amount <= remaining:
@@ -118,7 +121,8 @@ def _build_purpose(draft: Draft, lines: Sequence[RefundLine], shipping: int) -> 
 
     priced_lines: dict[str, RefundLine] = {}
     for position, item in enumerate(lines):
-        line, path = draft.line(item.sku), f"/lines/{position}"
+        line = draft.line(item.sku)
+        path = f"/lines/{position}"
         if line is None:
             detail = f"The order does not contain {item.sku}"
             raise field_problem(f"{path}/sku", "unknown_product", detail, problem="not_in_order")
@@ -143,7 +147,8 @@ def _build_purpose(draft: Draft, lines: Sequence[RefundLine], shipping: int) -> 
 
 def check_grant(draft: Draft, amount: int) -> None:
     """Check that staff may grant `amount`. Raises `Problem`: `order_state`, `amount_too_large`, `too_many_refunds`."""
-    order, remaining = draft.order, grant_totals(draft).ungranted
+    order = draft.order
+    remaining = grant_totals(draft).ungranted
     if order.grants >= GRANTS_MAX or sum(len(grant.lines) for grant in draft.grants.values()) > _GRANTED_LINES_MAX:
         raise Problem(
             "too_many_refunds", f"An order is limited to {GRANTS_MAX} refunds and {_GRANTED_LINES_MAX} refund lines"
@@ -174,7 +179,9 @@ def resolve_refund_amount(draft: Draft, due: Purpose, chosen: int | None, *, nee
 
 def deduct(draft: Draft, due: Purpose, granted: int = 0) -> None:
     """Record that staff chose to refund only `granted` out of `due`. Call this before adding the grant."""
-    order, paid, totals = draft.order, due.up_to(granted), grant_totals(draft)
+    order = draft.order
+    paid = due.up_to(granted)
+    totals = grant_totals(draft)
     withheld = Counter({line.sku: line.amount for line in due.lines})
     # If `due` covers a line's whole remaining balance, also deduct what manual grants have used of its price.
     withheld |= Counter(
@@ -212,7 +219,9 @@ def add_grant(
 
     The caller must validate the amount first and call `rebalance` afterwards.
     """
-    order, purpose, now_ms = draft.order, purpose.up_to(amount), draft.now_ms
+    order = draft.order
+    purpose = purpose.up_to(amount)
+    now_ms = draft.now_ms
     provisional = _provisional_grants(draft) if origin is GrantOrigin.PROVIDER else ()
     shipping, by_rate = grant_totals(draft).split(amount, purpose, provisional)
     draft.set(grants=order.grants + 1)
@@ -339,7 +348,8 @@ def pay_out(draft: Draft, number: int, via: Payout, note: str = "") -> Refund:
 
     Raises `Problem`: `not_found`, `order_state`, `too_many_refunds`, `customer_erased`, `payment_method_unavailable`.
     """
-    grant, order = _find_outstanding(draft, number), draft.order
+    grant = _find_outstanding(draft, number)
+    order = draft.order
     if order.refunds >= REFUNDS_MAX:
         raise Problem("too_many_refunds", f"An order may have at most {REFUNDS_MAX} payouts: withdraw the grant")
     if grant.outstanding > order.refundable:
@@ -380,8 +390,11 @@ def add_refund(
     to_credit: bool = False,
 ) -> Refund:
     """Add a refund to the live payment, the only one that can hold captured money. `event` sets the initial state."""
-    order, now_ms = draft.order, draft.now_ms
-    number, attempt, state = order.refunds + 1, order.live_payment, REFUND.next(None, event)
+    order = draft.order
+    now_ms = draft.now_ms
+    number = order.refunds + 1
+    attempt = order.live_payment
+    state = REFUND.next(None, event)
     draft.set(refunds=number)
     adjust_refunded(draft, attempt, amount)
     key = request_key(order.id, attempt, Operation.REFUND, number)

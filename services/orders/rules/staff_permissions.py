@@ -46,7 +46,8 @@ def is_financial_decision(before: FullOrder, draft: Draft) -> bool:
 
     The refund for a cancellation before handover does not count, because any customer may cancel at that point.
     """
-    old, new = before.order, draft.order
+    old = before.order
+    new = draft.order
     is_cancelled = new.state is OrderState.CANCELLING and old.state is not OrderState.CANCELLING
     is_refund_changed = before.grants != draft.grants or before.refunds != draft.refunds
     return (

@@ -47,7 +47,8 @@ def declare(draft: Draft, name: str, items: tuple[LineItem, ...], *, needs_staff
     A redundant full withdrawal returns the earlier one. Raises `Problem`: `not_in_order`, `invalid_body`,
     `too_many_withdrawals`.
     """
-    source, quantities = WithdrawalSource.CUSTOMER, _quantities(draft, items)
+    source = WithdrawalSource.CUSTOMER
+    quantities = _quantities(draft, items)
     previous = [withdrawal for withdrawal in draft.order.withdrawals if withdrawal.source is source]
     if not items and (earlier := next((old for old in reversed(previous) if not old.quantities), None)):
         is_settled = earlier.state is WithdrawalState.APPLIED and not withdrawable(draft)

@@ -387,7 +387,8 @@ class OrderIndex:
     ) -> list[tuple[Position, Collection[int]]]:
         """Return the next orders to index in small groups, each with the position that follows it."""
         if position.next_order:
-            start, end = position.next_order.encode(), kvstore.prefix_end(_ORDERS)
+            start = position.next_order.encode()
+            end = kvstore.prefix_end(_ORDERS)
             page = await self._store.range(start, end, limit=_ORDERS_PER_STEP, keys_only=True)
             ids = [int(record.key[len(_ORDERS) :]) for record in page.records]
             steps: list[tuple[Position, Collection[int]]] = [
@@ -489,10 +490,13 @@ def _split(lowest_id: int, entries: Mapping[int, _Entry]) -> dict[int, Block]:
     sizes = [len(entries[order_id][1].encode()) + _ENTRY_BYTES for order_id in ids]
     groups: dict[int, list[int]] = {lowest_id: ids}
     if sum(sizes) > 2 * BLOCK_BYTES:
-        groups[lowest_id], block_bytes = [], 0
+        groups[lowest_id] = []
+        block_bytes = 0
         for order_id, size in zip(ids, sizes, strict=True):
             if block_bytes >= BLOCK_BYTES:
-                lowest_id, groups[order_id], block_bytes = order_id, [], 0
+                lowest_id = order_id
+                groups[order_id] = []
+                block_bytes = 0
             groups[lowest_id].append(order_id)
             block_bytes += size
     return {

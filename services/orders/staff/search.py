@@ -180,7 +180,8 @@ class _Criteria(Struct, frozen=True):
     def ids(self) -> range:
         """Return the page's id range, which may be a few seconds too wide. Raises `Problem` `invalid_parameter`."""
         start_key, end_key = position_range(self.from_ms, self.to_ms)
-        start, stop = order_id_at(end_key[:-1]) if end_key else 0, (order_id_at(start_key) if start_key else ID_MAX) + 1
+        start = order_id_at(end_key[:-1]) if end_key else 0
+        stop = (order_id_at(start_key) if start_key else ID_MAX) + 1
         if position := key_after_cursor(self.query.starting_after)[:-1]:
             if not position.isdigit():
                 raise parameter_problem("starting_after", "invalid_cursor", "Use a next_cursor from this list")
@@ -227,7 +228,8 @@ class OrderSearch:
 
     async def with_contacts(self, query: StaffQuery, staff: StaffRequest) -> OrderListBody:
         """Return a page of orders with their contacts. Raises `Problem`: `invalid_parameter`, `invalid_token`."""
-        criteria, index = _parse_criteria(query), await self._index.snapshot()
+        criteria = _parse_criteria(query)
+        index = await self._index.snapshot()
         candidates = await self._candidates(criteria, index)
         page = await self._build_page(criteria, index, candidates)
         contacts = await read_contacts(self._store, [order.id for order in page.data])
@@ -306,12 +308,16 @@ class OrderSearch:
         return await self._merge_indexes(state_index_prefixes(states), criteria, criteria.scan_limit("state"))
 
     async def _from_index(self, criteria: _Criteria, index: Snapshot) -> _Candidates:
-        query, id_range, scan_limit = criteria.query, criteria.ids(), criteria.scan_limit("waits_for")
+        query = criteria.query
+        id_range = criteria.ids()
+        scan_limit = criteria.scan_limit("waits_for")
 
         async def find(text: str | None) -> list[int]:
             return await index.find(text, query.waits_for, id_range, scan_limit + 1, oldest_first=query.oldest_first)
 
-        ids, direct_ids, fallbacks = await find(query.q), await self._direct_matches(query), []
+        ids = await find(query.q)
+        direct_ids = await self._direct_matches(query)
+        fallbacks = []
         # Fall back only if no order at all matches, so that a cursor or filter cannot change what the query means.
         is_narrowed = query.waits_for is not None or id_range != range(ID_MAX + 1)
         if query.q is not None and not ids and not direct_ids and not (is_narrowed and await index.has_match(query.q)):

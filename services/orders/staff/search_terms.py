@@ -94,7 +94,8 @@ def _postal_code_words(code: str) -> str:
 
 def index_line(order: Order, ship_to: ShipTo | None, tracking: Iterable[str]) -> str:
     """Build an order's index line. Without `ship_to`, all personal data is omitted, including tracking numbers."""
-    start, end = f";{order.number.replace('-', '').lower()}#", "|"
+    start = f";{order.number.replace('-', '').lower()}#"
+    end = "|"
     if ship_to is not None:
         addresses = [address for address in (ship_to, ship_to.bill_to) if address is not None]
         names = dict.fromkeys(filter(None, [*(address.name for address in addresses), ship_to.buyer_name]))
@@ -215,7 +216,8 @@ class Terms:
                     break
             else:
                 if self._matches(lines[start:end]):
-                    index, counted_to = index + lines.count(b"\n", counted_to, start), start
+                    index = index + lines.count(b"\n", counted_to, start)
+                    counted_to = start
                     yield index
 
     def _matches(self, line: bytes) -> bool:

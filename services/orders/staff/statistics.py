@@ -93,7 +93,9 @@ async def read_statistics(store: kvstore.Client, query: StatisticsQuery) -> Stat
                 sums_at(order.created_ms).placed += 1
                 if movement := first_movement(order):
                     sums_at(movement.at_ms).add(movement)
-    start, end, remaining = movements_from(starts.start), movements_from(starts.stop), MOVEMENTS_MAX
+    start = movements_from(starts.start)
+    end = movements_from(starts.stop)
+    remaining = MOVEMENTS_MAX
     while start < end:
         page = await store.range(start, end, limit=min(remaining, _PAGE_SIZE), revision=revision, reverse=True)
         for movement in await decode_intact(store, page.records, decode_movement):

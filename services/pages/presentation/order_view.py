@@ -134,7 +134,9 @@ def order_path(visit: Visit, suffix: str = "") -> str:
 
 async def read_order(visit: Visit, *, with_details: bool = False) -> OrderView:
     """Fetch the order in the request URL. `with_details` applies only to staff. Raises `Refusal`."""
-    get, path, after = visit.orders.get, order_path(visit), visit.parameter("starting_after")
+    get = visit.orders.get
+    path = order_path(visit)
+    after = visit.parameter("starting_after")
     page = await get(f"{path}/page", OrderPageBody, limit=_EVENTS_PER_PAGE, starting_after=after)
     visit.shown_event = page.last_event
     fields = msgspec.structs.asdict(page)

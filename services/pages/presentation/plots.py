@@ -52,7 +52,8 @@ def curve(
 
 def bars(values: Sequence[int]) -> Plot:
     """Return a bar chart. `values` must not be empty."""
-    top, slot_width = round_up(max(values)), WIDTH / len(values)
+    top = round_up(max(values))
+    slot_width = WIDTH / len(values)
     width = slot_width * _BAR_WIDTH_FRACTION
     area = "".join(
         f"M{(index + 0.5) * slot_width - width / 2:.0f} {HEIGHT}V{_to_y(value, top):g}h{width:.0f}V{HEIGHT}Z"

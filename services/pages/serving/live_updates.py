@@ -55,7 +55,8 @@ class Streams:
 
         Raises `Refusal` if the stream cannot be opened.
         """
-        request, visit.is_stream = visit.request, True
+        request = visit.request
+        visit.is_stream = True
         visitor = visit.user.user_id if visit.user is not None else client_bucket(request)
         if self._open_counts.total() >= self._streams_max or self._open_counts[visitor] >= STREAMS_PER_VISITOR_MAX:
             raise Refusal("too_many_streams", 429)

@@ -111,7 +111,8 @@ class PageCache:
             visit = Visit.for_shared_page(request, self._site, self._backends, query, language)
             view = await show(visit)
             assert isinstance(view, View), "a shared page must return a View; raise `Moved` to redirect"
-            html, url = view.shared_html(visit), str(visit.request.rel_url)
+            html = view.shared_html(visit)
+            url = str(visit.request.rel_url)
             region = Region.CANONICAL if url == view.canonical else Region.OTHER
             size_bytes = html.size_bytes + 4 * len(url)  # the key takes up to four bytes per character
             return Entry(html, size_bytes, None if visit.unavailable else region)

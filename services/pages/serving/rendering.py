@@ -96,7 +96,8 @@ class SharedHtml:
     """
 
     def __init__(self, chunks: list[bytes], calls: list[list[str]], visit: Visit) -> None:
-        self._chunks, self._calls = chunks, calls
+        self._chunks = chunks
+        self._calls = calls
         self._segments = [deflate_segment(chunk) for chunk in chunks]
         self._anonymous_fragments = self._render_fragments(visit)
         self._anonymous_gzipped = self._build_body(self._anonymous_fragments, is_gzip=True)
@@ -139,7 +140,8 @@ class View:
         notice = ""
         if not visit.is_stream:
             notice, visit.memory.notice = visit.memory.notice, ""
-        name, values = self._template, {**self._values, "visit": visit, "reader": visit.reader, "notice": notice}
+        name = self._template
+        values = {**self._values, "visit": visit, "reader": visit.reader, "notice": notice}
         values["style_path"] = _build_stylesheet(visit.site.overlay, visit.shop.colour).path
         templates = _templates(visit.reader.language, visit.site.overlay)
         page = templates.render(name, lambda jinja: jinja.get_template(name).render(values))
@@ -147,7 +149,8 @@ class View:
 
     def fragment(self, visit: Visit, reader: Reader) -> Markup:
         """Render a fragment in someone else's locale, such as a packing slip in the customer's language."""
-        name, values = self._template, {**self._values, "visit": visit, "reader": reader}
+        name = self._template
+        values = {**self._values, "visit": visit, "reader": reader}
         templates = _templates(reader.language, visit.site.overlay)
         return Markup(templates.render(name, lambda jinja: jinja.get_template(name).render(values)))  # noqa: S704
 
@@ -265,7 +268,8 @@ async def serve_stylesheet(overlay: Overlay, known_shop: ShopCache, request: web
 
 async def serve_static(overlay: Overlay, request: web.Request) -> web.StreamResponse:
     """Serve a static file from the overlay. Its URL is not versioned, so it is cached only briefly."""
-    name, task = request.match_info["name"], asyncio.current_task()
+    name = request.match_info["name"]
+    task = asyncio.current_task()
     assert task is not None
     try:
         fd = open_inside(overlay.static[name], f"static/{name}")

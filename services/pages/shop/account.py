@@ -83,7 +83,8 @@ async def show_settings(visit: Visit) -> View:
     reply, sessions = await asyncio.gather(
         visit.users.send("GET", _ACCOUNT_PATH), visit.users.get("/v1/sessions", SessionList)
     )
-    account, etag = reply.decoded(AccountBody), reply.headers["ETag"]
+    account = reply.decoded(AccountBody)
+    etag = reply.headers["ETag"]
     return View("shop/account_settings.html", account=account, etag=etag, sessions=sessions.data)
 
 

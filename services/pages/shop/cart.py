@@ -148,7 +148,8 @@ async def add(visit: Visit) -> str:
     so that a visitor can go back and choose again.
     """
     is_buy_now = visit.text("then") == "checkout"
-    sku, quantity = visit.text("sku"), visit.number("quantity")
+    sku = visit.text("sku")
+    quantity = visit.number("quantity")
     sku_path(sku)  # validates the SKU
     if quantity < 1:
         raise invalid_field("quantity", "invalid_value")
@@ -167,7 +168,8 @@ async def add(visit: Visit) -> str:
 
 async def reorder(visit: Visit) -> str:
     """Copy an order's items into the cart. For a product that is already there, the larger quantity wins."""
-    order, cart = await visit.orders.get(order_path(visit), OrderBody), await read_user_cart(visit)
+    order = await visit.orders.get(order_path(visit), OrderBody)
+    cart = await read_user_cart(visit)
     current = _quantities_by_sku(cart) if visit.user is not None else visit.memory.guest_cart
     merged = {line.sku: max(current.get(line.sku, 0), line.quantity) for line in order.lines}
     cart = await _set_lines(visit, cart, merged, skip_refused=True)
@@ -178,7 +180,8 @@ async def reorder(visit: Visit) -> str:
 
 async def update(visit: Visit) -> str | None:
     """Save the whole cart form regardless of which button was pressed, so that no input is lost."""
-    cart, is_checkout = await read_user_cart(visit), visit.text("then") == "checkout"
+    cart = await read_user_cart(visit)
+    is_checkout = visit.text("then") == "checkout"
     current = _quantities_by_sku(cart) if cart is not None else dict(visit.memory.guest_cart)
     changed_skus = {line.sku for line in cart.lines if line.problem is LineProblem.PRODUCT_CHANGED} if cart else set()
     requested = {
@@ -236,7 +239,8 @@ async def _newest_cart(visit: Visit, terms: dict[str, str]) -> CartBody | None:
 
 
 async def _quote_guest_cart(visit: Visit, **terms: str) -> QuoteBody | None:
-    lines, units = _as_lines(visit.memory.guest_cart), sum(visit.memory.guest_cart.values())
+    lines = _as_lines(visit.memory.guest_cart)
+    units = sum(visit.memory.guest_cart.values())
     if visit.user is None and units < visit.memory.cart_units:  # the browser dropped some of the cart cookies
         visit.flash(_ITEMS_UNAVAILABLE)
         visit.memory.cart_units = units

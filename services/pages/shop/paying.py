@@ -52,7 +52,9 @@ async def payment_options(
     """
     if not amount:
         return []
-    translate, options, disabled = visit.reader.text, list[PaymentOption](), list[PaymentOption]()
+    translate = visit.reader.text
+    options = list[PaymentOption]()
+    disabled = list[PaymentOption]()
     path = f"/v1/payment-methods?amount={amount}&currency={currency}"
     methods = await visit.get_shared(path, list[PaymentMethodBody], force_cache=True)
     if store_credit is None:
@@ -163,7 +165,8 @@ async def _wait_for_result(
     With `is_returning`, the customer is back from the bank, so also wait for `requires_action` to change.
     A successful payment is recorded in the cookie.
     """
-    path, query = f"/v1/orders/{order_id}/payments/{attempt}", {"wait": wait_s}
+    path = f"/v1/orders/{order_id}/payments/{attempt}"
+    query = {"wait": wait_s}
     release_slot(visit.request)  # a slow provider must not keep other customers waiting
     with suppress(Refusal):  # the payment continues regardless, and the order page shows its state
         reply = await visit.orders.send("GET", path, parameters=query)

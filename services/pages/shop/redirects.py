@@ -31,7 +31,8 @@ async def redirect_to_category(visit: Visit) -> NoReturn:
     `/product-category/women/shirts-women/`. Hyphens are ignored, because "A&B" becomes `ab` in WooCommerce and `a-b` in
     Shopify.
     """
-    slug, segments = _slug(visit).lower(), set(visit.request.path.lower().split("/"))
+    slug = _slug(visit).lower()
+    segments = set(visit.request.path.lower().split("/"))
 
     def matches_slug(path: tuple[str, ...]) -> bool:
         parents = guess_slugs(path[-2]) if path[1:] else ()

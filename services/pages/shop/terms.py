@@ -20,9 +20,11 @@ from services.pages.visitor.visit import Visit
 async def _show_text(name: str, visit: Visit) -> View:
     body = await visit.orders.find(f"/v1/shop/texts/{name}/{visit.reader.language}", TextBody)
     if name in LEGAL_TEXTS:
-        path, heading = f"/{name}", visit.reader.text(LEGAL_TEXTS[name][0])
+        path = f"/{name}"
+        heading = visit.reader.text(LEGAL_TEXTS[name][0])
     elif body is not None:
-        path, heading = f"/pages/{name}", body.title
+        path = f"/pages/{name}"
+        heading = body.title
     else:
         raise Refusal("not_found", 404)
     html = _sanitise(body.text) if body and body.is_html else None

@@ -58,7 +58,8 @@ async def show_audit(visit: Visit) -> View:
     except Refusal as refusal:
         if refusal.code != "invalid_parameter":
             raise
-        visit.refusal, results = refusal, []
+        visit.refusal = refusal
+        results = []
     pages = {str(service.name): page for service, page in zip(selected, results, strict=False) if page is not None}
     services = [(name, visit.reader.text(label)) for name, label in SERVICES.items()]
     return View("staff/audit.html", page=merge_pages(pages, _ENTRIES_PER_PAGE), services=services)

@@ -67,7 +67,9 @@ async def confirm_prices(visit: Visit) -> None:
     """Confirm the prior prices of one product, or of as many as possible within `_CONFIRM_BUDGET_S`."""
     body = {"revision": visit.number("revision"), "product_id": visit.number("product", 0) or None}
     clock = asyncio.get_running_loop().time
-    deadline, batch, count = clock() + _CONFIRM_BUDGET_S, ConfirmedPrices(0, 0), 0
+    deadline = clock() + _CONFIRM_BUDGET_S
+    batch = ConfirmedPrices(0, 0)
+    count = 0
     while batch.next_after is not None and clock() < deadline:
         batch = (await visit.orders.send("POST", _PRIOR_PRICES_PATH, body | {"after": batch.next_after})).decoded(
             ConfirmedPrices

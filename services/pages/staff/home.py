@@ -20,13 +20,15 @@ _BANNER_PATH: Final = "/v1/shop/banner"
 async def show_home(visit: Visit) -> View:
     reply = await visit.orders.send("GET", _HOME_PATH)
     categories = [(str(category.id), " › ".join(category.path)) for category in await read_categories(visit)]
-    body, etag = reply.decoded(home.HomeBody), reply.headers["ETag"]
+    body = reply.decoded(home.HomeBody)
+    etag = reply.headers["ETag"]
     return View("staff/home.html", home=body, etag=etag, categories=categories, limits=home)
 
 
 async def save(visit: Visit) -> None:
     """Save the home page. If the `product` field contains a search query, feature its top result."""
-    products, categories = _parse_ids(visit, "products"), _parse_ids(visit, "categories")
+    products = _parse_ids(visit, "products")
+    categories = _parse_ids(visit, "categories")
     if query := visit.text("product")[:SEARCH_CHARS_MAX]:
         results = await visit.orders.get("/v1/products", ProductList, q=query, is_active="true", limit=1)
         if not results.data:

@@ -64,7 +64,8 @@ async def save_settings(visit: Visit) -> None:
 
 async def export(visit: Visit) -> web.Response:
     """Export the documents in a date range as CSV. Dates are in the invoicing time zone."""
-    first, last = _parse_date(visit, "issued_from"), _parse_date(visit, "issued_to")
+    first = _parse_date(visit, "issued_from")
+    last = _parse_date(visit, "issued_to")
     settings, _ = await _read_settings(visit)
     zone = shop_zone(settings.time_zone if settings else "UTC")
     start, end = (datetime.combine(day, time.min, zone).astimezone(UTC) for day in (first, last + timedelta(days=1)))

@@ -66,8 +66,10 @@ async def _find_account_id(visit: Visit, query: str) -> int | None:
 
 
 async def show_orders(visit: Visit) -> View:
-    query, waits_for = visit.parameter("q"), visit.parameter("waits_for")
-    first_day, last_day = date_parameter(visit, "from"), date_parameter(visit, "to")
+    query = visit.parameter("q")
+    waits_for = visit.parameter("waits_for")
+    first_day = date_parameter(visit, "from")
+    last_day = date_parameter(visit, "to")
     filters = {
         "state": visit.parameter("state"),
         "user_id": visit.parameter("user_id"),

@@ -31,13 +31,15 @@ async def show_tables(visit: Visit) -> View:
     tax_countries = {country for row in tables.tax_rates for country in row.countries}
     shipping_countries = {country for row in tables.shipping_rates for country in row.countries}
     without_rate = sorted(shipping_countries - tax_countries - set(tables.export_countries)) if tax_countries else []
-    currency, etag = await default_currency(visit), reply.headers["ETag"]
+    currency = await default_currency(visit)
+    etag = reply.headers["ETag"]
     return View("staff/prices.html", tables=tables, without_rate=without_rate, currency=currency, etag=etag)
 
 
 async def _update_tables(visit: Visit, change: Callable[[Json], None]) -> None:
     """Apply `change` to the tables, unless they were modified after the form was rendered. Raises `Refusal`."""
-    reply, etag = await visit.orders.send("GET", TABLES_PATH), visit.header_value("etag")
+    reply = await visit.orders.send("GET", TABLES_PATH)
+    etag = visit.header_value("etag")
     if reply.headers["ETag"] != etag:
         raise Refusal("precondition_failed", 412)
     tables = reply.decoded(Json)
@@ -56,7 +58,8 @@ async def save_settings(visit: Visit) -> None:
 
 async def set_row(table: str, parse_row: Callable[[Visit], Json] | None, visit: Visit) -> str:
     """Replace or append the row at the form's index. If `parse_row` is None, delete the row."""
-    index, rows = visit.number("row"), [] if parse_row is None else [parse_row(visit)]
+    index = visit.number("row")
+    rows = [] if parse_row is None else [parse_row(visit)]
 
     def change(tables: Json) -> None:
         if not 0 <= index <= len(tables[table]):

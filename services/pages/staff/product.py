@@ -209,9 +209,12 @@ async def _adjust_stock(visit: Visit, row: Row, stock_key: str) -> None:
     reason = visit.text("reason") or visit.reader.text(N_("Manual adjustment"))
     body: dict[str, object]
     if row.on_shelf is None:
-        field, path, body = "delta", f"{sku_path(row.variant.sku)}/stock", {"delta": row.delta}
+        field = "delta"
+        path = f"{sku_path(row.variant.sku)}/stock"
+        body = {"delta": row.delta}
     else:
-        field, path = "on_shelf", "/v1/stock/counts"
+        field = "on_shelf"
+        path = "/v1/stock/counts"
         body = {"counts": [{"sku": row.variant.sku, "on_shelf": row.on_shelf}]}
     headers = {"Idempotency-Key": f"{stock_key}-stock{row.key}"}
     try:

@@ -96,7 +96,8 @@ class ProductForm:
     """The submitted form, applied to the stored product. Raises `Refusal` if a field is invalid."""
 
     def __init__(self, visit: Visit, product: ProductBody) -> None:
-        self._visit, self._product = visit, product
+        self._visit = visit
+        self._product = product
         self._currency = visit.text("currency")
         self._button, _, self._target = visit.text("then").partition(":")
         self._images = self._read_images()
@@ -106,7 +107,8 @@ class ProductForm:
             raise invalid_field("delta", "stock_of_variants")
 
     def body(self) -> dict[str, Any]:
-        visit, tags = self._visit, self._product.tags
+        visit = self._visit
+        tags = self._product.tags
         if visit.text("tags") != ", ".join(tags):  # reparse only if edited, because an imported tag may contain a comma
             tags = _distinct(re.split("[,，]", visit.text("tags")))
         variants = [msgspec.structs.asdict(row.variant) for row in self.rows]
@@ -158,11 +160,13 @@ class ProductForm:
             moved = images.pop(index)
             if self._button != "remove-image":
                 images.insert(max(index - 1, 0) if self._button == "earlier" else index + 1, moved)
-        form, text = self._visit.form, self._visit.text
+        form = self._visit.form
+        text = self._visit.text
         return {image.hash: text(f"alt-{image.hash}") if f"alt-{image.hash}" in form else image.alt for image in images}
 
     def _read_rows(self) -> list[Row]:
-        visit, product = self._visit, self._product
+        visit = self._visit
+        product = self._product
         rows = []
         for variant in product.variants:
             key = variant_key(product, variant)
@@ -188,7 +192,8 @@ class ProductForm:
         return rows
 
     def _read_row(self, key: str) -> Row:
-        visit, former_price_field = self._visit, f"former_price{key}"
+        visit = self._visit
+        former_price_field = f"former_price{key}"
         raw_quantity = visit.text(f"net_quantity{key}")
         if (net_quantity := raw_quantity and visit.reader.parse_net_quantity(raw_quantity)) is None:
             raise invalid_field(f"net_quantity{key}", "invalid_net_quantity")
@@ -215,7 +220,8 @@ class ProductForm:
 
     def _read_options(self) -> dict[int, str]:
         """Return the option names by form index, and generate variants for new values."""
-        visit, stored_count = self._visit, len(self._product.options)
+        visit = self._visit
+        stored_count = len(self._product.options)
         names = {option: visit.text(f"option-{option}") for option in range(stored_count + BLANK_OPTION_COUNT)}
         for row in self.rows:
             row.variant = msgspec.structs.replace(row.variant, options=row.variant.options + ("",) * BLANK_OPTION_COUNT)
@@ -257,7 +263,8 @@ class ProductForm:
             self.rows.sort(key=lambda row: ranks.setdefault(row.variant.options[0], len(ranks)))
 
     def _generate_skus(self) -> None:
-        product, first = self._product, self.rows[0]
+        product = self._product
+        first = self.rows[0]
         stem = self._visit.text("sku") or product.handle or "-".join(self._visit.text("name").lower().split())
         if not product.id and first.variant.options:
             first.variant = msgspec.structs.replace(first.variant, sku="")

@@ -20,7 +20,8 @@ _REFRESH_INTERVAL_S: Final = 3
 
 
 async def show_restore(visit: Visit) -> View | web.Response:
-    get, orders = visit.orders.get, None
+    get = visit.orders.get
+    orders = None
     restore = await get("/v1/restore", RestoreBody)
     if restore.orders_checked is not None and visit.refusal is None:
         response = View("staff/restore_progress.html", restore=restore).response(visit)

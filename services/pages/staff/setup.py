@@ -143,7 +143,8 @@ async def add_page(visit: Visit) -> str:
 
 
 async def show_text(visit: Visit) -> View:
-    body, etag = TextBody("", "", visit.parameter("title")), _MISSING_ETAG
+    body = TextBody("", "", visit.parameter("title"))
+    etag = _MISSING_ETAG
     try:
         reply = await visit.orders.send("GET", _text_path(visit))
     except Refusal as refusal:
@@ -156,7 +157,8 @@ async def show_text(visit: Visit) -> View:
 
 
 async def save_text(visit: Visit) -> str:
-    etag, text = visit.header_value("etag"), visit.text("text")
+    etag = visit.header_value("etag")
+    text = visit.text("text")
     headers = {"If-None-Match": "*"} if etag == _MISSING_ETAG else {"If-Match": etag}
     method, body = ("PUT", {"text": text, "title": visit.text("title") or None}) if text else ("DELETE", None)
     await visit.orders.send(method, _text_path(visit), body, headers=headers)

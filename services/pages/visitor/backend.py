@@ -122,7 +122,8 @@ class Backend:
 
     async def check_readiness(self) -> Problem | None:
         """Return the reason the service is not ready, or None. Its readiness probe already tolerates elections."""
-        url, timeout = f"{self.url}/readyz?exclude=writes", aiohttp.ClientTimeout(total=OUTAGE_GRACE_S)
+        url = f"{self.url}/readyz?exclude=writes"
+        timeout = aiohttp.ClientTimeout(total=OUTAGE_GRACE_S)
         try:
             # Overriding the middlewares keeps probes out of the traces.
             async with self.session.head(url, timeout=timeout, raise_for_status=True, middlewares=[retry_repeatable]):
@@ -193,7 +194,8 @@ class Service:
         """
         all_headers = {**self._headers(path), **(headers or {})}
         if body is not None and not isinstance(body, bytes):
-            body, all_headers["Content-Type"] = msgspec.json.encode(body), "application/json"
+            body = msgspec.json.encode(body)
+            all_headers["Content-Type"] = "application/json"
         query = {name: value for name, value in (parameters or {}).items() if value is not None and value != ""}
         is_repeatable = is_repeatable or method == "GET" or "Idempotency-Key" in all_headers
         session = self._backend.session if is_repeatable else self._backend.at_most_once_session
@@ -230,7 +232,8 @@ class Service:
 
     async def _stream(self, path: str, query: dict[str, str], headers: dict[str, str]) -> AsyncGenerator[bytes, None]:
         """Yield an empty chunk once the service accepts the request, and then the body as it arrives."""
-        url, headers = self._backend.url + path, {**self._headers(path), **headers}
+        url = self._backend.url + path
+        headers = {**self._headers(path), **headers}
         try:
             async with self._backend.session.get(
                 url, params=query, headers=headers, timeout=_STREAM_TIMEOUT, allow_redirects=False

@@ -40,7 +40,8 @@ class FormDeduplicator:
 
     async def submit_once(self, visit: Visit, respond: Callable[[], Awaitable[web.Response]]) -> web.Response:
         """Call `respond`, or replay its redirect if an identical submission has just succeeded."""
-        key, loop = _submission_key(visit), asyncio.get_running_loop()
+        key = _submission_key(visit)
+        loop = asyncio.get_running_loop()
         original = self._forms.get(key)
         if original is not None:
             release_slot(visit.request)  # the original may be waiting for the payment provider
@@ -82,5 +83,6 @@ class FormDeduplicator:
 
 def _submission_key(visit: Visit) -> bytes:
     """Hash the form together with the CSRF token, so that different visitors never share a key."""
-    path, token = visit.request.raw_path.encode(errors="replace"), visit.text("form_token") or visit.memory.form_token
+    path = visit.request.raw_path.encode(errors="replace")
+    token = visit.text("form_token") or visit.memory.form_token
     return hashlib.sha256(msgspec.msgpack.encode([path, token, visit.form, visit.uploads])).digest()

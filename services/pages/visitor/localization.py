@@ -112,7 +112,9 @@ class Reader:
         match = re.fullmatch(r"([0-9]+)(?:([.,])([0-9]+))?", unicodedata.normalize("NFKC", text[:_AMOUNT_CHARS_MAX]))
         if match is None or len(text) > _AMOUNT_CHARS_MAX:
             return None
-        whole, separator, fraction = match[1], match[2], match[3] or ""
+        whole = match[1]
+        separator = match[2]
+        fraction = match[3] or ""
         if len(fraction) > digits or (len(fraction) == 3 and separator != numbers.get_decimal_symbol(self._locale)):
             return None
         return int(whole + fraction.ljust(digits, "0"))
@@ -263,7 +265,8 @@ def _locales_by_tag(languages: frozenset[str]) -> dict[str, Locale]:
 
     Client-supplied tags are never passed to Babel, which is slow to reject unknown ones and caches them.
     """
-    supported, locales = languages.union(_FORMAT_LANGUAGES.split()), {}
+    supported = languages.union(_FORMAT_LANGUAGES.split())
+    locales = {}
     for name in (name for name in localedata.locale_identifiers() if name.partition("_")[0] in supported):
         with suppress(UnknownLocaleError):
             for spelling in (name, re.sub("_[A-Z][a-z]{3}", "", name)):  # browsers omit the script of zh_Hans_CN
@@ -280,7 +283,8 @@ def _format_money(amount: int, currency: str, locale: Locale) -> str:
 
 @lru_cache(4096)  # most events of an order happen in the same minute
 def _format_datetime(moment: datetime, locale: Locale) -> str:
-    day, time = dates.format_date(moment, locale=locale), dates.format_time(moment.time(), "short", locale=locale)
+    day = dates.format_date(moment, locale=locale)
+    time = dates.format_time(moment.time(), "short", locale=locale)
     return f"{day} {time}"
 
 

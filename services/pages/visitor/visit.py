@@ -144,7 +144,8 @@ class Visit:
         headers = {"User-Agent": user_agent(request), str(REQUEST_ID_HEADER): request[CONTEXT].request_id}
         if address := client_address(request):
             headers[FORWARDED_FOR] = storefront_forwarded_for(address)
-        self._users_headers, self._orders_headers = headers, dict(headers)
+        self._users_headers = headers
+        self._orders_headers = dict(headers)
         self.users = Service(backends.users, lambda _: self._users_headers)
         self.orders = Service(backends.orders, self._headers_for_orders)
         self.services = (self.orders, self.users)
@@ -159,12 +160,15 @@ class Visit:
         Its service calls carry no token, but still forward the client's IP address.
         """
         notes = request[CONTEXT]
-        caller_id, visit = notes.caller_id, cls(request, site, backends, Memory("", "", language=language))
+        caller_id = notes.caller_id
+        visit = cls(request, site, backends, Memory("", "", language=language))
         notes.caller_id = caller_id
         # Use only what is in the cache key. An attacker could also put a fragment in the request line.
         url = URL.build(path=request.rel_url.raw_path, encoded=True).with_query(query)
         visit.request = request.clone(method="GET", rel_url=url, headers={}, scheme="https", host="", remote="")
-        visit.has_cookie, visit.is_anonymous, visit.is_shared = False, True, True
+        visit.has_cookie = False
+        visit.is_anonymous = True
+        visit.is_shared = True
         return visit
 
     async def get_shared(self, path: str, body_type: type[T], *, force_cache: bool = False) -> T:
@@ -473,7 +477,8 @@ class Visit:
 
     def confirmed_address(self, prefix: str = "") -> dict[str, str]:
         """Like `address`, but raise `Refusal` if the house number is missing and the visitor has not confirmed that."""
-        address, is_confirmed = self.address(prefix), self.text(f"{prefix}no_house_number")
+        address = self.address(prefix)
+        is_confirmed = self.text(f"{prefix}no_house_number")
         if not is_confirmed and lacks_house_number(address["country"], address["line1"], address["line2"]):
             raise invalid_field(f"{prefix}line1", "no_house_number")
         return address

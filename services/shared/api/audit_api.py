@@ -236,7 +236,8 @@ def _parse_entry(name: bytes, value: bytes) -> AuditEntry | None:
 
 
 def _bounds(index: bytes, query: AuditQuery) -> tuple[bytes, bytes]:
-    since_ms, until_ms = parse_time_parameter("since", query.since), parse_time_parameter("until", query.until)
+    since_ms = parse_time_parameter("since", query.since)
+    until_ms = parse_time_parameter("until", query.until)
     start = index + (b"0" if until_ms is None else time_boundary(until_ms))
     end = kvstore.prefix_end(index) if since_ms is None else index + time_boundary(since_ms)
     after = key_after_cursor(query.starting_after)

@@ -129,7 +129,8 @@ class Endpoint(Struct, frozen=True, kw_only=True):
     body: type[RequestBody] | None = None
 
     def __post_init__(self) -> None:
-        path, is_public = self.path, self.access is Access.ANYONE
+        path = self.path
+        is_public = self.access is Access.ANYONE
         unknown = [code for code in self.problems if code not in PROBLEMS]
         assert not unknown, f"{self.method} {path} declares unknown problem codes: {unknown}"
         assert self.reads_token or is_public, f"{path} requires authentication, so it must set `reads_token`"
@@ -375,7 +376,8 @@ class Api:
 
     def _build_handler(self, bound: BoundEndpoint) -> _RequestHandler:
         """Build the aiohttp handler, precomputing everything that does not depend on the request."""
-        endpoint, handler = bound.endpoint, bound.handler
+        endpoint = bound.endpoint
+        handler = bound.handler
         path_readers = [
             (name, _path_reader(name, param_type, creates=endpoint.creates))
             for name, param_type in endpoint.parameters.items()
@@ -383,10 +385,13 @@ class Api:
         body_reader = BodyReader(endpoint.body) if endpoint.body is not None else None
         uploads = UploadReader(endpoint.upload) if endpoint.upload is not None else None
         parse_input = _input_parser(endpoint, body_reader, uploads)
-        allowance, requires_if_match = self._allowance, endpoint.condition is Condition.REQUIRED
-        is_write, has_condition = endpoint.method != "GET", endpoint.condition is not Condition.NONE
+        allowance = self._allowance
+        requires_if_match = endpoint.condition is Condition.REQUIRED
+        is_write = endpoint.method != "GET"
+        has_condition = endpoint.condition is not Condition.NONE
         uses_quota = allowance is not None and endpoint.method not in ("GET", "DELETE")
-        target, admission = _audit_target(endpoint.path), self._admission
+        target = _audit_target(endpoint.path)
+        admission = self._admission
         stage = admission.stage_of(endpoint) if admission is not None else Stage.PAGE
         is_limited = stage.is_rate_limited and not endpoint.signed
 
@@ -518,7 +523,8 @@ class Api:
                 raise Problem("outcome_unknown", "Retry the request with the same Idempotency-Key") from None
 
     async def _verify_token(self, request: web.Request, endpoint: Endpoint) -> Caller:
-        header, token = request.headers.get(AUTHORIZATION), bearer_token(request)
+        header = request.headers.get(AUTHORIZATION)
+        token = bearer_token(request)
         try:
             if token.startswith(API_KEY_PREFIX) and self._verify_key is not None:
                 return await self._verify_key(token)

@@ -46,7 +46,8 @@ def _parameters(source: Endpoint, target: Endpoint, kind: Any, *, is_list: bool)
     rest = path.removeprefix(source.path)
     if rest == path:
         return {}
-    inherited, required = _inherited_parameters(source), list(target.parameters)
+    inherited = _inherited_parameters(source)
+    required = list(target.parameters)
     if source.method == "PUT" and inherited and all(name in inherited for name in required):
         return inherited
     missing = [name for name in required if name not in inherited]

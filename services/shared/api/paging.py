@@ -65,7 +65,8 @@ async def read_page(
 
     For reversed lists, `lowest` supplies extra records, sorted by key, that are listed after the stored ones.
     """
-    start, end = prefix, kvstore.prefix_end(prefix)
+    start = prefix
+    end = kvstore.prefix_end(prefix)
     if not reverse:
         start += key_after_cursor(query.starting_after)
     elif query.starting_after is not None:

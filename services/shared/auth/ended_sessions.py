@@ -105,7 +105,8 @@ class EndedSessions:
             age_ms = 0 if is_full_reload else int((started_at_s - self._loaded_at_s) * 1000)
             since_ms = 0 if is_full_reload else now_ms() - _CLOCK_SKEW_MS - age_ms
             prefix = ended_prefix(self.service)
-            start, end = b"%b%016d" % (prefix, since_ms), kvstore.prefix_end(prefix)
+            start = b"%b%016d" % (prefix, since_ms)
+            end = kvstore.prefix_end(prefix)
             async for record in self._store.scan(start, end, keys_only=True):
                 name = record.key.rpartition(b"/")[2].decode()
                 if name.startswith(_ALL_SESSIONS):

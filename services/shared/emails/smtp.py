@@ -68,7 +68,8 @@ class SmtpMailer:
         pairs = (pair.partition("=") for pair in re.split(r"&(?=\w+=)", parts.query))
         options = {name: unquote(value) for name, _, value in pairs}
         self.name, address = parseaddr(options.pop("from", ""))
-        sender, tls_option = _encode_address(address), options.pop("tls", None)
+        sender = _encode_address(address)
+        tls_option = options.pop("tls", None)
         if sender is None or not self.name or not self.name.isprintable():
             raise _bad_url("`from` must contain the shop's name and address. Encode # in the name as %23")
         if parts.scheme not in _DEFAULT_PORTS or not parts.hostname or parts.path.strip("/") or parts.fragment:
@@ -77,7 +78,8 @@ class SmtpMailer:
             raise _bad_url("the only options are `from` and, for smtp://, `tls=off`")
         if tls_option and parts.username:
             raise _bad_url("with `tls=off`, the password would be sent in plaintext")
-        self._sender, self._host = sender, parts.hostname
+        self._sender = sender
+        self._host = parts.hostname
         self.route = f"{sender} through {parts.scheme}://{self._host}:{self._port}"
         self._user = unquote(parts.username) if parts.username else None
         self._password = unquote(parts.password or "") if parts.username else None

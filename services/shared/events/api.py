@@ -107,7 +107,8 @@ class EventEndpoints:
         Requires a subscription token or an admin's token. Events are listed oldest first. A filtered page may be short
         or even empty, so check `has_more`.
         """
-        reader, after = await self._authenticate(call), query.starting_after or ""
+        reader = await self._authenticate(call)
+        after = query.starting_after or ""
         batch = await self._log.resume(self._store, after, query.limit, self._requested_types(query))
         events = [event for event in batch.events if event.matches_types(reader.types)]
         return json_response(encode(EventPage(events, batch.has_more, batch.last.id if batch.last else after or None)))
@@ -119,7 +120,8 @@ class EventEndpoints:
         Requires a subscription token or an admin's token. The response is a stream of server-sent events, each with an
         `Event` as its data. To resume a stream, send its last id as `Last-Event-ID`.
         """
-        reader, types = await self._authenticate(call), self._requested_types(query)
+        reader = await self._authenticate(call)
+        types = self._requested_types(query)
         after = call.request.headers.get("Last-Event-ID", "").strip() or query.starting_after or ""
         try:
             if after:

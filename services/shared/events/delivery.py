@@ -180,7 +180,8 @@ class Delivery:
 
     async def _start_rounds(self) -> None:
         """Enqueue a job for each subscriber with undelivered events, then wait for a change."""
-        subscription_prefix, progress_start = subscriptions_prefix(self._service), progress_prefix(self._service)
+        subscription_prefix = subscriptions_prefix(self._service)
+        progress_start = progress_prefix(self._service)
         jobs_prefix = self._queue.jobs_prefix
         result = await self._store.txn(
             success=[*map(prefix_range, (subscription_prefix, progress_start, jobs_prefix)), self.events.newest]
@@ -194,9 +195,11 @@ class Delivery:
         records = {record.key: record for read in result.ranges[1:3] for record in read.records}
         if self._subscriber_names or result.ranges[2].records:
             self._has_work.set()
-        last, now = self.events.last_event(result.ranges[3]), self.clock_ms()
+        last = self.events.last_event(result.ranges[3])
+        now = self.clock_ms()
         # Dropped jobs do not trigger the watch, so poll as well while there are subscribers.
-        wait_s, watch_log = POLL_EVERY_S if self._subscriber_names else None, False
+        wait_s = POLL_EVERY_S if self._subscriber_names else None
+        watch_log = False
         for name in self._subscriber_names:
             key = SubscriberKeys(self._service, name).progress
             progress = _parse_progress(records.get(key))

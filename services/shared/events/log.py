@@ -118,8 +118,12 @@ class EventLog:
             expanded = [event for compact in stored for event in self._expand(compact)]
         except _DECODE_ERRORS:
             log.error("unreadable record in the event log", key=record.key.decode())
-            at_ms, expanded, trace = 0, [(UNREADABLE_TYPE, "events", {})], ""
-        position, source, time = _position(record).decode(), f"/{self.service}", timestamp(at_ms)
+            at_ms = 0
+            expanded = [(UNREADABLE_TYPE, "events", {})]
+            trace = ""
+        position = _position(record).decode()
+        source = f"/{self.service}"
+        time = timestamp(at_ms)
         return [
             Event(
                 "1.0", f"{position}-{n:03d}-{at_ms:x}", source, type_, subject, time, f"{position}-{n:03d}", data, trace

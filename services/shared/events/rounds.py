@@ -223,7 +223,8 @@ class SubscriptionRound:
         for subject, queue in due_queues.items():
             self._reschedule_held(subject, queue, is_down=is_down)
 
-        now, retry_ms = self._clock_ms(), min(self._retry_times, default=0)
+        now = self._clock_ms()
+        retry_ms = min(self._retry_times, default=0)
         has_backlog = batch.has_more or 0 < retry_ms <= now
         progress = replace(
             self._progress,

@@ -163,7 +163,8 @@ class Subscriptions:
         )
         if result is None or not result.records:
             return None
-        sub, digest = decode_subscriptions(result)[0], _hash(token)
+        sub = decode_subscriptions(result)[0]
+        digest = _hash(token)
         old_hash = sub.old_token_hash if self._delivery.clock_ms() < sub.old_until_ms else ""
         return sub if hmac.compare_digest(digest, sub.token_hash) or hmac.compare_digest(digest, old_hash) else None
 
@@ -245,7 +246,8 @@ class Subscriptions:
             base = old or Subscription(self._ids.next(), name, "", types, self._delivery.clock_ms(), "", "")
             new, credentials = _with_new_secrets(replace(base, types=types, secret_grant=None, old_until_ms=0))
             action = "rotate_subscription" if old else "create_subscription"
-            audit, details = AuditLog(self._store, self._service), {"name": name, "types": ",".join(types)}
+            audit = AuditLog(self._store, self._service)
+            details = {"name": name, "types": ",".join(types)}
             entry = await audit.puts(action, OPERATOR, 0, details, target=f"subscriptions/{new.id}")
             write(txn, [await self._put(new), *entry])
             txn.put(SubscriberKeys(self._service, new.id).progress, encode(Progress()))
@@ -261,7 +263,8 @@ class Subscriptions:
             fields["url_grant"] = self._authorised_by(command)
 
         async def attempt(stored: _StoredSubscription) -> Attempt:
-            before, after = stored.subscription, replace(stored.subscription, **fields)
+            before = stored.subscription
+            after = replace(stored.subscription, **fields)
             writes = [await self._put(after)]
             if after.url and not before.url:
                 cursor = end_of_revision((await self._store.range(stored.keys.progress)).revision)
@@ -276,14 +279,16 @@ class Subscriptions:
         """Issue a new token and secret. This lifts a suspension without reviving the old credentials."""
 
         async def attempt(stored: _StoredSubscription) -> Attempt:
-            old, until_ms = stored.subscription, self._delivery.clock_ms() + overlap_s * 1000
+            old = stored.subscription
+            until_ms = self._delivery.clock_ms() + overlap_s * 1000
             if overlap_s and not old.is_suspended:
                 old = replace(old, old_secret=old.secret, old_token_hash=old.token_hash, old_until_ms=until_ms)
             else:
                 old = replace(old, old_secret="", old_token_hash="", old_until_ms=0)
             old = replace(old, old_secret_grant=old.secret_grant, secret_grant=self._authorised_by(command))
             new, credentials = _with_new_secrets(old)
-            put, change = await self._put(new), Change(after={"overlap_s": overlap_s})
+            put = await self._put(new)
+            change = Change(after={"overlap_s": overlap_s})
             return Attempt(
                 Response(200, encode(credentials), is_personal=True), [stored.unchanged], [put], change=change
             )
@@ -375,7 +380,8 @@ class Subscriptions:
         self, stored: Subscription, progress: Progress, changed: Subscription | None = None
     ) -> SubscriptionBody:
         lag_s = int(await self._delivery.lag_s(str(stored.id))) if stored.url else 0
-        failure, missed_to = progress.failure or None, progress.missed_to or None
+        failure = progress.failure or None
+        missed_to = progress.missed_to or None
         return body_of(SubscriptionBody, changed or stored, lag_s=lag_s, failure=failure, missed_to=missed_to)
 
     async def _put(self, subscription: Subscription) -> kvstore.Put:
@@ -394,7 +400,8 @@ class Subscriptions:
 
 
 def _with_new_secrets(subscription: Subscription) -> tuple[Subscription, SubscriptionSecretsBody]:
-    token, secret = f"{TOKEN_PREFIX}{subscription.id}_{secrets.token_hex(32)}", new_secret()
+    token = f"{TOKEN_PREFIX}{subscription.id}_{secrets.token_hex(32)}"
+    secret = new_secret()
     credentials = SubscriptionSecretsBody(subscription.id, token, secret)
     return replace(subscription, secret=secret, token_hash=_hash(token)), credentials
 

@@ -107,7 +107,8 @@ def field_error(message: str, place: Literal["body", "query"]) -> FieldError:
     """
     reason, separator, path = message.replace(" - at `key` in ", " - at ").rpartition(" - at `$")
     if not separator:
-        reason, path = message, ""
+        reason = message
+        path = ""
     pointer = "".join(f"/{name or index}" for name, index in _PATH_SEGMENT.findall(path[:_MESSAGE_CHARS_MAX]))
     match = next(((prefix, code) for prefix, code in _FIELD_MESSAGES if reason.startswith(prefix)), None)
     if match is not None:

@@ -118,7 +118,8 @@ class Allowance:
 
     def add(self, user_id: int, address: str, size_bytes: int) -> None:
         """Charge for a command's response or a cart's new lines."""
-        kib, bucket = 2 * size_bytes / 1024, address_bucket(address)
+        kib = 2 * size_bytes / 1024
+        bucket = address_bucket(address)
         if bucket is not None:
             self._per_address.add(bucket, kib)
         self._per_customer.add(user_id, kib)

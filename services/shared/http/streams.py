@@ -93,14 +93,16 @@ async def _serve(request: web.Request, frames: Frames, may_continue: AccessCheck
 async def _send_frames(
     request: web.Request, response: web.StreamResponse, frames: Frames, may_continue: AccessCheck
 ) -> None:
-    state, idle_time_s = request.app[STATE], 0.0
+    state = request.app[STATE]
+    idle_time_s = 0.0
     next_frame = asyncio.ensure_future(anext(frames))
     try:
         while not (state.stopping or is_disconnected(request)) and await may_continue():
             done, _ = await asyncio.wait((next_frame,), timeout=POLL_EVERY_S)
             if done:
                 await write_event(response, next_frame.result())
-                next_frame, idle_time_s = asyncio.ensure_future(anext(frames)), 0.0
+                next_frame = asyncio.ensure_future(anext(frames))
+                idle_time_s = 0.0
             elif (idle_time_s := idle_time_s + POLL_EVERY_S) >= HEARTBEAT_INTERVAL_S:
                 idle_time_s = 0.0
                 await write_event(response, b":\n\n")

@@ -78,7 +78,8 @@ def create_public_app(
     Readiness depends on `store`, if given. `header_bytes_max` limits each header. The caller closes the store and log.
     """
     app = _create_base_app(State(), Metrics(), access_log, header_bytes_max)
-    app[PROXIES], app[REQUIRED_STORE] = Proxies(), store
+    app[PROXIES] = Proxies()
+    app[REQUIRED_STORE] = store
     health = app[HEALTH] = Health(store, app[STATE])
     app.add_routes([web.get("/readyz", health.handle_public)])
     app.on_shutdown.append(health.stop)
@@ -141,7 +142,8 @@ def _create_base_app(
     middlewares = [*tracing.server_middlewares(), _request_middleware(state, metrics, access_log)]
     headers = {"max_field_size": header_bytes_max, "max_headers": _ALL_HEADERS_BYTES_MAX // header_bytes_max}
     app = web.Application(middlewares=middlewares, client_max_size=BODY_BYTES_MAX, handler_args=headers)
-    app[STATE], app[METRICS] = state, metrics
+    app[STATE] = state
+    app[METRICS] = metrics
     app.add_routes([web.get("/livez", _handle_liveness), web.get("/problems/{code}", _problem_page)])
     return app
 

@@ -32,7 +32,8 @@ class Monitor:
     _first_check: asyncio.Task[None]
 
     def __init__(self, check: Callable[[], Awaitable[Problem | None]], grace_s: float = 0.0) -> None:
-        self._check, self._grace_s = check, grace_s
+        self._check = check
+        self._grace_s = grace_s
         self._problem: Problem | None = None
         self._passed_at_s = self._probed_at_s = float("-inf")
         self._loop_task: asyncio.Task[None] | None = None

@@ -195,7 +195,8 @@ async def listening(
     """
     try:
         await runner.setup()  # inside `try`, so that a partial setup is cleaned up
-        scheme, shared_port = "http", serving is not None and serving.shared_port
+        scheme = "http"
+        shared_port = serving is not None and serving.shared_port
         if serving is not None and serving.certificate:
             scheme = "https"
             accepts_plain = serving.insecure or is_loopback(host)

@@ -266,7 +266,8 @@ class AuditLog:
         entry_origin = EntryOrigin(origin.address, origin.user_agent)
         encrypted_origin = await self._personal_data.encode(entry_origin, owner)
         value = encode(msgspec.structs.replace(entry, origin_hash=hash_origin(encrypted_origin)))
-        name, lease = entry_name(entry), kvstore.lease_for(RETENTION_S)
+        name = entry_name(entry)
+        lease = kvstore.lease_for(RETENTION_S)
         return [
             kvstore.Put(entries_prefix(self._service) + name, value, lease=lease),
             kvstore.Put(origins_prefix(self._service) + name, encrypted_origin, lease=lease),

@@ -158,7 +158,9 @@ class IdempotentRequest:
         session is revoked.
         """
         results: Sequence[kvstore.RangeResult] = ()
-        guards, reads, staff = [kvstore.absent(self.key)], [kvstore.Range(self.key)], self.staff
+        guards = [kvstore.absent(self.key)]
+        reads = [kvstore.Range(self.key)]
+        staff = self.staff
         if staff is not None:
             guards += staff.session_guards
             reads += staff.revocation_reads

@@ -93,7 +93,8 @@ def add_master_key(service: Service) -> Path | None:
     """
     if read_env(KEY_SERVICE[service]) or read_env(MASTER_KEY[service]):
         return None
-    path, old_keys = secret_file(MASTER_KEY[service]), load_secret(MASTER_KEY[service])
+    path = secret_file(MASTER_KEY[service])
+    old_keys = load_secret(MASTER_KEY[service])
     replace_file(path, f"{secrets.token_urlsafe(32)}\n{old_keys}\n".encode())
     return path
 
@@ -106,7 +107,8 @@ def has_master_key(service: Service) -> bool:
 
 def load_master_key(service: Service, *, create: bool) -> MasterKey:
     """Return a service's master key, generating a missing one if `create` is set. Raises `kvstore.StartupError`."""
-    name, function = MASTER_KEY[service], read_env(KEY_SERVICE[service])
+    name = MASTER_KEY[service]
+    function = read_env(KEY_SERVICE[service])
     if not function:
         if not (create or has_master_key(service)):
             raise _master_key_error(service, f"cannot decrypt personal data because {name} is missing")

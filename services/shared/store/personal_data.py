@@ -385,7 +385,8 @@ class PersonalData:
                 f"the store has lost the key record {self._record_key.decode()}: restore a backup that contains it, or "
                 "start with an empty store"
             )
-        stored, are_locked = decode_shop_keys(result.records[0].value), _are_locked(result)
+        stored = decode_shop_keys(result.records[0].value)
+        are_locked = _are_locked(result)
         if self._keys is not None:
             cached = self._keys.stored
             # Rotation changes only `wrapped`, so keep the cached keys. This process may not have the new master key.

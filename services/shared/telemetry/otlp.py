@@ -81,7 +81,8 @@ class SpanHandle:
 
     def __init__(self, span: trace.Span) -> None:
         self._span = span
-        self.set_attribute, self.end = span.set_attribute, span.end
+        self.set_attribute = span.set_attribute
+        self.end = span.end
         ids = span.get_span_context()
         self.traceparent = f"00-{ids.trace_id:032x}-{ids.span_id:016x}-0{ids.trace_flags.sampled:d}"
 

@@ -20,7 +20,8 @@ class WorkMetrics:
     """A worker's metrics. To bound cardinality, labels not listed in `kinds` or `codes` become `(other)`."""
 
     def __init__(self, registry: CollectorRegistry, kinds: Iterable[str], codes: Iterable[str] = ()) -> None:
-        self._kinds, self._codes = frozenset(kinds), frozenset(codes)
+        self._kinds = frozenset(kinds)
+        self._codes = frozenset(codes)
         start_counter = Counter("jobs_taken", "Job attempts started.", ("kind",), registry=registry)
         end_counter = Counter(
             "jobs_ended",
@@ -30,10 +31,8 @@ class WorkMetrics:
             registry=registry,
         )
         # Label lookup costs more than the increment, so cache it. The set of labels is small and fixed.
-        self._start_counter, self._end_counter = (
-            functools.cache(start_counter.labels),
-            functools.cache(end_counter.labels),
-        )
+        self._start_counter = functools.cache(start_counter.labels)
+        self._end_counter = functools.cache(end_counter.labels)
         self._running = Gauge("jobs_running", "Job attempts in progress.", registry=registry)
         self._lag = Gauge(
             "jobs_lag_seconds", "Time since the oldest waiting job became due, or 0 if none is due.", registry=registry

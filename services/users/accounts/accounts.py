@@ -184,7 +184,9 @@ class Accounts:
         On a conflict, the same request re-reads them for a retry. Return None, without writing, if the account has
         since been erased or blocked, or its password or second factor has changed.
         """
-        user_id, snapshot, increments = authenticated.user.id, authenticated.snapshot, list(authenticated.increments)
+        user_id = authenticated.user.id
+        snapshot = authenticated.snapshot
+        increments = list(authenticated.increments)
         for attempt in range(1, _ATTEMPTS_MAX + 1):
             stored = snapshot.stored
             if (
@@ -274,7 +276,8 @@ class Accounts:
             if not self._credentials.revalidate(txn, authenticated, stored):
                 raise wrong_password("/old_password")  # the password was changed concurrently
             grant = await self._sessions.create_replacement(txn, stored.user, caller, origin)
-            action, keep = Action.PASSWORD_CHANGED, grant.session_id
+            action = Action.PASSWORD_CHANGED
+            keep = grant.session_id
             return grant, await self.set_password(txn, stored.user, password_hash, action, origin, keep=keep)
 
         grant, revoked_ids = await self._store.run_transaction(body)

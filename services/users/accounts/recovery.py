@@ -175,7 +175,8 @@ class Recovery:
                 txn.delete(key)
                 await write_user(self._store, txn, msgspec.structs.replace(user, is_email_verified=True))
                 return []
-            codec, pending_change = personal_data(self._store, Service.USERS), await txn.get(email_change_key(user_id))
+            codec = personal_data(self._store, Service.USERS)
+            pending_change = await txn.get(email_change_key(user_id))
             if (
                 pending_change is None
                 or (await codec.decode(EmailChange, pending_change.value)).email != stored_token.email

@@ -86,7 +86,8 @@ class CreditApi:
 
         For the order service only. Both the request and the response are signed. The request is idempotent.
         """
-        body, secrets = await read_body(call.request), self._secrets()
+        body = await read_body(call.request)
+        secrets = self._secrets()
         try:
             request_id = verify(call.request.headers, secrets, body, time.time())
             request = msgspec.json.decode(body, type=CreditRequest)

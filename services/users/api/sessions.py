@@ -90,7 +90,8 @@ class SessionsApi:
 
         Returns at most twenty, most recently used first.
         """
-        sessions, current_id = await self._sessions.list_active(call.caller.user_id), call.caller.session_id
+        sessions = await self._sessions.list_active(call.caller.user_id)
+        current_id = call.caller.session_id
         return json_response(
             encode(
                 SessionList(

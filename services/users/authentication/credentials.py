@@ -69,7 +69,9 @@ class AccountSnapshot(Struct, frozen=True):
 
     def preconditions(self, user_id: int) -> list[kvstore.Compare]:
         start = sessions_prefix(user_id)
-        end, count, next_revision = kvstore.prefix_end(start), len(self.sessions.records), self.sessions.revision + 1
+        end = kvstore.prefix_end(start)
+        count = len(self.sessions.records)
+        next_revision = self.sessions.revision + 1
         return [
             kvstore.unchanged(user_key(user_id), self.stored.revision if self.stored else 0),
             kvstore.unchanged(known_addresses_key(user_id), self.addresses_revision),

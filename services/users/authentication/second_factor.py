@@ -125,7 +125,8 @@ class SecondFactors:
         user = authenticated.user
         _require_staff(user)
         await self.check(user, code, origin)
-        secret, codes = pyotp.random_base32(), [_new_recovery_code() for _ in range(RECOVERY_CODE_COUNT)]
+        secret = pyotp.random_base32()
+        codes = [_new_recovery_code() for _ in range(RECOVERY_CODE_COUNT)]
         hashes = tuple(secret_hash(_normalise_code(recovery_code)) for recovery_code in codes)
 
         async def body(txn: kvstore.Transaction) -> None:
@@ -143,7 +144,8 @@ class SecondFactors:
         user_id = caller.user_id
 
         async def body(txn: kvstore.Transaction) -> tuple[SessionGrant, list[str]]:
-            factor, now = await self._read(txn, enrolment_key(user_id)), self._clock_ms()
+            factor = await self._read(txn, enrolment_key(user_id))
+            now = self._clock_ms()
             cutoff_ms = now - ENROLMENT_TTL_S * 1000
             # No throttling is needed, because this session already knows the secret.
             if factor is None or factor.session_id != caller.session_id or factor.created_ms < cutoff_ms:
@@ -181,7 +183,8 @@ class SecondFactors:
 
         Adjacent steps are accepted, to allow for clock skew and slow typing.
         """
-        totp, current_step = pyotp.TOTP(factor.secret), self._clock_ms() // (TOTP_STEP_S * 1000)
+        totp = pyotp.TOTP(factor.secret)
+        current_step = self._clock_ms() // (TOTP_STEP_S * 1000)
         steps = range(max(current_step - 1, factor.used_step + 1), current_step + 2)
         matches = [step for step in steps if hmac.compare_digest(totp.generate_otp(step).encode(), code.encode())]
         return max(matches, default=0)

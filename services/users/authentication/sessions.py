@@ -134,7 +134,8 @@ class Sessions:
         session, pass its creation time as `started_ms`.
         """
         now = self._clock_ms()
-        family, secret = secrets.token_urlsafe(16), secrets.token_urlsafe(32)
+        family = secrets.token_urlsafe(16)
+        secret = secrets.token_urlsafe(32)
         session = Session(
             _session_id(family),
             user.id,
@@ -233,7 +234,8 @@ class Sessions:
             if record is None or owner is None:
                 raise _invalid_refresh_token()
             user = await personal_data(self._store, Service.USERS).decode(User, owner.value)
-            session, now = redacted_session(record.value), self._clock_ms()
+            session = redacted_session(record.value)
+            now = self._clock_ms()
             if now >= session.expires_ms:
                 raise _invalid_refresh_token()
             if hmac.compare_digest(secret_hash(secret), session.token_hash):

@@ -78,7 +78,9 @@ class Backups:
         try:
             code, out, err = await run_command(*arguments, environment={"KVSTORE_ENDPOINTS": self._endpoints()})
         except TimeoutError:
-            code, out, err = -1, "", "timed out"
+            code = -1
+            out = ""
+            err = "timed out"
         if code == 0:
             return file, json.loads(out)
         self.failure_count += 1
@@ -130,7 +132,8 @@ async def _members(kv: Client) -> Sequence[Any]:
 
 async def _digest(kv: Client, revision: int, address: str) -> bytes | None:
     """Return the digest of one node's records at a revision, or None if the request fails."""
-    hasher, start = PagedHash(), b""
+    hasher = PagedHash()
+    start = b""
     try:
         while revision:
             page = await kv.digest(start, revision=revision, address=address, timeout=TIMEOUT_S)

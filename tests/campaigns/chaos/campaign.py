@@ -124,7 +124,8 @@ class Chaos(Campaign[Options]):
     async def execute(self) -> None:
         options = self.options
         main = options.main or NODE_MODULES[options.limits]
-        command, environment = CLI_MODULE, {}
+        command = CLI_MODULE
+        environment = {}
         if options.without:
             main = command = "tests.campaigns.chaos.without"
             environment = {"WITHOUT": options.without}
@@ -312,7 +313,8 @@ class Chaos(Campaign[Options]):
             )
             results.append(Criterion(SCRUB_EVENT, f"{self.counts[SCRUB_EVENT]} times", self.counts[SCRUB_EVENT] > 0))
         if self._plan is None and self.losses_s:
-            text, lost_s = f"at most {DATA_LOSS_MAX_S:g} s of writes are lost if all nodes fail", max(self.losses_s)
+            text = f"at most {DATA_LOSS_MAX_S:g} s of writes are lost if all nodes fail"
+            lost_s = max(self.losses_s)
             results.append(Criterion(text, f"{lost_s:.2f} s", lost_s <= DATA_LOSS_MAX_S))
         return [
             *results,
@@ -342,7 +344,8 @@ async def _watch_load(load: Load) -> None:
         await asyncio.shield(load.failure)  # the future must survive this task's cancellation
 
 
-FAILOVER_P95_S, FAILOVER_MAX_S = 1.5, 3.0
+FAILOVER_P95_S = 1.5
+FAILOVER_MAX_S = 3.0
 # With fewer kills, the p95 would simply be the maximum.
 KILLS_FOR_P95 = 20
 DISK_FAULT_OUTAGE_MAX_S = 5.0

@@ -534,7 +534,8 @@ class JoinAndLeave(_MembershipFault):
     kind = "a node joins, another leaves"
 
     async def inject(self) -> None:
-        new_node, old_node = self.cluster.fresh_name(), self.rng.choice(self.nodes)
+        new_node = self.cluster.fresh_name()
+        old_node = self.rng.choice(self.nodes)
         self.record_start(f"{new_node} joins, {old_node} leaves")
         await self.cluster.join_via_proxy(new_node)
         await self.cluster.wait_until_healthy(JOIN_TIMEOUT_S)

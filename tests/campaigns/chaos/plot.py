@@ -26,7 +26,9 @@ _CATEGORY_COLOURS = {
     "disk": "#CC79A7",
     "members, restarts, leadership transfer": "#009E73",
 }
-_THROUGHPUT_COLOUR, _P50_COLOUR, _P99_COLOUR = "#404040", "#0072B2", "#B03A2E"
+_THROUGHPUT_COLOUR = "#404040"
+_P50_COLOUR = "#0072B2"
+_P99_COLOUR = "#B03A2E"
 
 
 def fault_category(kind: str) -> str:
@@ -52,7 +54,8 @@ def draw(report: Statistics, subject: str, path: Path) -> None:
     top = 1.6 * max(rates[int(0.98 * (len(rates) - 1))] if rates else 0.0, 10.0)
     for number in range(strip_count):
         start = number * length_s
-        throughput_axis, latency_axis = axes[2 * number, 0], axes[2 * number + 1, 0]
+        throughput_axis = axes[2 * number, 0]
+        latency_axis = axes[2 * number + 1, 0]
         _draw_throughput(throughput_axis, report, start, length_s, top)
         _draw_latency(latency_axis, report, start, length_s)
         for axis in (throughput_axis, latency_axis):
@@ -102,7 +105,8 @@ def _draw_latency(axis: Any, report: Statistics, start: float, length_s: float) 
 def _draw_faults(
     throughput_axis: Any, latency_axis: Any, spans: list[FaultSpan], start: float, end: float, top: float
 ) -> None:
-    last_label_x, row = -math.inf, 0
+    last_label_x = -math.inf
+    row = 0
     for span in spans:
         if span.struck_at >= end or span.ended_at < start:
             continue

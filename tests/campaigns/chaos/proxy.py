@@ -36,7 +36,8 @@ CLIENTS = "clients"
 BUFFER_BYTES_MAX = 1024 * 1024
 # A handshake is at most 4 KiB plus a header (kvstore/raft/wire/connection.py).
 _HANDSHAKE_BYTES_MAX = 4 * 1024 + 5
-_HEADER_BYTES, _PREFIX_BYTES = 5, 8
+_HEADER_BYTES = 5
+_PREFIX_BYTES = 8
 # Well above the 5 s after which a node abandons a handshake.
 _HANDSHAKE_TIMEOUT_S = 30.0
 
@@ -369,7 +370,8 @@ class _End(asyncio.Protocol):
 
     def clear_delays(self) -> None:
         """Make all buffered data due now, so that a throttled link's backlog does not outlast the fault."""
-        self._buffer, self._last_due = deque((0.0, data) for _, data in self._buffer), 0.0
+        self._buffer = deque((0.0, data) for _, data in self._buffer)
+        self._last_due = 0.0
 
     def drop_buffer(self) -> None:
         if self._timer is not None:

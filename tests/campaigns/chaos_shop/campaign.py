@@ -223,12 +223,10 @@ class ShopChaos(Campaign[Options]):
 
     async def _run_faults(self, world: World) -> None:
         options = self.options
-        shop, simulation, departing_users, provider = (
-            world.shop,
-            world.simulation,
-            world.departing_users,
-            world.provider,
-        )
+        shop = world.shop
+        simulation = world.simulation
+        departing_users = world.departing_users
+        provider = world.provider
         self.log(f"starting {options.shoppers} shoppers and fault injection")
         duration_s = 60 * options.minutes
         kill_schedules = (
@@ -285,7 +283,8 @@ class ShopChaos(Campaign[Options]):
     async def _kill(self, shop: Shop, provider: ProviderControl, kill: Kill) -> None:
         if exited := shop.unexpected_exits():
             raise Violation("a process exited unexpectedly", ", ".join(exited))
-        target, kill_counts = kill.target.name, self.stats.kills
+        target = kill.target.name
+        kill_counts = self.stats.kills
         with checking(f"a killed process did not restart ({target})"):
             service = kill.rng.choice(list(Service))
             leader = await shop.leader(service)
@@ -457,7 +456,8 @@ class ShopChaos(Campaign[Options]):
 
     async def _place_final_orders(self, simulation: Simulation) -> int:
         """Place and pay orders from each account in turn, and return how many were confirmed."""
-        staff, skus = simulation.staff_account, simulation.skus
+        staff = simulation.staff_account
+        skus = simulation.skus
         for sku in skus:
             body = {"delta": self.options.final_order_count, "reason": "enough for all"}
             await staff.command("/v1/products/{}/stock", sku, key=uuid.uuid4().hex, body=body)
@@ -536,16 +536,21 @@ class ShopChaos(Campaign[Options]):
         return f"of {duration}  {orders} orders  {self.processes_killed} kills  {errors} errors"
 
     def pass_criteria(self) -> list[Criterion]:
-        minutes, stats = self.options.minutes, self.stats
+        minutes = self.options.minutes
+        stats = self.stats
         orders = stats.shoppers.orders_placed if stats.shoppers is not None else 0
         rarest_failure = min(stats.failures, key=lambda kind: stats.failures[kind], default="")
         rarest_count = stats.failures.get(rarest_failure, 0)
-        orders_min, kills_min = self._orders_min, self._kills_min
+        orders_min = self._orders_min
+        kills_min = self._kills_min
         failures_min = int(FAILURES_PER_MINUTE * minutes)
         final_orders_min = self.options.final_order_count
         violated_rules = {violation.rule for violation in self.violations}
         dead_letters = ", ".join(f"{count} × {code}" for code, count in stats.dead_letters.items()) or "none"
-        visit_summary, is_error_free, audit_summary, is_clean = "not read back", False, "not audited", False
+        visit_summary = "not read back"
+        is_error_free = False
+        audit_summary = "not audited"
+        is_clean = False
         if (shoppers := stats.shoppers) is not None:
             visit_summary = (
                 f"{shoppers.visits} visits, {shoppers.requests} requests, {shoppers.orders_read_back} orders read"

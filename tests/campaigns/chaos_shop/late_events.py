@@ -61,7 +61,10 @@ class LateEvents:
     def __init__(
         self, store: kvstore.Client, sandbox: ProviderControl, stripe: FailingStripe, ledger: Ledger, seed: int
     ) -> None:
-        self._store, self._sandbox, self._stripe, self._ledger = store, sandbox, stripe, ledger
+        self._store = store
+        self._sandbox = sandbox
+        self._stripe = stripe
+        self._ledger = ledger
         self._rng = Random(f"{seed} late money")
         self._seen: set[bytes] = set()
         self.holds: set[tuple[bytes, str]] = set()
@@ -120,7 +123,8 @@ class LateEvents:
 
     async def _dispute(self, payment: Payment) -> None:
         """Send a fraud warning, or open a full or partial dispute that is won, lost or left open."""
-        path, outcome = f"/control/charges/{payment.charge}", self._rng.choice(("warned", "open", "won", "lost"))
+        path = f"/control/charges/{payment.charge}"
+        outcome = self._rng.choice(("warned", "open", "won", "lost"))
         await asyncio.sleep(self._rng.uniform(0.0, _DELAY_MAX_S))
         if outcome == "warned":
             await self._sandbox.try_post(f"{path}/fraud-warning")

@@ -35,12 +35,15 @@ _ORDER_PATH: Final = "/v1/orders/{}"
 
 async def restore_orders(shop: Shop, simulation: Simulation, provider: ProviderControl, file: Path) -> dict[str, int]:
     """Run the restore, and return its scenario counts. Raises `Violation`."""
-    admin, customer, sku = simulation.staff_account, simulation.accounts[0], simulation.skus[0]
+    admin = simulation.staff_account
+    customer = simulation.accounts[0]
+    sku = simulation.skus[0]
     guest = Guest(customer, Random(file.name))
     await _command(
         admin, "/v1/products/{}/stock", sku, body={"delta": _LOST_ORDER_COUNT + 2, "reason": "for the restore"}
     )
-    shipped_id, unshipped_id = await _place_paid_order(guest, sku), await _place_paid_order(customer, sku)
+    shipped_id = await _place_paid_order(guest, sku)
+    unshipped_id = await _place_paid_order(customer, sku)
     await _run_kvstore("backup", str(file), "--endpoints", shop.clusters[Service.ORDERS].endpoints)
 
     await _command(admin, _ORDER_PATH + "/shipments", shipped_id, body={})

@@ -63,7 +63,8 @@ class FailingStripe(FakeStripe):
     @classmethod
     @asynccontextmanager
     async def open(cls, session: aiohttp.ClientSession, seed: int) -> AsyncIterator[FailingStripe]:
-        self, app = cls(session, seed), web.Application()
+        self = cls(session, seed)
+        app = web.Application()
         app.router.add_post("/pay/{session}", self._handle_payment_page)
         app.router.add_route("*", "/v1/{path:.*}", self._handle_api_request)
         async with TestServer(app) as server:
@@ -83,7 +84,8 @@ class FailingStripe(FakeStripe):
 
     async def _handle_payment_page(self, request: web.Request) -> web.Response:
         """Accept the same form as the sandbox's payment page. As on Stripe, a decline leaves the session open."""
-        form, session = await request.post(), self.sessions[request.match_info["session"]]
+        form = await request.post()
+        session = self.sessions[request.match_info["session"]]
         if session["status"] != "open":
             return web.Response(status=410)
         if form["decision"] == "approve":

@@ -167,7 +167,8 @@ def kubernetes() -> Iterator[Terminal]:
         control_pid, control = stack.enter_context(_host("control"))
         control.run(f"{functions}start_control_plane {' '.join(_NODES)}")
         stack.enter_context(_enter_network(control_pid))
-        nodes, commands = [], []
+        nodes = []
+        commands = []
         for n in _NODES:
             pid, node = stack.enter_context(_host(f"node{n}"))
             shell(f"ip link add to{n} type veth peer name eth0 netns {pid}; ip link set to{n} master lan up")

@@ -38,7 +38,8 @@ class Visitors:
         self.url = f"https://{domain}:{port}".removesuffix(":443")
         self.orders: list[int] = []
         self.failures: list[str] = []
-        self._domain, self._port = domain, port
+        self._domain = domain
+        self._port = port
         self._account = {"email": "bob@example.com", "password": "marble-orchard-31"}
         self._session: dict[str, str] = {}
         self._refresh_at = 0.0
@@ -133,7 +134,8 @@ class Visitors:
         """Exercise every service. The order is cancelled, because unpaid orders per customer are limited."""
         self.call("pages", "GET", "/")
         self.call("users", "GET", "/v1/users/me", token=self._token("account"))
-        token, order = self._token("access"), {"lines": [{"sku": "cup", "quantity": 1}], "ship_to": _ADDRESS}
+        token = self._token("access")
+        order = {"lines": [{"sku": "cup", "quantity": 1}], "ship_to": _ADDRESS}
         self.orders.append(json.loads(self.call("orders", "POST", "/v1/orders", order, token))["id"])
         self.call("orders", "POST", f"/v1/orders/{self.orders[-1]}/cancel", {"reason": "test"}, token)
 

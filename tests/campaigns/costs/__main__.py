@@ -42,7 +42,8 @@ def main() -> int:
     options = parser.parse_args()
     names = options.names or [*inputs.SYNTAX, inputs.EFFECTS, *inputs.NATIVE, *["Txn", "Range"] * 5]
     limits = (BLOCKING_MS_MAX * options.slack, TOTAL_MS_MAX * options.slack * options.scale, MEMORY_MIB_MAX)
-    rng, deadline = Random(options.seed), time.monotonic() + 60 * options.minutes
+    rng = Random(options.seed)
+    deadline = time.monotonic() + 60 * options.minutes
     worst: dict[str, Candidate] = {}
 
     def limit_ratio(cost: Cost) -> float:
@@ -81,7 +82,8 @@ def main() -> int:
 
 
 def _describe(candidate: Candidate, scale: float) -> str:
-    case, cost = inputs.generate(candidate.name, candidate.genes, scale), candidate.cost
+    case = inputs.generate(candidate.name, candidate.genes, scale)
+    cost = candidate.cost
     request = case.requests[0]
     summary = repr(request)[:150]
     if candidate.name in inputs.SYNTAX:

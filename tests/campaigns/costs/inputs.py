@@ -134,7 +134,9 @@ class _Genome:
 
 def generate(name: str, genes: Sequence[int], scale: float) -> Input:
     genome = _Genome(genes, scale)
-    is_restricted, events, copies = genome.pick(False, True), genome.pick(False, False, True), genome.pick(1, 1, _MEGA)
+    is_restricted = genome.pick(False, True)
+    events = genome.pick(False, False, True)
+    copies = genome.pick(1, 1, _MEGA)
     request = _commands(name, genome) if name in SYNTAX else {**NATIVE, EFFECTS: _effects}[name](genome)
     capacity = int(ENTRY_BYTES_MAX * scale) // (len(codec.encode_request(request)) + 32)
     return Input([request] * max(1, min(copies, capacity, ENTRY_OPERATIONS_MAX)), is_restricted, events)
@@ -148,8 +150,10 @@ def _commands(name: str, genome: _Genome) -> RunCommands:
     for token in genome.pick(*SYNTAX[name]):
         token = genome.pick(*token.split("|")) if "|" in token else token
         words.append(genome.pick(*_WORDS[token]) if token in _WORDS else token.encode())
-    repeats, separate_blocks = genome.pick(1, 2, 30, 500, _MEGA, _MEGA), genome.pick(False, False, True)
-    commands_max, bytes_max = model.COMMANDS_MAX, model.REQUEST_BYTES_MAX
+    repeats = genome.pick(1, 2, 30, 500, _MEGA, _MEGA)
+    separate_blocks = genome.pick(False, False, True)
+    commands_max = model.COMMANDS_MAX
+    bytes_max = model.REQUEST_BYTES_MAX
     if not separate_blocks:  # a single block may be larger, because it can be uploaded in parts
         upload_limits = [(model.BLOCK_COMMANDS_MAX, size_bytes) for size_bytes in (4 * _MEGA, model.BLOCK_BYTES_MAX)]
         commands_max, bytes_max = genome.pick(*[(commands_max, bytes_max)] * 2, *upload_limits)
@@ -180,7 +184,8 @@ def _commands(name: str, genome: _Genome) -> RunCommands:
 def _effects(genome: _Genome) -> RunCommands:
     """Return blocks that check or write many records, or large ones. Their first condition may fail."""
     key = ROOT + genome.pick(b"0/k%d", b"0/n%d", b"0/%d" + b"n" * 3700, b"fat/%d", b"fat/%d")
-    value, first_condition = genome.pick(None, b"", b"v" * 600), genome.pick({}, {ROOT: 1})
+    value = genome.pick(None, b"", b"v" * 600)
+    first_condition = genome.pick({}, {ROOT: 1})
     count = genome.pick(1, 32, 70, effects.RECORDS_MAX - 1, effects.RECORDS_MAX - 1)
     count = min(count, effects.PACKED_BYTES_MAX // (2 * len(key) + len(value or b"") + 16))
     has_reads, has_writes = genome.pick((True, False), (False, True), (True, True))
@@ -246,13 +251,18 @@ def _range(genome: _Genome) -> Callable[[], Range]:
 
 
 def _put(genome: _Genome) -> Callable[[], Put]:
-    key, value, lease = _key(genome), genome.pick(b"", b"v" * 1000), genome.pick(0, LEASE_ID, -60_000)
+    key = _key(genome)
+    value = genome.pick(b"", b"v" * 1000)
+    lease = genome.pick(0, LEASE_ID, -60_000)
     prev = genome.pick(False, True)
     return lambda: Put(genome.numbered(key), value, lease, prev)
 
 
 def _delete(genome: _Genome) -> Callable[[], Delete]:
-    span, key, single_key, prev = _span(genome), _key(genome), genome.pick(False, True), genome.pick(False, False, True)
+    span = _span(genome)
+    key = _key(genome)
+    single_key = genome.pick(False, True)
+    prev = genome.pick(False, False, True)
     return lambda: Delete(*((genome.numbered(key), None) if single_key else span), prev)
 
 
@@ -262,12 +272,15 @@ def _add(genome: _Genome) -> Callable[[], model.Add]:
 
 
 def _append(genome: _Genome) -> Callable[[], model.Append]:
-    key, value, lease = _key(genome), genome.pick(b"", b"v" * 1000), genome.pick(0, LEASE_ID, -60_000)
+    key = _key(genome)
+    value = genome.pick(b"", b"v" * 1000)
+    lease = genome.pick(0, LEASE_ID, -60_000)
     return lambda: model.Append(genome.numbered(key)[: KEY_BYTES_MAX - model.APPEND_SUFFIX_BYTES], value, lease)
 
 
 def _txn(genome: _Genome) -> Txn:
-    count, depth = genome.pick(1, 16, 300, 500, 1000, 300_000), genome.pick(0, 0, 7)
+    count = genome.pick(1, 16, 300, 500, 1000, 300_000)
+    depth = genome.pick(0, 0, 7)
     if count > 1000:  # rejected, but only after decoding
         return Txn(success=(genome.pick(Txn(), Range(b"a")),) * int(count * genome.scale))
     factories = [genome.pick(_range, _put, _delete, _add, _append)(genome) for _ in range(2)]

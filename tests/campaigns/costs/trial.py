@@ -122,7 +122,8 @@ def _upload_if_oversized(machine: Machine, requests: list[Any], credential_id: i
 def _measure(path: str, case: inputs.Input, scale: float) -> Cost:
     resource.setrlimit(resource.RLIMIT_CPU, (_CPU_LIMIT_S, _CPU_LIMIT_S))
     work.WORK_US_MAX = int(work.WORK_US_MAX * scale)
-    machine, credential_id = open_machine(RocksStorage, path), NOBODY if case.is_restricted else NODE
+    machine = open_machine(RocksStorage, path)
+    credential_id = NOBODY if case.is_restricted else NODE
     if case.events:
         events = model.Block(0, 2, ((b"_SET_EVENTS", b"AKEn"),))
         _prepare_apply(machine, [model.RunCommands(inputs.ROOT, (events,))], NODE)()
@@ -144,7 +145,8 @@ def _measure(path: str, case: inputs.Input, scale: float) -> Cost:
         try:
             check(decode(encoded), len(encoded)) if len(encoded) <= codec.FRAME_BYTES_MAX else check(request, 1 << 30)
         except Refused as error:
-            response, job = encode_error(error), None
+            response = encode_error(error)
+            job = None
         times = [time.thread_time() - start]
         slices = work.Slices()
         while job is not None and (len(times) == 1 or slices.is_paused):

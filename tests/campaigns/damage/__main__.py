@@ -32,7 +32,8 @@ async def run(cases: list[Case], options: argparse.Namespace, path: Path) -> Cou
 
     async def work(job: int) -> None:
         # A template stores its nodes' addresses, so each job builds its own.
-        host, templates = f"127.{1 + job}.{os.getpid() >> 8 & 255}.{os.getpid() & 255}", {}
+        host = f"127.{1 + job}.{os.getpid() >> 8 & 255}.{os.getpid() & 255}"
+        templates = {}
         for case in pending:
             if (kind := f"{job}-{case.nodes}-{case.killed}") not in templates:
                 templates[kind] = await template.build(working_directory() / kind, case.nodes, host, killed=case.killed)
@@ -77,7 +78,8 @@ def main() -> int:
     selected = list(islice(matching, options.cases))
     cases = [case for case in selected if read_errors.IS_SUPPORTED or case.fault != "read-errors"]
     forks.enable()  # importing kvstore costs more CPU than a whole case
-    path, started_at = Path(tempfile.mkdtemp(prefix="kvstore-damage-")), time.monotonic()
+    path = Path(tempfile.mkdtemp(prefix="kvstore-damage-"))
+    started_at = time.monotonic()
     outcomes = asyncio.run(run(cases, options, path))
     outcomes += Counter(skipped=len(selected) - len(cases))
     summary = ", ".join(f"{number} {outcome}" for outcome, number in outcomes.most_common())

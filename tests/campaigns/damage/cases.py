@@ -59,7 +59,8 @@ def damage(case: Case, directory: Path, rng: Random) -> tuple[Path, str]:
     """Damage one file of a data directory in place. Return its path and a description."""
     paths = sorted(directory.glob(FILES[case.file]))
     # Pick by fraction, so that a replay hits nearly the same place even if its files differ slightly.
-    path, fraction = paths[int(rng.random() * len(paths))], rng.random()
+    path = paths[int(rng.random() * len(paths))]
+    fraction = rng.random()
     if case.fault == "deletion":
         path.unlink()
         return path, "deleted"
@@ -81,7 +82,8 @@ def damage(case: Case, directory: Path, rng: Random) -> tuple[Path, str]:
 
 def _headers(file: str, content: bytes) -> list[range]:
     """Return the byte ranges of a file's headers, and separately those of their length fields."""
-    headers, size = [range(8)], len(content)
+    headers = [range(8)]
+    size = len(content)
     if file == "table":  # the footer, the metaindex, and the index and properties
         headers += [range(max(0, size - length), size + 1) for length in (53, 200, 1500)]
     elif file == "log":

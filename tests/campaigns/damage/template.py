@@ -14,7 +14,8 @@ from tests.campaigns.damage.nodes import ForkedCluster, read_files
 # Records are read in groups, so that one unreadable block does not hide the values in the others.
 GROUPS = [b"record %d " % number for number in range(8)]
 _KEYS = [b"%b%02d" % (group, number) for group in GROUPS for number in range(30)]
-_ROUNDS, _TRANSACTIONS = 3, 20
+_ROUNDS = 3
+_TRANSACTIONS = 20
 
 
 class Template(NamedTuple):
@@ -28,7 +29,9 @@ async def build(path: Path, size: int, host: str, *, killed: bool) -> Template:
 
     If they are `killed`, the last round of writes is only in the log. The backup lacks that round.
     """
-    rng, records, history = Random(0), {}, {0: {}}
+    rng = Random(0)
+    records = {}
+    history = {0: {}}
     cluster = ForkedCluster(path, size, host, "--scrub-interval", "0")
     async with cluster, cluster.client() as client:
         for round_number in range(_ROUNDS):

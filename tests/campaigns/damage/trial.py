@@ -43,7 +43,9 @@ _AWAITING_REPAIR = "waiting for a snapshot from a healthy voter"  # logged by kv
 class Trial:
     def __init__(self, case: Case, template: Template, path: Path, host: str, patience_s: float) -> None:
         shutil.copytree(template.path, path)
-        self._case, self._template, self._patience_s = case, template, patience_s
+        self._case = case
+        self._template = template
+        self._patience_s = patience_s
         self._cluster = ForkedCluster(path, case.nodes, host, "--scrub-interval", "1")
         self._nodes, self._rng = self._cluster.nodes, Random(case.seed)
         self._victims = sorted(self._rng.sample(list(self._nodes), case.victims))
@@ -57,7 +59,8 @@ class Trial:
 
     async def run(self) -> str:
         """Return how the case ended. Raises AssertionError if a check fails."""
-        case, cluster = self._case, self._cluster
+        case = self._case
+        cluster = self._cluster
         try:
             async with supervised(cluster):
                 await self._inject()
@@ -86,14 +89,16 @@ class Trial:
             cluster.check_never_diverged()
 
     async def _inject(self) -> None:
-        case, cluster = self._case, self._cluster
+        case = self._case
+        cluster = self._cluster
         if case.while_running:
             self._start_all()
             await cluster.leader(self._patience_s)
         if case.fault == "read-errors":
             with cluster.read_errors.failing(f"n[{''.join(name[1] for name in self._victims)}]/{FILES[case.file]}"):
                 self._start_all()
-                is_brief, deadline = self._rng.random() < 0.5, time.monotonic() + _READ_ERROR_DURATION_S
+                is_brief = self._rng.random() < 0.5
+                deadline = time.monotonic() + _READ_ERROR_DURATION_S
                 while time.monotonic() < deadline and not (is_brief and cluster.read_errors.was_hit()):
                     await asyncio.gather(
                         asyncio.sleep(_POLL_INTERVAL_S), self._write(0.5), *map(self._read, self._victims)
@@ -195,7 +200,8 @@ class Trial:
             assert name in self._victims, f"outage: {name} was not damaged, but exited with {node.exit_code}"
             return "exited" if node.exit_code in FINAL_EXIT_CODES else "busy"
         quarantined = list(node.data_dir.glob("state/damaged-*"))
-        is_readable, status = await self._read(name), await self._cluster.status(name)
+        is_readable = await self._read(name)
+        status = await self._cluster.status(name)
         if status is None or status.storage_error:
             recent_output = node.output().rpartition("raft started")[2].rpartition("state is repaired")[2]
             return "waiting" if _AWAITING_REPAIR in recent_output else "busy"
@@ -233,7 +239,9 @@ class Trial:
 
     async def _follow_advice(self) -> None:
         """Follow the branch of the advice that applies. A command that was not advised is never run."""
-        cluster, intact, broken = self._cluster, self._in_state("intact"), self._in_state("exited", "waiting")
+        cluster = self._cluster
+        intact = self._in_state("intact")
+        broken = self._in_state("exited", "waiting")
         advice = {name: self._advice(name) for name in broken}
 
         def require(*phrases: str) -> None:
@@ -257,7 +265,8 @@ class Trial:
             self._outcome = "recover"
         else:
             require("backup")
-            survivor, node = "n1", self._nodes["n1"]
+            survivor = "n1"
+            node = self._nodes["n1"]
             node.data_dir.rename(node.data_dir.with_suffix(".damaged"))
             options = ("--data-dir", node.data_dir, "--peers", f"n1={node.peer_address}/{node.client_address}")
             await self._command("restore", cluster.path / "backup", "--name", survivor, *options)

@@ -152,7 +152,8 @@ class Buyers:
 
     async def _enrol(self, credentials: dict[str, str]) -> str:
         """Enrol a second factor and return an access token. Fail if the password alone grants staff access."""
-        send, path = self._users.send, "/v1/users/me/second-factor"
+        send = self._users.send
+        path = "/v1/users/me/second-factor"
         session = (await send("POST", "/v1/sessions", body=credentials)).body
         with suppress(Refused):
             token = session["access_token"]

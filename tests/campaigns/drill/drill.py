@@ -134,7 +134,8 @@ class Drill(Campaign[Options]):
     async def _sell_without_users(self, shop: Deployment, buyers: Buyers) -> None:
         """Check that placing an order makes no request to the user service or its cluster, and needs neither."""
         await buyers.sign_in_again()
-        started_at, before = monotonic(), await shop.requests_to_users()
+        started_at = monotonic()
+        before = await shop.requests_to_users()
         await buyers.wait_for_orders(_SAMPLE_ORDER_COUNT)
         requests = await shop.requests_to_users() - before
         for path in PROBE_PATHS:  # health checks from the proxy and the drill

@@ -53,7 +53,8 @@ class LeakScanner:
             env={**os.environ, "LC_ALL": "C"},
         )  # fmt: skip
         assert result.returncode < 2, "grep failed"
-        leaks, found_canary = set(), False
+        leaks = set()
+        found_canary = False
         for line in result.stdout.splitlines():
             name, _, text = line.partition(b"\0")
             lower = text.decode(errors="replace").lower()

@@ -225,7 +225,8 @@ class Move:
 
 async def _buy(customer: Customer) -> Any:
     """Place an order, wait until a worker has supplied the bank details, and return the order."""
-    order, account = await customer.order(), customer.account
+    order = await customer.order()
+    account = customer.account
     await account.command(
         "/v1/orders/{}/payments", order["id"], key=uuid.uuid4().hex, body={"provider": "bank_transfer"}
     )

@@ -26,7 +26,9 @@ from tests.support.rig.process import Process
 DEPLOY_GUIDES: Final = "\n".join(page.read_text() for page in sorted(ROOT.glob("docs/operate/deploy*.md")))
 _UNITS: Final = ROOT / "deploy/systemd"
 # The documented 10.0.0.1 becomes 10.77.0.31, and so on.
-_DOC_PREFIX, _REAL_PREFIX, _HOST_OFFSET = "10.0.0.", "10.77.0.3", 30
+_DOC_PREFIX = "10.0.0."
+_REAL_PREFIX = "10.77.0.3"
+_HOST_OFFSET = 30
 _SYSTEM_PATH: Final = r"/(?=(etc|opt|srv|var)/)"
 # $ROOT is the directory of the machine on which a command runs, and $SERVERS contains all of them.
 _FAKE_COMMANDS: Final = """
@@ -116,7 +118,8 @@ class Server(Machine):
 
     def set_variables(self, file: str, lines: str) -> None:
         """Replace or add variables in a file under /etc/kvstore."""
-        path, names = self.path / "etc/kvstore" / file, tuple(re.findall(r"(?m)^\w+=", lines))
+        path = self.path / "etc/kvstore" / file
+        names = tuple(re.findall(r"(?m)^\w+=", lines))
         unchanged = [line for line in path.read_text().splitlines() if not line.startswith(names)]
         path.write_text("\n".join([*unchanged, lines]))
 

@@ -36,9 +36,14 @@ from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import CLI_MODULE, run_command, until
 from tests.support.rig.shop import SANDBOX, SANDBOX_AUDIT_OPTION, sandbox_variables
 
-PEER_PORT, CLIENT_PORT, HTTP_PORT = 7411, 7421, 7441
+PEER_PORT = 7411
+CLIENT_PORT = 7421
+HTTP_PORT = 7441
 USERS_CLIENT_PORT: Final = 7422  # both clusters are behind the proxy, so their ports must differ
-USERS_PORT, ORDERS_PORT, USERS_METRICS_PORT, ORDERS_METRICS_PORT = 8001, 8002, 8005, 8006
+USERS_PORT = 8001
+ORDERS_PORT = 8002
+USERS_METRICS_PORT = 8005
+ORDERS_METRICS_PORT = 8006
 STAFF_EMAIL: Final = "drill-staff@shop.example"
 ADMIN_KEY: Final = "ops"
 # The access keys that authenticate with a secret.
@@ -130,7 +135,8 @@ class Deployment:
             else f"secret_file={self._key_file(name, cluster)}"
         )
         if name in ("worker", "audit"):  # node certificates do not include the proxy's address
-            machines, credentials = (self.proxy,), f"{credentials}&server_name=kvstore"
+            machines = (self.proxy,)
+            credentials = f"{credentials}&server_name=kvstore"
         nodes, port = (
             ([self.u1], USERS_CLIENT_PORT) if cluster is Service.USERS else (list(self.nodes.values()), CLIENT_PORT)
         )
@@ -195,10 +201,8 @@ class Deployment:
 
     async def wait_for_new_certificates(self) -> None:
         """Wait until every port serves the certificate that is currently on disk."""
-        node_ports, shop_ports = (
-            (PEER_PORT, CLIENT_PORT, HTTP_PORT),
-            (USERS_PORT, ORDERS_PORT, USERS_METRICS_PORT, ORDERS_METRICS_PORT),
-        )
+        node_ports = (PEER_PORT, CLIENT_PORT, HTTP_PORT)
+        shop_ports = (USERS_PORT, ORDERS_PORT, USERS_METRICS_PORT, ORDERS_METRICS_PORT)
         ports = [(machine, port, name) for name, machine in self.nodes.items() for port in node_ports]
         ports += [(self.u1, port, "u1") for port in (PEER_PORT, USERS_CLIENT_PORT, HTTP_PORT)]
         ports += [(machine, port, "shop") for machine in self.service_hosts for port in shop_ports]

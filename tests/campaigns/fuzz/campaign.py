@@ -142,7 +142,8 @@ async def fuzz_all(
 
 async def coverage_gaps(shop: FuzzedShop, service: str) -> tuple[list[str], list[str]]:
     """Return the documented endpoints that were never requested, and those that never succeeded."""
-    document, counts = await shop.document(service), await shop.response_counts(service)
+    document = await shop.document(service)
+    counts = await shop.response_counts(service)
     requested = {(method, path) for method, path, _ in counts}
     succeeded = {(method, path) for method, path, status in counts if status < 400}
     documented = [(method.upper(), path) for path, methods in document["paths"].items() for method in methods]

@@ -142,7 +142,8 @@ class FuzzedShop:
         stack.push_async_callback(runner.cleanup)
         await web.SockSite(runner, listener).start()
         host, port = runner.addresses[0][:2]
-        self._urls[name], self._apps[name] = f"http://{host}:{port}", app
+        self._urls[name] = f"http://{host}:{port}"
+        self._apps[name] = app
 
     async def _create_accounts(self, store: kvstore.Client) -> None:
         """Create an account and tokens for each role.
@@ -175,7 +176,8 @@ class FuzzedShop:
                     assert response.status == 201, await response.text()
                     products.append(await response.json())
                 await self._post(session, "staff", f"/v1/products/{sku}/stock", delta=1_000_000, reason="received")
-            path, image = f"/v1/catalogue/products/{products[0]['product_id']}/pictures", image_for("A blue mug")
+            path = f"/v1/catalogue/products/{products[0]['product_id']}/pictures"
+            image = image_for("A blue mug")
             async with session.post(path, data=image, headers=self.headers("staff")) as response:
                 assert response.status == 200, await response.text()
                 hashes = [picture["hash"] for picture in (await response.json())["pictures"]]

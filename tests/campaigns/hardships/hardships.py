@@ -41,7 +41,8 @@ class Hardships(Campaign[Options]):
     title = "Four common operational failures"
 
     async def execute(self) -> None:
-        hold_s, count = self.options.hold, self.options.connections
+        hold_s = self.options.hold
+        count = self.options.connections
         async with Testbed(self.path) as shop:
             for description, inject in (
                 (f"ulimit -n 256, and {count:,} idle connections", partial(shop.hold_idle_connections, count, hold_s)),
@@ -149,7 +150,8 @@ class Testbed:
             cluster.start(name)
 
     async def restore(self) -> None:
-        cluster, file = self.cluster, str(self._path / "shop.backup")
+        cluster = self.cluster
+        file = str(self._path / "shop.backup")
         self.backup_started_at = time.monotonic()
         await self._command("backup", file)
         await self.program.wait_for_orders(RECOVERY_ORDERS)

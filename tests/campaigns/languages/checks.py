@@ -82,7 +82,8 @@ class Customer(Person):
             ALWAYS_ALLOWED, sale.same_as_english, sale.currency, sale.zone_names, *user_input
         )
         self._allowed_words |= extract_words(*Locale(sale.language).territories.values())
-        self._screenshot_dir, self._screenshot_count = screenshots, 0
+        self._screenshot_dir = screenshots
+        self._screenshot_count = 0
         self.untranslated: dict[str, str] = {}  # where each word was seen
 
     def press(self, name: str | re.Pattern[str]) -> None:
@@ -177,7 +178,9 @@ def test_customer_sees_no_untranslated_words(sale: Sale, tmp_path: Path) -> None
         return dates.format_date(datetime.now(ZoneInfo(sale.zone)), locale=sale.language)
 
     port, mailbox, (email_port,) = free_base_port(), EmailServer(), free_ports(1)
-    url, status, first_day = f"http://127.0.0.1:{port}", git_status(), today()
+    url = f"http://127.0.0.1:{port}"
+    status = git_status()
+    first_day = today()
     files = {
         "settings.env": f"SHOP_URL={url} SHOP_TIME_ZONE={sale.zone} BANK_TRANSFER_INSTRUCTIONS={sale.owner_text}"
         f" MAIL_URL='smtp://127.0.0.1:{email_port}?from={sale.owner_text} <shop@example.com>'"

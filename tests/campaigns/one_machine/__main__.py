@@ -76,7 +76,8 @@ def migrate_with_power_cuts(machine: Machine) -> None:
     assert "--host must be" in machine.run(f"{INSTALL} --email {OWNER_EMAIL} --host https://{HOST}", fails=True)
     with machine.start(f"echo $$; exec {_MAKE_SHOP}") as shop:
         assert shop.stdout is not None
-        pid, output = shop.stdout.readline(), ""
+        pid = shop.stdout.readline()
+        output = ""
         while "Your shop is running" not in output:
             output += (line := shop.stdout.readline())
             assert line, output

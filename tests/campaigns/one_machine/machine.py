@@ -82,7 +82,8 @@ class Machine:
     """A container with a copy of this checkout in /home/owner, and `disks` mounted at /mnt."""
 
     def __init__(self, system: Path, root: Path, disks: Path) -> None:
-        self.root, self._disks = root, disks
+        self.root = root
+        self._disks = disks
         self.checkout = root / "home/owner/kvstore"
         parent_group = Path("/proc/self/cgroup").read_text().partition("0::")[2].strip()
         self._group = Path(f"/sys/fs/cgroup{parent_group}/one-machine-{os.getpid()}")

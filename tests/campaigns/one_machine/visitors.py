@@ -25,7 +25,8 @@ from tests.support.patience import PATIENCE_S, block_until
 
 OWNER_EMAIL = "you@example.com"
 BANK_DETAILS = 'Zoë "Lamps" \\ $HOME 100%,\nIBAN DE00'  # it must survive systemd's quoting
-USERS, ORDERS = "/api/users", "/api/orders"
+USERS = "/api/users"
+ORDERS = "/api/orders"
 _ADDRESS = {"name": "Ada", "line1": "Gartenweg 12", "postal_code": "10115", "city": "Berlin", "country": "DE"}
 
 
@@ -34,11 +35,13 @@ class Visitors:
 
     def __init__(self, machine: Machine, password: str) -> None:
         """Enrol the owner's second factor and create a product."""
-        self.machine, self._account = machine, {"email": OWNER_EMAIL, "password": password}
+        self.machine = machine
+        self._account = {"email": OWNER_EMAIL, "password": password}
         token = self.call("POST", f"{USERS}/v1/sessions", self._account)["account_token"]
         path = f"{USERS}/v1/users/me/second-factor"
         factor = self.call("POST", path, {"password": password}, token)
-        self._totp, self._last_code = pyotp.TOTP(factor["secret"]), ""
+        self._totp = pyotp.TOTP(factor["secret"])
+        self._last_code = ""
         self.call("POST", f"{path}/confirmation", {"code": self._code()}, token)
         token = self.sign_in()["access_token"]
         self.call("PUT", f"{ORDERS}/v1/products/cup", {"name": "A cup", "price": 1250, "currency": "EUR"}, token)

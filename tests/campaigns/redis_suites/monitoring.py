@@ -19,7 +19,9 @@ from tests.campaigns.redis_suites.packages import NotInstalled
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import free_ports, until
 
-_KEY_COUNT, _EXPIRING_KEY_COUNT, _VALUE_BYTES = 3_001, 1_000, 1_000
+_KEY_COUNT = 3_001
+_EXPIRING_KEY_COUNT = 1_000
+_VALUE_BYTES = 1_000
 _TOTAL_BYTES = _KEY_COUNT * _VALUE_BYTES
 # The allowed range of each metric. Byte counts allow for key names and record headers.
 _EXPECTED_RANGES = {
@@ -73,7 +75,8 @@ async def check_monitoring() -> tuple[bool, str]:
 
 async def _metrics(exporter: str, port: int) -> dict[str, float]:
     """Scrape the exporter once, and return the samples keyed by metric name and label values."""
-    address, text = f"127.0.0.1:{free_ports(1)[0]}", ""
+    address = f"127.0.0.1:{free_ports(1)[0]}"
+    text = ""
 
     async def scrape() -> bool:
         nonlocal text

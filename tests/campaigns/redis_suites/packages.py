@@ -47,7 +47,8 @@ def ensure_venv(requirements: Path, directory: Path) -> Path:
 
     Raises `CalledProcessError`; see `pip.log` in `directory` for details.
     """
-    python, stamp_file = directory / "bin" / "python", directory / requirements.name
+    python = directory / "bin" / "python"
+    stamp_file = directory / requirements.name
     if not stamp_file.exists() or stamp_file.read_bytes() != requirements.read_bytes():
         shutil.rmtree(directory, ignore_errors=True)
         subprocess.run([sys.executable, "-m", "venv", directory], check=True)

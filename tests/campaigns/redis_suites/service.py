@@ -55,7 +55,8 @@ def run_module(path: Path, name: str, module: str, *arguments: str, **environmen
 
 async def run(path: Path, seconds: int, kills: int) -> Result:
     redis_port, port = free_ports(2)
-    redis_address, address = f"127.0.0.1:{redis_port}", f"127.0.0.1:{port}"
+    redis_address = f"127.0.0.1:{redis_port}"
+    address = f"127.0.0.1:{port}"
     async with Cluster(path, nodes=3) as cluster:
         gateway = ("redis", "--listen", redis_address, "--endpoints", cluster.endpoints)
         service = (

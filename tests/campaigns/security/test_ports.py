@@ -73,7 +73,8 @@ def random_frame(number: int, rng: Random) -> codec.ClientFrame:
     """Return a random and possibly invalid request. Membership changes are excluded."""
     match rng.randrange(7):
         case 0:
-            level, revision = rng.choice((0, 0, 1, 9)), rng.choice((0, 0, 1, 2**63))
+            level = rng.choice((0, 0, 1, 9))
+            revision = rng.choice((0, 0, 1, 2**63))
             return codec.Read(number, level, revision, Raw(codec.encode_request(random_value(READS, rng))))
         case 1:
             return codec.Watch(number, b"a", rng.choice((None, b"", b"b")), 0, True, True, True, False, 2**20)
@@ -81,7 +82,8 @@ def random_frame(number: int, rng: Random) -> codec.ClientFrame:
             return codec.WatchCredit(rng.randrange(1, 30), rng.choice((0, -1, 2**63)))
         case 3:
             return codec.Intent(number, Raw(codec.encode_request(random_value(INTENTS, rng))))
-    session, seq = rng.choice((0, 0, 1, -1, 2**63)), rng.randrange(1, 9)
+    session = rng.choice((0, 0, 1, -1, 2**63))
+    seq = rng.randrange(1, 9)
     request = random_value(WRITES, rng)
     if isinstance(request, model.RevokeCertificates):  # the fuzzer is an admin, and could lock out a node
         request = msgspec.structs.replace(request, name=request.name.upper())

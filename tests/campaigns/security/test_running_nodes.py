@@ -65,7 +65,8 @@ async def test_captured_traffic_cannot_be_read_or_replayed(
 ) -> None:
     leader = await tls_cluster.leader()
     node = tls_cluster.nodes[leader]
-    to_node, from_node = bytearray(), bytearray()
+    to_node = bytearray()
+    from_node = bytearray()
     async with tls_cluster.client() as kv, recording_proxy(node.client_address, to_node, from_node) as address:
         await kv.put(b"address", SECRET)
         before = await kv.add(b"count", 0)
@@ -121,7 +122,8 @@ async def test_node_certificate_alone_does_not_grant_membership(tls_cluster: Clu
 
 
 async def test_idle_tls_connections_do_not_lock_out_peers(tls_cluster: Cluster, pki: Pki) -> None:
-    address, context = tls_cluster.nodes["n1"].peer_address, client_context(pki.files("n2"))
+    address = tls_cluster.nodes["n1"].peer_address
+    context = client_context(pki.files("n2"))
     async with AsyncExitStack() as stack:
         for _ in range(2):  # connect in batches, so that the first do not time out before the last are open
             connections = (asyncio.open_connection(*address.split(":"), ssl=context) for _ in range(40))

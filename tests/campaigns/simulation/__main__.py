@@ -74,7 +74,8 @@ def parse_args(arguments: list[str]) -> argparse.Namespace:
     options.duration = aim.duration_s if options.duration is None else options.duration
     if options.jobs < 1 or options.duration <= 0 or (options.seeds is not None and options.seeds < 1):
         parser.error("--seeds, --jobs and --duration must be greater than 0")
-    sizes, without = aim.nodes_for, aim.without
+    sizes = aim.nodes_for
+    without = aim.without
     options.nodes_for = {None: sizes, "both": nodes_for_seed}.get(options.nodes, lambda _seed: int(options.nodes))
     if options.without is not None:
         without = tuple(kind.strip() for kind in options.without.split(",") if kind.strip())

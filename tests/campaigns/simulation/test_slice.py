@@ -143,7 +143,9 @@ def test_every_fault_and_statistic_occurs(reports: list[dict[str, Any]]) -> None
 def test_same_seed_gives_same_outcome(options: Options) -> None:
     """The outcome is the same even if the process has run another seed first. Seed 3 includes Redis clients."""
     warm_up = Options(seed=1, nodes=3, duration_s=5.0)
-    alone, after_others = start(_SEQUENTIAL_SCRIPT, [options]), start(_SEQUENTIAL_SCRIPT, [warm_up, options])
-    first, second = read_result(alone), read_result(after_others)
+    alone = start(_SEQUENTIAL_SCRIPT, [options])
+    after_others = start(_SEQUENTIAL_SCRIPT, [warm_up, options])
+    first = read_result(alone)
+    second = read_result(after_others)
     assert first["counts"]["faults"]
     assert first == second

@@ -63,7 +63,8 @@ async def test_only_allowed_origin_can_complete_a_sale(tmp_path: Path) -> None:
             await Catalogue(store).save(cup, None, None, stock={"cup": 5}, reason="received")
             await build_storefront(shop)
             async with await playwright.chromium.launch(executable_path=find_chromium(), args=CHROMIUM_ARGS) as browser:
-                page, args = await browser.new_page(), [users.url, orders.url, "ada@example.com", PASSWORD]
+                page = await browser.new_page()
+                args = [users.url, orders.url, "ada@example.com", PASSWORD]
                 await page.goto(f"{other_origin}/index.html")
                 with pytest.raises(Error, match="Failed to fetch"):
                     await page.evaluate(BUY_SCRIPT, args)

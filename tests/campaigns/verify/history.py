@@ -51,7 +51,8 @@ def append(root: Path, run: Run) -> None:
 
 def read(root: Path) -> list[Run]:
     """Return all runs, oldest first. Exits with a message if a line is damaged, because it may record a failure."""
-    runs, path = [], root / HISTORY
+    runs = []
+    path = root / HISTORY
     for number, line in enumerate(path.read_bytes().splitlines() if path.exists() else [], 1):
         try:
             runs += [msgspec.json.decode(line, type=Run)] if line else []

@@ -18,7 +18,8 @@ _COLUMNS: Final = ("campaign", "result", "commit", "date (UTC)", "size", "seed",
 
 def render(root: Path, campaigns: Sequence[Campaign]) -> str:
     """Return the page: the latest result of each campaign, and all failures since the previous release."""
-    runs, units = history.read(root), {campaign.name: campaign.unit for campaign in campaigns}
+    runs = history.read(root)
+    units = {campaign.name: campaign.unit for campaign in campaigns}
     period_start, released_at = _previous_release(root)
     recent_runs = [run for run in runs if run.date >= released_at and run.result != "not run"]
     failures = [run for run in recent_runs if run.result == "failed"]
@@ -28,7 +29,8 @@ def render(root: Path, campaigns: Sequence[Campaign]) -> str:
         cells = [f"`{name}`", "not run", *[""] * 5] if run is None else _cells(run, units[name])
         failed, total = (sum(run.campaign == name for run in group) for group in (failures, recent_runs))
         latest_rows.append([*cells, f"**{failed}** of {total}" if failed else f"0 of {total}"])
-    rows, failing = [], set()
+    rows = []
+    failing = set()
     for run in recent_runs:
         if run.result != "passed" or run.campaign in failing:
             if run.result == "passed":

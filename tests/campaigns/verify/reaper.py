@@ -28,7 +28,9 @@ def main(grace_s: float, command: str) -> int:
         "sh", ["sh", "-c", command], os.environ, file_actions=[(os.POSIX_SPAWN_OPEN, 0, os.devnull, os.O_RDONLY, 0)],
         setsid=True, setsigdef=(signal.SIGINT, signal.SIGPIPE, signal.SIGXFSZ),
     )  # fmt: skip
-    code, kill_at, watched = 1, math.inf, [sys.stdin]
+    code = 1
+    kill_at = math.inf
+    watched = [sys.stdin]
     while True:
         try:
             exited_pid, status = os.waitpid(-1, os.WNOHANG)
@@ -40,7 +42,8 @@ def main(grace_s: float, command: str) -> int:
         elif not exited_pid and time.monotonic() > kill_at:
             _kill_children()
         elif not exited_pid and select.select(watched, [], [], _POLL_INTERVAL_S)[0]:
-            kill_at, watched = time.monotonic() + grace_s, []
+            kill_at = time.monotonic() + grace_s
+            watched = []
             os.killpg(shell_pid, signal.SIGINT)
 
 

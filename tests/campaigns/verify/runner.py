@@ -87,7 +87,8 @@ def _run(root: Path, campaign: Campaign, overrides: Overrides, title: str, *, sh
     try:
         result, reason = _install_and_run(root, campaign, command, log, _TIME_LIMIT_S * max(1.0, scale), show_output)
     except KeyboardInterrupt:
-        result, reason = "unfinished", "interrupted"
+        result = "unfinished"
+        reason = "interrupted"
     is_modified = is_modified or _checkout_state(root) != (commit, False)
     duration_s = round(time.monotonic() - started_at)
     run = replace(run, is_modified=is_modified, duration_s=duration_s, result=result, reason=reason)

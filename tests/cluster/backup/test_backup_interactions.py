@@ -16,7 +16,8 @@ from tests.support.rig.cluster import Cluster, run_command, until
 
 
 async def test_backup_survives_compaction_and_preserves_lease_ownership(tmp_path: Path) -> None:
-    backup_dir, file = str(tmp_path / "backups"), str(tmp_path / "file")
+    backup_dir = str(tmp_path / "backups")
+    file = str(tmp_path / "file")
     async with Cluster(tmp_path, nodes=1) as cluster:
         node = cluster.nodes["n1"]
         async with cluster.client() as kv:
@@ -40,7 +41,8 @@ async def test_backup_survives_compaction_and_preserves_lease_ownership(tmp_path
 
             with closing(DirectoryWriter(backup_dir, ())) as writer:
                 follower = Follower(kv, writer, Mock(), keep_s=3600, base_every_s=3600)
-                tasks, revision = [asyncio.create_task(follower.run()), asyncio.create_task(write())], 0
+                tasks = [asyncio.create_task(follower.run()), asyncio.create_task(write())]
+                revision = 0
                 await until(is_saved, PATIENCE_S, "the follower to save a base backup")
                 for _ in range(3):
                     revision = (await kv.add(b"count", 1)).revision
@@ -78,7 +80,8 @@ async def test_backup_survives_compaction_and_preserves_lease_ownership(tmp_path
 
 async def test_client_detects_rollback_and_keeps_working(tmp_path: Path) -> None:
     async with Cluster(tmp_path, nodes=1) as cluster, cluster.client() as kv, cluster.client() as reader:
-        data_dir, copy = cluster.nodes["n1"].data_dir, tmp_path / "copy"
+        data_dir = cluster.nodes["n1"].data_dir
+        copy = tmp_path / "copy"
 
         await kv.put(b"key", b"kept")
         cluster.kill("n1")

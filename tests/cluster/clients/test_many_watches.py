@@ -45,7 +45,8 @@ class Watcher:
         self.is_open = False
 
     async def read(self, kv: Client, open_slots: asyncio.Semaphore) -> None:
-        watch, revision = kv.watch(prefix=self.prefix), 0
+        watch = kv.watch(prefix=self.prefix)
+        revision = 0
         async with open_slots:
             await watch.standing()
         self.is_open = True
@@ -61,7 +62,9 @@ class Watcher:
 
 async def write(kv: Client) -> Counter[bytes]:
     """Write to random prefixes at a fixed rate, and return the number of writes per key."""
-    rng, write_counts, sent_count = Random(1), Counter[bytes](), 0
+    rng = Random(1)
+    write_counts = Counter[bytes]()
+    sent_count = 0
     in_flight: set[asyncio.Task[object]] = set()
     started_at = time.monotonic()
     async with asyncio.TaskGroup() as writes:
@@ -86,7 +89,8 @@ def resident_mb(cluster: Cluster) -> list[float]:
 async def test_each_watch_is_complete_and_in_order(tmp_path: Path) -> None:
     narrow_watchers = [Watcher(PREFIX + b"%06d/" % number) for number in range(NARROW_WATCHES)]
     broad_watchers = [Watcher(PREFIX) for _ in range(BROAD_WATCHES)]
-    watchers, open_slots = [*narrow_watchers, *broad_watchers], asyncio.Semaphore(_CONCURRENT_OPENS_MAX)
+    watchers = [*narrow_watchers, *broad_watchers]
+    open_slots = asyncio.Semaphore(_CONCURRENT_OPENS_MAX)
     async with Cluster(tmp_path) as cluster, AsyncExitStack() as stack, asyncio.TaskGroup() as group:
         before_mb = resident_mb(cluster)
         writer, *clients = [await stack.enter_async_context(cluster.client()) for _ in range(1 + CONNECTIONS)]

@@ -15,7 +15,8 @@ from tests.support.patience import PATIENCE_S
 
 pytestmark = pytest.mark.may_skip
 
-LOCAL_IP, REMOTE_IP = "10.213.7.1", "10.213.7.2"
+LOCAL_IP = "10.213.7.1"
+REMOTE_IP = "10.213.7.2"
 CLIENT_SCRIPT = "import socket, sys; sock = socket.create_connection((sys.argv[1], int(sys.argv[2]))); sys.stdin.read()"
 
 

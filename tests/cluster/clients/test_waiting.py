@@ -11,7 +11,8 @@ from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import CLI_MODULE, ROOT, Cluster, until
 
 # The outage lasts several times as long as the request timeout.
-TIMEOUT_S, OUTAGE_DURATION_S = 1.0, 4.0
+TIMEOUT_S = 1.0
+OUTAGE_DURATION_S = 4.0
 TTL_S = 30.0
 
 

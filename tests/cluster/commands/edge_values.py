@@ -73,7 +73,8 @@ _CONCURRENCY = 24  # most of the time is spent waiting for an unreachable store
 _PROGRESS_INTERVAL_CASES = 500
 # A process that is asleep in more than `_IDLE_POLLS_MAX` polls is assumed to be serving or waiting. A busy machine does
 # not affect this, because waiting for a CPU does not count as sleeping.
-_POLL_INTERVAL_S, _IDLE_POLLS_MAX = 0.02, 20
+_POLL_INTERVAL_S = 0.02
+_IDLE_POLLS_MAX = 20
 _CPU_TICKS_MAX = 100  # after a second of CPU time, assume that the value is valid but expensive
 
 
@@ -102,7 +103,8 @@ class Case:
         valid_values |= {"client_listen": f"127.0.0.1:{client}", "peers": f"other=127.0.0.1:{peer}/127.0.0.1:{client}"}
         if self.path[-1] == "backup":
             valid_values["file"] = "new-backup"
-        options, arguments = [], []
+        options = []
+        arguments = []
         for param in self.command.params:
             name = str(param.name)
             if param is self.param:
@@ -194,7 +196,9 @@ def is_rejected_by_parser(case: Case) -> bool:
 
 class CaseProcess:
     def __init__(self, case: Case, root: Path) -> None:
-        self.case, self._idle_polls, self._sigterm_sent_at = case, 0, 0.0
+        self.case = case
+        self._idle_polls = 0
+        self._sigterm_sent_at = 0.0
         self._directory = Path(tempfile.mkdtemp(dir=root))
         sys.stdout.flush()
         self._pid = os.fork()

@@ -141,7 +141,8 @@ async def test_lock_runs_command_exclusively_and_returns_its_exit_code(kv: Run, 
     assert (code, int(out) > first_token) == (7, True)
     wait_script = f"echo in; while [ ! -e '{tmp_path}/release' ]; do sleep 0.05; done"
     holder = asyncio.ensure_future(kv("lock", "job", "sh", "-c", wait_script))
-    code, err = 0, ""
+    code = 0
+    err = ""
     while code == 0:  # poll until the holder has acquired the lock
         code, _, err = await kv("lock", "job", "--wait", "0", "true")
     assert code == 3

@@ -232,7 +232,8 @@ async def test_failed_startup_leaves_files_unchanged(tmp_path: Path) -> None:
         node = cluster.nodes["n1"]
         cluster.stop("n1")
         (manifest,) = state_dir(cluster, "n1").glob("MANIFEST-*")
-        intact, offset = manifest.read_bytes(), 0
+        intact = manifest.read_bytes()
+        offset = 0
         # Skip to the first record that is long enough to list a table.
         while (length := int.from_bytes(intact[offset + 4 : offset + 6], "little")) < 60:
             offset += 7 + length

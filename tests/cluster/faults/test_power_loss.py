@@ -94,7 +94,8 @@ async def background_writes(endpoints: str, ledger: Ledger, seed: str) -> AsyncI
     stopping = False
 
     async def writer(kv: kvstore.Client, name: bytes) -> None:
-        rng, number = Random(f"{seed}/{name!r}"), 0
+        rng = Random(f"{seed}/{name!r}")
+        number = 0
         while not stopping:
             await random_write(kv, ledger, name, number, rng)
             number += 1
@@ -126,7 +127,9 @@ def _sync_latencies(rng: Random) -> Iterator[float]:
 async def power_cycle_cluster(path: Path, nodes: int, rounds: int, *, sync_does_nothing: bool = False) -> Ledger:
     """Cut the power `rounds` times under load. Raise `DurabilityError` if the data contradicts the ledger."""
     seed = f"power loss of {nodes}"
-    rng, ledger, options = Random(seed), Ledger(), build_server_options(path, nodes)
+    rng = Random(seed)
+    ledger = Ledger()
+    options = build_server_options(path, nodes)
     endpoints = ",".join(node.client_listen for node in options)
     processes: list[Fork] = []
     latencies = _sync_latencies(rng)
@@ -228,7 +231,8 @@ async def power_cycle_embedded_store(path: Path, rounds: int, *, sync_does_nothi
 
     Each round is checked when the next process starts, so `rounds + 1` processes are needed.
     """
-    rng, ledger = Random("power loss of an embedded store"), Ledger()
+    rng = Random("power loss of an embedded store")
+    ledger = Ledger()
     latencies = _sync_latencies(rng)
     for number in range(rounds + 1):
         disk = Disk(sync_s=next(latencies), sync_does_nothing=sync_does_nothing)

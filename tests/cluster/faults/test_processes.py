@@ -95,7 +95,8 @@ class _Load:
     async def _write(self, client: kvstore.Client, writer: int) -> None:
         number = 0
         while not self._stopping:
-            key, value = b"w%d/%d" % (writer, number % 100), b"%d" % number
+            key = b"w%d/%d" % (writer, number % 100)
+            value = b"%d" % number
             await client.put(key, value)
             self._written[key] = value
             number += 1

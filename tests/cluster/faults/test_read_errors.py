@@ -54,7 +54,8 @@ async def test_single_node_recovers_from_failed_read(tmp_path: Path) -> None:
 
 
 async def test_cluster_recovers_from_shared_storage_outage(tmp_path: Path) -> None:
-    errors, acknowledged = ReadErrors(tmp_path), []
+    errors = ReadErrors(tmp_path)
+    acknowledged = []
     cluster = Cluster(
         tmp_path, main=SMALL_LIMITS_MAIN, arguments=("--scrub-interval", "1"), environment=errors.environment
     )

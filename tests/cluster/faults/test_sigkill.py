@@ -133,7 +133,8 @@ class Campaign:
                 restart.cancel()
 
     async def _kill(self, probe: Client) -> None:
-        cluster, rng = self._cluster, self._rng
+        cluster = self._cluster
+        rng = self._rng
         alive = [name for name in cluster.nodes if name not in self._restarts]
         for name in alive:
             assert cluster.nodes[name].running, f"{name} exited unexpectedly"
@@ -155,7 +156,8 @@ class Campaign:
             self._restarts[name] = asyncio.create_task(self._restart(name, rng.uniform(*RESTART_DELAY_S)))
         self.kills += len(victims)
         self.leader_kills += leader in victims
-        key, value = b"put/probe", b"%d" % self.kills
+        key = b"put/probe"
+        value = b"%d" % self.kills
         self._ledger.try_put(key, value)
         await probe.put(key, value)
         self._ledger.put(key, value)
@@ -210,7 +212,8 @@ async def test_acknowledged_writes_survive_sigkill(tmp_path: Path) -> None:
     stop = asyncio.Event()
 
     async def keep_writing(kv: Client, name: bytes) -> None:
-        rng, number = Random(f"{SEED}/{name!r}"), 0
+        rng = Random(f"{SEED}/{name!r}")
+        number = 0
         while not stop.is_set():
             await random_write(kv, ledger, name, number, rng)
             number += 1

@@ -79,7 +79,8 @@ async def test_rejected_join_changes_nothing(cluster: Cluster, tmp_path: Path) -
 @pytest.mark.slow
 async def test_unreachable_member_is_not_promoted_or_mistaken_for_another(cluster: Cluster) -> None:
     peer, client = free_addresses()
-    n1, n2 = cluster.nodes["n1"], cluster.nodes["n2"]
+    n1 = cluster.nodes["n1"]
+    n2 = cluster.nodes["n2"]
     async with cluster.client() as kv:
         await kv.put(b"k", b"v")
         for name, peer_address, client_address, node_id in (
@@ -106,7 +107,8 @@ async def test_unreachable_member_is_not_promoted_or_mistaken_for_another(cluste
     # Move n2 to the address registered for p4.
     cluster.stop("n2")
     cluster.initialised.add("n2")
-    n2.peer_address, n2.client_address = peer, client
+    n2.peer_address = peer
+    n2.client_address = client
     cluster.start("n2")
 
     errors: dict[str, Any] = {}

@@ -19,8 +19,11 @@ class _FullFile:
     def __init__(self, file: File, is_full: Callable[[], bool]) -> None:
         self._file = file
         self._is_full = is_full
-        self.sync, self.truncate = file.sync, file.truncate
-        self.size, self.read_at, self.close = file.size, file.read_at, file.close
+        self.sync = file.sync
+        self.truncate = file.truncate
+        self.size = file.size
+        self.read_at = file.read_at
+        self.close = file.close
 
     def write_at(self, offset: int, buffers: Sequence[bytes | bytearray | memoryview]) -> None:
         self._raise_if_full()
@@ -45,7 +48,8 @@ class FullFiles(SystemFiles):
 
 def faulty_environment(loop: asyncio.AbstractEventLoop) -> Environment:
     real = system_environment(loop)
-    faults, name = Path(os.environ["KVSTORE_TEST_FAULTS"]), sys.argv[sys.argv.index("--name") + 1]
+    faults = Path(os.environ["KVSTORE_TEST_FAULTS"])
+    name = sys.argv[sys.argv.index("--name") + 1]
     return Environment(real.clock, real.rng, real.scheduler, real.network, FullFiles(faults / f"full.{name}"))
 
 

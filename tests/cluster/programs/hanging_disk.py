@@ -24,9 +24,11 @@ from kvstore.state.storage.storage import RocksStorage
 from tests.support.patience import until
 
 MAIN = "tests.cluster.programs.hanging_disk"
-ON_LOOP, IN_THREAD = "on the loop", "in a thread"
+ON_LOOP = "on the loop"
+IN_THREAD = "in a thread"
 # Slow enough that the node moves its syncs to a thread, but too short to trigger an election.
-_SLOW_SYNC_DELAY_S, _SLOW_SYNC_COUNT = 0.1, 10
+_SLOW_SYNC_DELAY_S = 0.1
+_SLOW_SYNC_COUNT = 10
 # A node moves its syncs back to the event loop after a few dozen fast ones.
 _LOOP_SYNC_TIMEOUT_S = 10.0
 _POLL_INTERVAL_S = 0.01

@@ -183,7 +183,8 @@ async def _write_embedded(command: StartEmbedded, files: Files, fd: int) -> None
         reporter.report(Report("ready"))
 
         async def writer(name: bytes) -> None:
-            rng, number = Random(name), 0
+            rng = Random(name)
+            number = 0
             while True:
                 assert await random_write(kv, reporter, name, number, rng), (
                     "an embedded store should always be available"

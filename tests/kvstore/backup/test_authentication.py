@@ -33,12 +33,15 @@ class Owner:
     """Runs backup commands as the holder of a private key."""
 
     def __init__(self, site: Site, capsys: pytest.CaptureFixture[str], name: str = "key") -> None:
-        self._site, self._capsys, self.identity = site, capsys, site.path / name
+        self._site = site
+        self._capsys = capsys
+        self.identity = site.path / name
         self.key = generate_key(self.identity)
         self.encrypt = encrypter([WriteKey.parse(self.key)])  # needs only the public key
 
     def run(self, *arguments: str | Path, code: int = 0) -> str:
-        exit_code, output = run([*map(str, arguments)]), "".join(self._capsys.readouterr())
+        exit_code = run([*map(str, arguments)])
+        output = "".join(self._capsys.readouterr())
         assert exit_code == code, output
         return output
 
@@ -81,7 +84,8 @@ async def test_forged_directory_is_rejected(site: Site, owner: Owner) -> None:
             await other.catch_up(owner.key)
     shutil.copytree(site.backups, original := site.path / "original")
     forger = Forger(site.backups)
-    steps, plain = forger.steps, forger.step(3)
+    steps = forger.steps
+    plain = forger.step(3)
     signature = steps[1].partition(b"\n")[0] + b"\n"
     forgeries = (
         [steps[0], plain, *steps[2:]],
@@ -125,7 +129,8 @@ async def test_base_swapped_after_its_hash_check_is_rejected(
 
 
 async def test_unsigned_file_requires_allow_unauthenticated(site: Site, owner: Owner) -> None:
-    plain, encrypted = await write_backup(site, "plain"), site.path / "encrypted"
+    plain = await write_backup(site, "plain")
+    encrypted = site.path / "encrypted"
     encrypted.write_bytes(owner.encrypt(plain.read_bytes()))  # as written by 2.0.0
     other_secret = await write_backup(site, "other secret", owner.key[:-64] + "0" * 64)
     for path in (plain, encrypted, other_secret):

@@ -75,7 +75,8 @@ class Site:
         return offline.restore(SystemFiles(), SystemRandomSource(), RocksStorage, *arguments), replay
 
     async def digest(self, revision: int) -> bytes:
-        page, hasher = await self.kv.digest(b"", b"", revision=revision), PagedHash()
+        page = await self.kv.digest(b"", b"", revision=revision)
+        hasher = PagedHash()
         hasher.add_page(page.digest, page.count)
         return hasher.digest()
 
@@ -234,13 +235,15 @@ async def test_directory_is_exclusive_to_one_follower_and_cluster(site: Site) ->
 async def test_cli_checks_and_restores_encrypted_directory(site: Site, capsys: pytest.CaptureFixture[str]) -> None:
     from tests.kvstore.cli.test_encrypted_backups import generate_key
 
-    write_key, identity = generate_key(site.path / "key"), ("--identity", str(site.path / "key"))
+    write_key = generate_key(site.path / "key")
+    identity = ("--identity", str(site.path / "key"))
     await site.catch_up(write_key)
     await site.kv.put(b"second", b"2")
     await site.catch_up(write_key)
     with pytest.raises(StartupError, match="are encrypted"):
         await site.catch_up()
-    backups, base = str(site.backups), str(max(site.backups.glob("*.base")))
+    backups = str(site.backups)
+    base = str(max(site.backups.glob("*.base")))
     restore = ("restore", backups, "--data-dir", str(site.path / "restored"))
     cases: tuple[Any, ...] = (
         (("backup", "--check", backups), 0, "Only hashes"),
@@ -260,7 +263,8 @@ async def test_cli_checks_and_restores_encrypted_directory(site: Site, capsys: p
 
 def patch_clock_offset(site: Site, monkeypatch: pytest.MonkeyPatch) -> list[int]:
     """Return a one-item list whose value sets how far the node's clock runs ahead, in milliseconds."""
-    changes, ahead_ms = site.kv.changes, [0]
+    changes = site.kv.changes
+    ahead_ms = [0]
 
     async def shifted_changes(request: model.ReadChanges) -> tuple[str, model.ChangesPage]:
         cluster_id, page = await changes(request)

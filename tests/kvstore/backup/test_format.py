@@ -217,7 +217,8 @@ async def test_restored_store_matches_the_original(tmp_path: Path, monkeypatch: 
         assert [record async for record in old.scan(prefix=b"")] == [record async for record in new.scan(prefix=b"")]
         assert [lease async for lease in old.leases()] == [lease async for lease in new.leases()]
         (lease,) = [lease async for lease in new.leases()]
-        before, after = await old.lease_status(lease, keys=True), await new.lease_status(lease, keys=True)
+        before = await old.lease_status(lease, keys=True)
+        after = await new.lease_status(lease, keys=True)
         assert (after.ttl_ms, after.keys) == (before.ttl_ms, before.keys)
         assert 3_500_000 < after.remaining_ms <= 3_600_000
         assert (await new.status()).ancestors == result.ancestors == ((await old.status()).cluster_id,)
@@ -293,7 +294,8 @@ async def test_digest_page_respects_byte_limit(tmp_path: Path, monkeypatch: pyte
                 await kv.put(b"%02d" % number, b"")
         await kv.put(b"large", bytes(5000))
         hasher = PagedHash()
-        start, counts = b"", []
+        start = b""
+        counts = []
         while not counts or start:
             page = await kv.digest(start, revision=61, limit_bytes=1000)
             hasher.add_page(page.digest, page.count)

@@ -141,7 +141,8 @@ def test_old_secret_keeps_remaining_overlap_and_is_never_revived() -> None:
     def key(*secrets: AccessSecret) -> AccessKey:
         return AccessKey("app", 2, (), (), False, secrets)
 
-    old, new = AccessSecret(3, b"old"), AccessSecret(4, b"new")
+    old = AccessSecret(3, b"old")
+    new = AccessSecret(4, b"new")
     overlapping = key(AccessSecret(3, b"old", 1500), new)
     assert restore_key(key(old), overlapping, log_time_ms=7).secrets == (AccessSecret(3, b"old", 507), new)
     assert restore_key(overlapping, log_time_ms=1200).secrets == overlapping.secrets
@@ -167,7 +168,8 @@ KEYS = st.one_of(
 @given(st.lists(KEYS, min_size=1, max_size=3))
 def test_restored_key_has_intersection_of_its_permissions(states: list[AccessKey]) -> None:
     def allowed_actions(key: AccessKey) -> set[tuple[object, ...]]:
-        permissions, actions = Rights(key), {("admin",)} if key.admin else set[tuple[object, ...]]()
+        permissions = Rights(key)
+        actions = {("admin",)} if key.admin else set[tuple[object, ...]]()
         for record in (b"a", b"ab", b"b", b"c"):
             actions |= {("read", record)} if permissions.reads.contains(record, None) else set()
             actions |= {("write", record)} if permissions.may_write(record) else set()

@@ -95,7 +95,8 @@ async def test_restart_and_compaction_are_not_mistaken_for_rollback(machine: Mac
 
 async def test_base_taken_from_lost_history_is_discarded(machine: Machine, monkeypatch: pytest.MonkeyPatch) -> None:
     """The follower's last poll survives the rollback, but its base contains a lost write."""
-    real_back_up, may_start = backup_follower.back_up_to_file, asyncio.Event()
+    real_back_up = backup_follower.back_up_to_file
+    may_start = asyncio.Event()
 
     async def delayed_back_up(*arguments: object, **options: object) -> object:
         await may_start.wait()
@@ -176,7 +177,8 @@ async def test_watch_resumes_after_restart_but_not_after_rollback(machine: Machi
 
 async def test_session_and_lease_ids_are_not_reused_after_rollback(machine: Machine) -> None:
     """Two ids collide with probability 1/65,536, so require only that three are not all equal."""
-    sessions, leases = set(), set()
+    sessions = set()
+    leases = set()
     for _ in range(3):
         machine.roll_back()
         async with machine.running() as kv:

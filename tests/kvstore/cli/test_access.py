@@ -17,7 +17,8 @@ class Shell:
     """Runs CLI commands with the URL most recently passed to `use`."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], address: str) -> None:
-        self._monkeypatch, self._capsys = monkeypatch, capsys
+        self._monkeypatch = monkeypatch
+        self._capsys = capsys
         self._address = address
         self.use(address)
 

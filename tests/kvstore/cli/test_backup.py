@@ -59,7 +59,9 @@ def file_names(directory: Path) -> list[str]:
 
 def test_backup_syncs_file_before_rename_and_directory_after(directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     steps: list[tuple[str, list[str]]] = []
-    replace, fsync, sync_dir = os.replace, os.fsync, SystemFiles.sync_dir
+    replace = os.replace
+    fsync = os.fsync
+    sync_dir = SystemFiles.sync_dir
 
     def spy(step: str, function: Any) -> Any:
         def call(*arguments: Any, **options: Any) -> None:
@@ -220,7 +222,8 @@ def test_restore_reads_cluster_token_from_option_or_environment(
         return str(json.loads((directory / data_dir / "META").read_bytes())["cluster_id"])
 
     monkeypatch.delenv("KVSTORE_CLUSTER_TOKEN", raising=False)
-    without_token, with_token = cluster_id("a"), cluster_id("b", "--cluster-token", "t")
+    without_token = cluster_id("a")
+    with_token = cluster_id("b", "--cluster-token", "t")
     monkeypatch.setenv("KVSTORE_CLUSTER_TOKEN", "t")
     assert cluster_id("c") == with_token != without_token
 

@@ -29,7 +29,8 @@ def test_restoring_encrypted_backup_requires_its_private_key(
     monkeypatch.setattr(client_backup, "back_up", write_empty_backup)
     monkeypatch.setattr(Client, "note_backup", AsyncMock())
     monkeypatch.chdir(tmp_path)
-    primary, spare = generate_key(tmp_path / "mine"), generate_key(tmp_path / "spare")
+    primary = generate_key(tmp_path / "mine")
+    spare = generate_key(tmp_path / "spare")
     generate_key(tmp_path / "other")
     assert run(["backup", "clear"]) == 0
     assert run(["backup", "file", "--write-key", primary, "--write-key", spare]) == 0

@@ -49,7 +49,8 @@ class FakeJoiningNode:
 async def test_stalled_join_logs_its_advertised_address(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(join, "_STALL_WARNING_INTERVAL_S", 0.0)
     monkeypatch.setattr(join, "_POLL_INTERVAL_S", 0.001)
-    node, log = FakeJoiningNode(), RecordingLog()
+    node = FakeJoiningNode()
+    log = RecordingLog()
     task = asyncio.ensure_future(
         join._catch_up(node.as_client(), cast(ServerNode, node), LEARNER, log, lambda *_: None, False)
     )

@@ -115,7 +115,8 @@ async def run_import(*args: str) -> int:
 
 
 async def test_all_types_round_trip_through_the_gateway(source: str, target: str, tmp_path: Path) -> None:
-    server, gateway = Server(source), Server(target)
+    server = Server(source)
+    gateway = Server(target)
     await asyncio.to_thread(fill, server)
     await asyncio.to_thread(Server(source, 3).execute_one, ("SET", "another", "database"))
     assert await run_import(source, "--to", target) == 0
@@ -130,7 +131,8 @@ async def test_all_types_round_trip_through_the_gateway(source: str, target: str
 async def test_existing_keys_are_kept_unless_replace_is_given(
     source: str, target: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    server, gateway = Server(source), Server(target)
+    server = Server(source)
+    gateway = Server(target)
     await asyncio.to_thread(
         server.execute_many, ("SET", "a", 1), ("RPUSH", "b", 1), ("SET", "c", 1), ("SET", "d", "x" * 2**21)
     )
@@ -170,7 +172,8 @@ class FlakyServer(Server):
 
 
 async def test_import_survives_connection_loss_at_any_point(source: str, target: str) -> None:
-    server, gateway = Server(source), FlakyServer(target)
+    server = Server(source)
+    gateway = FlakyServer(target)
     small_key_commands = [
         ("SET", "a", 1, "PX", 10**6),
         ("RPUSH", "b", *range(3)),
@@ -182,7 +185,8 @@ async def test_import_survives_connection_loss_at_any_point(source: str, target:
     for delivered in (2, 1000):
         for call in range(1, 100):
             await asyncio.to_thread(gateway.execute_one, ("FLUSHDB",))
-            gateway.calls_left, gateway.delivered = call, delivered
+            gateway.calls_left = call
+            gateway.delivered = delivered
             transfer = Transfer(server, gateway, 0, overwrite=False)
             await asyncio.to_thread(list, transfer.run("*"))
             is_finished = gateway.calls_left > 0

@@ -67,7 +67,8 @@ async def test_fastapi_client_disconnect_releases_lock(kv: Client) -> None:
     from fastapi import FastAPI
     from fastapi.responses import StreamingResponse
 
-    app, entered = FastAPI(), asyncio.Event()
+    app = FastAPI()
+    entered = asyncio.Event()
 
     async def lines() -> AsyncIterator[str]:
         yield "begun"
@@ -112,7 +113,8 @@ async def test_cancelled_candidate_leaves_election(kv: Client, cancel: Cancel) -
 
 @each_cancel_style
 async def test_cancellation_revokes_lease(kv: Client, cancel: Cancel) -> None:
-    lease, entered = kv.lease(TTL_S), asyncio.Event()
+    lease = kv.lease(TTL_S)
+    entered = asyncio.Event()
     await cancel(lambda: hold_forever(lease, entered), entered.wait)
     with pytest.raises(kvstore.Refused, match="lease_not_found"):
         await kv.lease_status(lease.id)
@@ -121,7 +123,8 @@ async def test_cancellation_revokes_lease(kv: Client, cancel: Cancel) -> None:
 @each_cancel_style
 @pytest.mark.parametrize("is_established", [False, True])
 async def test_cancellation_closes_watch(kv: Client, cancel: Cancel, is_established: bool) -> None:
-    watch, entered = kv.watch("a"), asyncio.Event()
+    watch = kv.watch("a")
+    entered = asyncio.Event()
     if is_established:
         await cancel(lambda: hold_forever(watch, entered), entered.wait)
     else:
@@ -132,8 +135,10 @@ async def test_cancellation_closes_watch(kv: Client, cancel: Cancel, is_establis
 
 @each_cancel_style
 async def test_cancellation_releases_write_intent(kv: Client, cancel: Cancel, monkeypatch: pytest.MonkeyPatch) -> None:
-    attempts, has_intent = itertools.count(), asyncio.Event()
-    releases, send_release = list[object](), intents._send_release
+    attempts = itertools.count()
+    has_intent = asyncio.Event()
+    releases = list[object]()
+    send_release = intents._send_release
     monkeypatch.setattr(intents, "_send_release", lambda *arguments: releases.append(send_release(*arguments)))
 
     async def body(txn: Transaction) -> None:
@@ -150,7 +155,8 @@ async def test_cancellation_releases_write_intent(kv: Client, cancel: Cancel, mo
 
 @each_cancel_style
 async def test_cancelled_worker_releases_partitions_cleanly(kv: Client, cancel: Cancel) -> None:
-    queue, started = kv.queue("jobs", int), asyncio.Event()
+    queue = kv.queue("jobs", int)
+    started = asyncio.Event()
     await queue.put(1)
     await cancel(
         lambda: queue.work(lambda *_: hold_forever(kv.lock("a"), started), lease_s=TTL_S, stop_s=0), started.wait
@@ -163,7 +169,8 @@ async def test_cancelled_worker_releases_partitions_cleanly(kv: Client, cancel: 
 
 
 async def test_cancel_scope_lets_running_jobs_finish(kv: Client) -> None:
-    queue, started = kv.queue("jobs", int), asyncio.Event()
+    queue = kv.queue("jobs", int)
+    started = asyncio.Event()
 
     async def handler(txn: Transaction, job: TypedJob[int]) -> None:
         async with kv.watch(prefix="_queue/jobs/worker/owner/", puts=False) as releases:
@@ -178,7 +185,8 @@ async def test_cancel_scope_lets_running_jobs_finish(kv: Client) -> None:
 @each_cancel_style
 async def test_cancellation_closes_session_and_connections(cancel: Cancel) -> None:
     async with FakeCluster(1) as cluster:
-        kv, entered = kvstore.connect(cluster.endpoints), asyncio.Event()
+        kv = kvstore.connect(cluster.endpoints)
+        entered = asyncio.Event()
         await kv.put("a", "")
         connector: Any = kv._loop_state().pool.connector
         await cancel(lambda: hold_forever(kv, entered), entered.wait)
@@ -204,7 +212,8 @@ async def test_cancellation_at_any_point_closes_embedded_store(tmp_path: Path, c
 
 def test_program_exit_does_not_interrupt_lock_release(tmp_path: Path) -> None:
     async def main() -> asyncio.Task[None]:
-        kv, entered = await kvstore.open_embedded(tmp_path), asyncio.Event()
+        kv = await kvstore.open_embedded(tmp_path)
+        entered = asyncio.Event()
         task = asyncio.create_task(hold_forever(kv.lock("a", ttl_s=TTL_S), entered))
         await entered.wait()
         task.cancel()
@@ -218,7 +227,8 @@ def test_program_exit_does_not_interrupt_lock_release(tmp_path: Path) -> None:
 async def test_hung_cleanup_is_abandoned_after_grace_without_spinning(
     kv: Client, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    may_fail, spinning = asyncio.Event(), list[bool]()
+    may_fail = asyncio.Event()
+    spinning = list[bool]()
     scope: Any = anyio.CancelScope()
 
     async def hang(lease: int) -> None:

@@ -152,7 +152,9 @@ async def test_mismatched_record_names_its_key_without_stopping_iteration(kv: Cl
 
 
 async def test_collections_work_in_txn_and_run_transaction(kv: Client) -> None:
-    orders, stock, log = kv.collection("orders", Order), kv.collection("stock", int), kv.collection("log", str)
+    orders = kv.collection("orders", Order)
+    stock = kv.collection("stock", int)
+    log = kv.collection("log", str)
     assert await stock.add("cup", 2) == 2
     first_entry_key = await log.append("opened", prefix="cup")
 

@@ -88,7 +88,8 @@ def test_derived_object_keeps_its_client_open(
 ) -> None:
     kv = kvstore.open_embedded_sync(tmp_path)
     kv.put(b"a", b"")
-    derived, finalizer = create(kv), kv._thread()._finalizer
+    derived = create(kv)
+    finalizer = kv._thread()._finalizer
     del kv
     assert finalizer.alive
     use(derived)

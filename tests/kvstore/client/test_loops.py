@@ -24,7 +24,8 @@ from tests.support.patience import PATIENCE_S, block_until
 @pytest.fixture
 def cluster() -> Iterator[FakeCluster]:
     """Run a fake cluster in a separate thread, so that it outlives the test's event loops."""
-    loop, cluster = asyncio.new_event_loop(), FakeCluster(1)
+    loop = asyncio.new_event_loop()
+    cluster = FakeCluster(1)
     thread = threading.Thread(target=loop.run_forever)
     thread.start()
     asyncio.run_coroutine_threadsafe(cluster.__aenter__(), loop).result(PATIENCE_S)
@@ -210,7 +211,8 @@ def test_forked_child_opens_its_own_session(cluster: FakeCluster) -> None:
 
 
 def test_fork_during_first_call_in_another_thread_does_not_deadlock(cluster: FakeCluster) -> None:
-    started, resume = threading.Event(), threading.Event()
+    started = threading.Event()
+    resume = threading.Event()
 
     def make_client() -> Client:
         started.set()

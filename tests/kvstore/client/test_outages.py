@@ -17,7 +17,8 @@ from tests.campaigns.simulation.cluster.loop import VirtualLoop
 from tests.support.fakes.virtual_time import VirtualTime
 
 T = TypeVar("T")
-CALL_TIMEOUT_S, WATCH_TIMEOUT_S = 5.0, 5.0
+CALL_TIMEOUT_S = 5.0
+WATCH_TIMEOUT_S = 5.0
 HOLDER_KEY = lock_prefix("a") + b"%016x" % 1
 
 
@@ -301,7 +302,8 @@ def test_lock_fails_if_outage_prevents_joining_queue(store: Store) -> None:
 
 @pytest.mark.parametrize("is_down", [False, True])
 def test_closing_client_aborts_waiters_and_observers(store: Store, is_down: bool) -> None:
-    waiter, seen = store.spawn(acquire_and_release(new_lock(store))), []
+    waiter = store.spawn(acquire_and_release(new_lock(store)))
+    seen = []
     observer = store.spawn(record_leaders(store, seen))
     store.time.advance(1.0)
     store.is_down = is_down

@@ -112,7 +112,8 @@ def test_pydantic_field_in_plain_dataclass_is_rejected() -> None:
 
 
 async def test_collection_validates_models_and_protects_unknown_fields(kv: Client) -> None:
-    lines, id = kv.collection("lines", Line), UUID(int=7)
+    lines = kv.collection("lines", Line)
+    id = UUID(int=7)
     await lines.put(id, LINE)
     assert [(item.key, item.value) async for item in lines.scan()] == [(id, LINE)]
 
@@ -128,7 +129,8 @@ async def test_collection_validates_models_and_protects_unknown_fields(kv: Clien
 
 
 async def test_handler_receives_model_instance(kv: Client) -> None:
-    orders, handled = kv.queue("orders", Order), asyncio.Queue[Order]()
+    orders = kv.queue("orders", Order)
+    handled = asyncio.Queue[Order]()
 
     async def handle(_txn: Transaction, job: TypedJob[Order]) -> None:
         handled.put_nowait(job.value)

@@ -428,7 +428,8 @@ def test_blocking_api_mirrors_async_api(async_class: type, sync_class: type, asy
         parameters = inspect.signature(call).parameters.values()
         return [(param.name, param.kind, param.default) for param in parameters if param.name != "self"]
 
-    async_members, sync_members = public_members(async_class), public_members(sync_class)
+    async_members = public_members(async_class)
+    sync_members = public_members(sync_class)
     assert set(async_members) - set(sync_members) == async_only
     assert set(sync_members) <= set(async_members)
     for name, member in async_members.items():

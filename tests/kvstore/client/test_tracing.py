@@ -152,7 +152,8 @@ async def test_superseded_job_is_not_an_error(traces: Traces, kv: kvstore.Client
 
 
 def test_blocking_handler_continues_the_trace(traces: Traces, sync_kv: kvstore.SyncClient) -> None:
-    emails, handled = sync_kv.queue("emails", str), threading.Semaphore(0)
+    emails = sync_kv.queue("emails", str)
+    handled = threading.Semaphore(0)
 
     def send(txn: kvstore.SyncTransaction, job: kvstore.TypedJob[str]) -> None:
         with traces.span(job.value):

@@ -312,7 +312,8 @@ def test_combined_add_is_equivalent_to_separate_adds(
     value: int, first_args: tuple[int, int | None, int | None], second_args: tuple[int, int | None, int | None]
 ) -> None:
     """The only exception is that deltas whose sum overflows 64 bits cannot be combined."""
-    first, second = Add(b"n", *first_args), Add(b"n", *second_args)
+    first = Add(b"n", *first_args)
+    second = Add(b"n", *second_args)
     if not INT64_MIN <= first.delta + second.delta <= INT64_MAX:
         with pytest.raises(Refused):
             combine(first, second)

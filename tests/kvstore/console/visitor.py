@@ -39,7 +39,9 @@ class Visitor:
     """A minimal browser that keeps the latest `response` and `page`, and the `base_path` of its session."""
 
     def __init__(self, url: str, session: aiohttp.ClientSession) -> None:
-        self.url, self.session, self.base_path = url, session, ""
+        self.url = url
+        self.session = session
+        self.base_path = ""
 
     async def open(self, path: str, form: dict[str, str] | None = None, **headers: str) -> Visitor:
         method, headers = ("GET", headers) if form is None else ("POST", {"Origin": self.url, **headers})

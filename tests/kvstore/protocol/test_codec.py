@@ -69,7 +69,8 @@ def test_frames_are_reassembled_from_any_chunk_size() -> None:
 
 def test_large_frame_fed_byte_by_byte_takes_linear_time() -> None:
     """An unauthenticated client could otherwise exhaust the CPU."""
-    reader, body = codec.FrameReader(), b"x" * codec.FRAME_BYTES_MAX
+    reader = codec.FrameReader()
+    body = b"x" * codec.FRAME_BYTES_MAX
     started_at = time.process_time()
     assert list(reader.feed(len(body).to_bytes(4, "big") + body[:-10_000])) == []
     bodies = [frame for _ in range(10_000) for frame in reader.feed(b"x")]

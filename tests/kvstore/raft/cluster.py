@@ -85,7 +85,8 @@ class PayloadList:
         if self.should_raise(index, bytes(payload)):
             raise ValueError("injected failure while applying the payload")
         image = self._image
-        image.index, image.term = index, term
+        image.index = index
+        image.term = term
         image.checksum = zlib.crc32(payload, image.checksum)
         if kind == EntryKind.DATA:
             image.payloads.append((index, bytes(payload)))
@@ -290,7 +291,8 @@ class Cluster:
 
     def count_iterations(self, name: str, monkeypatch: pytest.MonkeyPatch, for_s: float) -> int:
         """Advance time by `for_s` and return the number of loop iterations that the node ran."""
-        guard, count = self.nodes[name]._guard, 0
+        guard = self.nodes[name]._guard
+        count = 0
         tick = guard.tick
 
         def counting_tick(now: float) -> list[Action]:

@@ -22,7 +22,8 @@ from tests.support.fakes.files import FaultyFiles
 
 M = TypeVar("M")
 
-ELECTION_MIN_S, ELECTION_MAX_S = 0.5, 1.0
+ELECTION_MIN_S = 0.5
+ELECTION_MAX_S = 1.0
 NOOP = bytes([EntryKind.NOOP])
 # Small, because fake disks hold each preallocated segment in memory.
 SEGMENT_BYTES = 64 * 1024
@@ -278,7 +279,9 @@ class Outcome:
 
     def with_result(self, result: Any, error: KvError | None) -> None:
         assert not self.is_done, "callback invoked twice"
-        self.is_done, self.result, self.error = True, result, error
+        self.is_done = True
+        self.result = result
+        self.error = error
 
     def __call__(self, error: KvError | None) -> None:
         self.with_result(None, error)

@@ -128,7 +128,8 @@ def test_own_identity_prefers_advertised_peer_address() -> None:
 
 def firing_times(configure: Callable[[ResettableTimer], None]) -> list[float]:
     """Configure a timer at time 0, and return the times at which it fires in the next 10 s."""
-    time, fired_at = VirtualTime(), []
+    time = VirtualTime()
+    fired_at = []
     timer = ResettableTimer(environment(time), lambda: fired_at.append(time.now_s))
     configure(timer)
     time.advance(10.0)

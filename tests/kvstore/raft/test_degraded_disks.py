@@ -24,7 +24,8 @@ class SlowScheduler:
 
     def __init__(self, time: VirtualTime) -> None:
         self._time = time
-        self.call_soon, self.call_later = time.call_soon, time.call_later
+        self.call_soon = time.call_soon
+        self.call_later = time.call_later
         self.delay_s = self.flush_s = 0.0
         self.cpu_wait_s = 0.0  # the part of `delay_s` spent waiting for a CPU
         self.jitter_s: Callable[[], float] = lambda: 0.0
@@ -134,7 +135,8 @@ def test_alarm_clears_after_recovery_or_long_idle_period(recovers: bool) -> None
 @pytest.mark.parametrize("cause", ["equal disks", "varying disks", "hiccups", "CPU starvation"])
 def test_other_causes_of_slow_syncs_trigger_no_transfer_or_alarm(voters: str, cause: str) -> None:
     cluster = SlowDiskCluster(voters)
-    term, leader_scheduler = cluster.leader.term, cluster.schedulers["a"]
+    term = cluster.leader.term
+    leader_scheduler = cluster.schedulers["a"]
     for scheduler in cluster.schedulers.values():
         if cause == "equal disks":
             scheduler.delay_s = 0.4
@@ -171,7 +173,8 @@ def test_follower_with_hung_sync_fails_and_leader_raises_alarm() -> None:
 
 def test_operator_can_transfer_leadership_away_from_hung_disk() -> None:
     cluster = SlowDiskCluster()
-    leader, transfer = cluster.nodes["a"], Outcome()
+    leader = cluster.nodes["a"]
+    transfer = Outcome()
     cluster.schedulers["a"].delay_s = HANG_DURATION_S
     cluster.propose(leader, "unsynced")
     cluster.time.advance(0.1)
@@ -182,7 +185,8 @@ def test_operator_can_transfer_leadership_away_from_hung_disk() -> None:
 
 def test_leader_with_hung_flush_steps_down() -> None:
     cluster = SlowDiskCluster()
-    cluster.schedulers["a"].flush_s, cluster.machine("a").flush_every = HANG_DURATION_S, 1
+    cluster.schedulers["a"].flush_s = HANG_DURATION_S
+    cluster.machine("a").flush_every = 1
     cluster.write(within_s=0.1)
     cluster.until(lambda: not cluster.nodes["a"].is_leader, within_s=11.0)
     cluster.write(within_s=0.1)
@@ -195,7 +199,8 @@ def test_transfers_back_off_while_all_flushes_hang() -> None:
     cluster = SlowDiskCluster()
     term = cluster.nodes["a"].term
     for name, scheduler in cluster.schedulers.items():
-        scheduler.flush_s, cluster.machine(name).flush_every = 1000.0, 1
+        scheduler.flush_s = 1000.0
+        cluster.machine(name).flush_every = 1
     for _ in range(150):
         cluster.write(within_s=1.0)
         cluster.time.advance(1.0)
@@ -263,10 +268,12 @@ def test_election_succeeds_with_slow_disks(voters: str, seed: int) -> None:
 @pytest.mark.parametrize("loss", ["corrupt last batch", "rolled back"])
 def test_entries_lost_by_follower_are_resent(loss: str) -> None:
     cluster = SlowDiskCluster()
-    leader, old_image = cluster.nodes["a"], cluster.disk("c").image()
+    leader = cluster.nodes["a"]
+    old_image = cluster.disk("c").image()
     cluster.commit("lost and found")
     cluster.time.advance(0.5)
-    term, committed = leader.term, leader.committed
+    term = leader.term
+    committed = leader.committed
     cluster.crash("c")
     image = cluster.disk("c").image()
     corrupt_image = {path: content.replace(b"lost and found", b"lost and f0und") for path, content in image.items()}

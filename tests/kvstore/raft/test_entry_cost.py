@@ -53,7 +53,8 @@ def test_per_entry_overhead_stays_within_budget() -> None:
 
 
 def time_write(cluster: Cluster, leader: RaftNode) -> float:
-    started_at, response = cluster.time.monotonic(), cluster.propose(leader, "write")
+    started_at = cluster.time.monotonic()
+    response = cluster.propose(leader, "write")
     cluster.wait(response)
     assert response.error is None
     return cluster.time.monotonic() - started_at
@@ -97,7 +98,8 @@ def test_skipped_follower_catches_up_after_delay_or_on_read() -> None:
     assert follower.machine.applied_index == leader.committed
 
     cluster, leader, (follower,) = busy_cluster()
-    started_at, read = cluster.time.monotonic(), Outcome()
+    started_at = cluster.time.monotonic()
+    read = Outcome()
     follower.read_index(read)
     cluster.wait(read)
     assert follower.machine.applied_index == leader.committed
@@ -111,7 +113,8 @@ def test_batched_applying_does_not_delay_follower_reads() -> None:
     while follower.machine.applied_index == follower.committed:
         cluster.wait(cluster.propose(leader, "write"))
         assert leader.committed < 20, "the follower should apply entries in batches"
-    committed, read = leader.committed, Outcome()
+    committed = leader.committed
+    read = Outcome()
     follower.read_index(read)
     started_at = cluster.time.monotonic()
     while not read.is_done:

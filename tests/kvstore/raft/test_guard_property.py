@@ -103,7 +103,8 @@ class World:
         votes = 1
         for voter in reachable:
             if voter.term < term:
-                voter.term, voter.is_leader = term, False
+                voter.term = term
+                voter.is_leader = False
                 votes += voter.position <= candidate.position
         if self.rng.random() < 0.5:
             self.node.clock.now_s += 2 * ELECTION_MAX_S  # let leader stickiness expire
@@ -138,7 +139,8 @@ class World:
         for other in self.others:
             if leader is None or other is leader or other.term > leader.term or self.rng.random() < 0.4:
                 continue
-            other.term, other.is_leader = leader.term, False
+            other.term = leader.term
+            other.is_leader = False
             prefix_length = common_prefix_length(leader.log, other.log)
             end = min(len(leader.log), prefix_length + self.rng.randint(0, 8))
             if other.log[prefix_length:end] != leader.log[prefix_length:end]:
@@ -185,7 +187,8 @@ class World:
             self.receive(self.in_flight[position] if self.rng.random() < 0.5 else self.in_flight.pop(position))
 
     def receive(self, sent: SentMessage) -> None:
-        before, message = self.log, sent.message
+        before = self.log
+        message = sent.message
         replies = self.node.receive(sent.sender.name, message)
         self.check_truncation(before, message)
         for reply in replies:
@@ -203,7 +206,8 @@ class World:
         return [Entry(term, payload) for payload, _, term in self.node.wal.entries]
 
     def check_acknowledgement(self, reply: AppendReply, message: AppendEntries) -> None:
-        index, log = reply.next_index - 1, self.log
+        index = reply.next_index - 1
+        log = self.log
         assert reply.term == message.term
         assert index <= message.prev_index + len(message.entries), "acknowledged unverified entries"
         assert index <= self.node.wal.durable_index, "acknowledged unsynced entries"
@@ -243,7 +247,8 @@ class World:
         """Simulate a power loss, sometimes after handling a message but before syncing and replying."""
         applied_index = self.rng.choice([0, self.commit_index])
         if self.in_flight and self.rng.random() < 0.7:
-            sent, before = self.in_flight[-1], self.log
+            sent = self.in_flight[-1]
+            before = self.log
             self.node.receive(sent.sender.name, sent.message, sync=False)
             self.files.crash(keep_random(self.rng))
             self.node = self.open(applied_index)
@@ -257,7 +262,8 @@ class World:
     # --- invariants ---------------------------------------------------------------------------------------------------
 
     def check_invariants(self) -> None:
-        log, commit_index = self.log, self.node.engine.commit_index
+        log = self.log
+        commit_index = self.node.engine.commit_index
         assert commit_index >= self.commit_index, "the commit index decreased"
         self.event_counts["commit"] += commit_index > self.commit_index
         self.commit_index = commit_index
@@ -384,7 +390,9 @@ def test_junk_raises_nothing_and_corrupts_nothing(role: str, steps: list[tuple[M
             message = msgspec.structs.replace(message, term=node.engine.term)
         peer = rng.choice(["a", "a", "a", "a", "c", "d", "stranger"])
         follow_up = rng.choice(["", "", "", "tick", "propose"] + ["later"] * (rng.random() < 0.2))
-        before, commit_index, term = list(node.wal.entries), node.engine.commit_index, node.wal.term
+        before = list(node.wal.entries)
+        commit_index = node.engine.commit_index
+        term = node.wal.term
         voted_for = node.wal.voted_for
         try:
             node.receive(peer, message)

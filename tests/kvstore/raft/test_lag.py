@@ -63,7 +63,8 @@ class FakeClient:
     """A client that returns `third` as the status of n3, which is also its default node."""
 
     def __init__(self, third: NodeStatus, members: tuple[Member, ...] = MEMBERS) -> None:
-        self.third, self.members = replace(third, name="n3"), members
+        self.third = replace(third, name="n3")
+        self.members = members
 
     async def status(self, address: str = "", **_options: object) -> NodeStatus:
         await asyncio.sleep(0)

@@ -46,7 +46,8 @@ def test_new_leader_knows_real_time_immediately() -> None:
 
 
 def start_read(cluster: Cluster, leader: ScriptedPeer) -> tuple[Outcome, ReadRequest]:
-    response, before = Outcome(), len(leader.received_messages(ReadRequest))
+    response = Outcome()
+    before = len(leader.received_messages(ReadRequest))
     cluster.nodes["b"].read_index(response)
     cluster.until(lambda: len(leader.received_messages(ReadRequest)) > before)
     return response, leader.received_messages(ReadRequest)[-1]
@@ -86,7 +87,8 @@ def test_read_reply_from_before_snapshot_install_is_ignored() -> None:
 
 def install(cluster: Cluster, index: int) -> None:
     """Install a verified snapshot at `index` and term 1 on node b."""
-    files, outcome = cluster.files["b"], Outcome()
+    files = cluster.files["b"]
+    outcome = Outcome()
     path = f"/data/state/state-{index}"
     files.make_dirs(path)
     files.replace(f"{path}/image", encode_image(index, 1, configuration("abc"), [(index, b"from the snapshot")]))

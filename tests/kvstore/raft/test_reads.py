@@ -66,7 +66,8 @@ class Node:
         self.reads.receive(peer, ReadAck(5, number))
 
     def pop_sent(self) -> list[tuple[str, Message]]:
-        sent, self.sent = sorted(self.sent, key=repr), []
+        sent = sorted(self.sent, key=repr)
+        self.sent = []
         return sent
 
 

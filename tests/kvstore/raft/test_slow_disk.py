@@ -40,7 +40,8 @@ def test_reads_do_not_wait_for_disks(sync_s: float) -> None:
     max_latency_s = 0.0
     for number in range(200):
         writes.append(cluster.propose(leader, number))
-        read, started_at = Outcome(), cluster.time.now_s
+        read = Outcome()
+        started_at = cluster.time.now_s
         leader.read_index(read)
         cluster.wait(read)
         assert read.is_ok
@@ -56,7 +57,8 @@ def test_leader_survives_syncs_longer_than_election_timeout() -> None:
     """Acknowledgements wait for the disk, but the liveness reply to a heartbeat does not."""
     cluster = three_node_cluster()
     leader = slow_down_disks(cluster, 2.5 * ELECTION_MAX_S)
-    term, writes = leader.term, []
+    term = leader.term
+    writes = []
     for number in range(200):
         writes.append(cluster.propose(leader, number))
         cluster.time.advance(0.05)

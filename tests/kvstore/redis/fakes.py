@@ -31,7 +31,8 @@ class FakeView:
         return self.revisions.get(key, 0)
 
     def scan(self, start: bytes, end: bytes, reverse: bool = False) -> Iterator[tuple[bytes, bytes]]:
-        low, high = bisect_left(self._names, start), bisect_left(self._names, end) if end else len(self._names)
+        low = bisect_left(self._names, start)
+        high = bisect_left(self._names, end) if end else len(self._names)
         names = self._names[low:high]
         for name in reversed(names) if reverse else names:
             yield name, self.records[name]

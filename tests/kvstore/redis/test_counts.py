@@ -62,8 +62,11 @@ def rank_queries(rng: Random, model: dict[bytes, int]) -> list[tuple[list[bytes]
     order = sorted(model, key=lambda member: (model[member], member))
     if not order:
         return [(words("ZCARD", "z"), encode(0))]
-    rank, pivot, size = rng.randrange(len(order)), rng.choice(order), rng.randint(1, 9)
-    low, high = model[pivot] - rng.randint(0, 300), model[pivot] + rng.randint(-2, 300)
+    rank = rng.randrange(len(order))
+    pivot = rng.choice(order)
+    size = rng.randint(1, 9)
+    low = model[pivot] - rng.randint(0, 300)
+    high = model[pivot] + rng.randint(-2, 300)
     by_score = [member for member in order if low <= model[member] <= high]
     by_name = sorted(member for member in order if member > pivot)
     skipped = rng.randrange(30)
@@ -86,7 +89,8 @@ def rank_queries(rng: Random, model: dict[bytes, int]) -> list[tuple[list[bytes]
 def mutate(rng: Random, model: dict[bytes, int], prefix: bytes, score_max: int) -> list[bytes]:
     """Apply a random change to the model, and return the equivalent command."""
     order = sorted(model, key=lambda member: (model[member], member))
-    size, kind = rng.choice([1, 1, 3, 40]), rng.randrange(8) if model else 0
+    size = rng.choice([1, 1, 3, 40])
+    kind = rng.randrange(8) if model else 0
     if kind < 4:
         added = {prefix + b"%d" % rng.randrange(500): rng.randint(0, score_max) for _ in range(size)}
         model.update(added)
@@ -109,7 +113,8 @@ def mutate(rng: Random, model: dict[bytes, int], prefix: bytes, score_max: int) 
     ("prefix", "score_max"), [(b"", 1000), (b"", 0), (b"x" * 600, 3), (b"x" * 40, 0)], ids=range(4)
 )
 def test_ranks_match_a_sorted_list(prefix: bytes, score_max: int) -> None:
-    rng, store = Random(len(prefix) + score_max), Store()
+    rng = Random(len(prefix) + score_max)
+    store = Store()
     model = {prefix + b"%d" % number: rng.randint(0, score_max) for number in range(200)}
     run_without_index(store, zadd(model))
     assert index_header(store) is None
@@ -153,7 +158,8 @@ class CountingView(FakeView):
 
 
 def test_unindexed_set_is_indexed_incrementally() -> None:
-    store, size = Store(), 9_000
+    store = Store()
+    size = 9_000
     store.view = CountingView()
     run_without_index(store, zadd({b"%05d" % number: 0 for number in range(size)}))
     middle = b"%05d" % (size // 2)
@@ -177,7 +183,8 @@ def test_unindexed_set_is_indexed_incrementally() -> None:
 
 def test_bucket_splits_do_not_cause_a_write_to_be_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "SCANNED_MAX", 2_400)
-    node, keys = Node(), [f"z{number}" for number in range(25)]
+    node = Node()
+    keys = [f"z{number}" for number in range(25)]
     for key in keys:
         node.run(block(f"ZADD {key} " + " ".join(f"0 {number}" for number in range(100))))
         node.run(block(f"ZADD {key} " + " ".join(f"1 a{number}" for number in range(100))))
@@ -191,7 +198,9 @@ def test_list_with_gaps_is_indexed_like_a_python_list(first_size: int, monkeypat
     monkeypatch.setattr(elements, "UNINDEXED_LENGTH_MAX", 10)
     monkeypatch.setattr(elements, "_COMPUTED_NAMES_MAX", 100)
     monkeypatch.setattr(table, "EAGER_DELETE_MAX", 8)
-    rng, store, values = Random(first_size), Store(), (b"%d" % number for number in range(10_000))
+    rng = Random(first_size)
+    store = Store()
+    values = (b"%d" % number for number in range(10_000))
     model = list(islice(values, first_size))
     store.run(words("RPUSH", "z", *model))
     for step in range(150):
@@ -228,7 +237,8 @@ def test_long_list_is_fully_indexed_on_its_first_gap() -> None:
 
 
 def test_index_node_with_oversized_start_is_reported_as_damaged() -> None:
-    node, key = Node(), ROOT + b"0/z"
+    node = Node()
+    key = ROOT + b"0/z"
     node.run(block("ZADD z " + " ".join(f"{number} m{number}" for number in range(300))))
     stored = decode_record(node.read(limits.Range(key)).records[0].value)
     assert isinstance(stored.body, LargeTable)

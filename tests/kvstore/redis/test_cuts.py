@@ -112,7 +112,9 @@ TEMPLATES = {
 @pytest.mark.usefixtures("small_limits")
 @pytest.mark.parametrize("kind", TEMPLATES)
 def test_random_commands_match_redis_and_leave_no_garbage(kind: str, tmp_path: Path) -> None:
-    rng, last_id, peak_parts = Random(kind), 40, 0
+    rng = Random(kind)
+    last_id = 40
+    peak_parts = 0
     with store_pair(tmp_path) as stores:
         for args in islice(random_commands(rng, TEMPLATES[kind], WORDS), STEPS):
             last_id += b"next" in args
@@ -199,7 +201,8 @@ def test_removal_and_later_read_do_not_scan_all_records(
 def test_large_linked_records_do_not_stop_the_sweep(monkeypatch: pytest.MonkeyPatch) -> None:
     """Each pending entry contains its consumer's name. A sweep step that exceeded the limit would fail forever."""
     monkeypatch.setattr(table, "EAGER_DELETE_MAX", 10)
-    node, name = Node(), "c" * 100_000
+    node = Node()
+    name = "c" * 100_000
     node.run(block(*STREAM_SETUP[:30], "XGROUP CREATE k g 0", f"XREADGROUP GROUP g {name} STREAMS k >"))
     assert node.run(block(f"XGROUP DELCONSUMER k g {name}")) == [b":30\r\n"]
     monkeypatch.setattr(model, "REPLACED_BYTES_MAX", 2_000_000)

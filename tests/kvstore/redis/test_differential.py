@@ -28,7 +28,8 @@ KINDS = {"k": KEYS, "v": VALUES, "i": NUMBERS, "t": TIMES, "p": PATTERNS}
 
 @needs_redis
 def test_random_commands_match_redis(tmp_path: Path) -> None:
-    rng, ours = Random(1), Store()
+    rng = Random(1)
+    ours = Store()
     with redis_server(tmp_path) as redis:
         for _ in range(2_000):
             name = rng.choice(list(COMMANDS))

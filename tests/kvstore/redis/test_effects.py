@@ -59,7 +59,8 @@ def effects_block(written: Any, read: Any = None, from_ms: int = 0, until_ms: in
 
 def test_effects_are_written_only_if_all_conditions_hold() -> None:
     node = ExactClockNode()
-    both_absent, now_ms = {A: 0, B: 0}, node.now_ms
+    both_absent = {A: 0, B: 0}
+    now_ms = node.now_ms
     assert node.run(
         effects_block({A: b"0"}, from_ms=now_ms + 1),
         effects_block({A: b"0"}, until_ms=now_ms),

@@ -10,7 +10,8 @@ from tests.kvstore.redis.test_state import Node, block
 
 SCALE = 40
 # The text in parentheses, or else the whole command, is repeated with # replaced by a counter.
-_FILL_SET, _FILL_SORTED_SET = "SADD s (m#)", "ZADD z (# m#)"
+_FILL_SET = "SADD s (m#)"
+_FILL_SORTED_SET = "ZADD z (# m#)"
 
 
 def _block(template: str, count: int) -> Block:

@@ -24,7 +24,8 @@ class Cluster:
     def __init__(self, up: str = "abc", **skew_ms: int) -> None:
         self.node = StateNode()
         self.real_ms = self.log_time_ms = START_MS
-        self.up, self.skew_ms = up, skew_ms
+        self.up = up
+        self.skew_ms = skew_ms
         self.outage(0)
 
     def monotonic(self) -> float:
@@ -128,7 +129,8 @@ def test_clocks_skewed_at_different_times_do_not_form_a_majority() -> None:
 def test_keys_still_expire_after_all_clocks_have_gone_back() -> None:
     cluster = Cluster(a=HOUR_MS, b=HOUR_MS, c=HOUR_MS)
     cluster.write("SET lock 1 EX 5")
-    ahead_s, cluster.skew_ms = cluster.time_s(), {}
+    ahead_s = cluster.time_s()
+    cluster.skew_ms = {}
     cluster.wait(6)
     assert (cluster.ttl("lock"), cluster.time_s()) == (-2, ahead_s + 5)
 

@@ -53,7 +53,8 @@ class FakeMachine:
     def __init__(self) -> None:
         self.revision = self.compacted_revision = 0
         self.log_time_ms = 1  # not 0, because a leader that has applied its first entry knows the log time
-        self.extension, self.command_time = EXTENSION, None
+        self.extension = EXTENSION
+        self.command_time = None
         self.stamped_index = 0
         self.applied_term = 1
         self.is_applying = False
@@ -186,7 +187,8 @@ class FakeRaft:
         self.on_fatal: Callable[[KvError], None] = lambda error: None
         self.failure: KvError | None = None
         self.clocks = FakeClockPoller()
-        self.apply_times, self.sync_times = Meter(), Meter()
+        self.apply_times = Meter()
+        self.sync_times = Meter()
         self.node_id = "a"
         self.running = False
         self.started = False

@@ -76,7 +76,9 @@ async def wait_closed(stream: Stream) -> None:
 
 async def test_slow_first_request_times_out(listener: Listener, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(http_module, "HEADERS_TIMEOUT_S", 0.3)
-    silent, slow, good = await listener.connect(), await listener.connect(), await listener.connect()
+    silent = await listener.connect()
+    slow = await listener.connect()
+    good = await listener.connect()
     assert await is_live(good)
 
     async def send_headers_slowly() -> None:
@@ -93,7 +95,8 @@ async def test_slow_first_request_times_out(listener: Listener, monkeypatch: pyt
 
 async def test_keep_alive_connection_times_out(listener: Listener, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(http_module, "KEEP_ALIVE_TIMEOUT_S", 0.3)
-    idle, slow = await listener.connect(), await listener.connect()
+    idle = await listener.connect()
+    slow = await listener.connect()
     assert await is_live(idle)
     assert await is_live(slow)
     slow[1].write(b"GET /livez HTTP/1.1\r\n")
@@ -125,7 +128,8 @@ async def test_connection_that_reads_no_responses_is_closed(
     listener: Listener, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(http_module, "WRITE_TIMEOUT_S", 0.3)
-    stalled_reader, good = await listener.connect(), await listener.connect()
+    stalled_reader = await listener.connect()
+    good = await listener.connect()
     stalled_reader[1].transport.pause_reading()  # type: ignore[attr-defined]
     stalled_reader[1].write(LIVEZ_REQUEST.replace(b"livez", b"metrics") * 500)
     async with asyncio.timeout(PATIENCE_S):
@@ -136,7 +140,9 @@ async def test_connection_that_reads_no_responses_is_closed(
 
 
 async def test_stop_ends_all_connections(listener: Listener) -> None:
-    silent, idle, stalled_reader = await listener.connect(), await listener.connect(), await listener.connect()
+    silent = await listener.connect()
+    idle = await listener.connect()
+    stalled_reader = await listener.connect()
     assert await is_live(idle)
     stalled_reader[1].transport.pause_reading()  # type: ignore[attr-defined]
     stalled_reader[1].write(LIVEZ_REQUEST.replace(b"livez", b"metrics") * 500)

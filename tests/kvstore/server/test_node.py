@@ -342,7 +342,8 @@ async def test_failure_to_write_meta_releases_resources(tmp_path: Path, monkeypa
     def no_space(_self: SystemFiles, path: str, _data: bytes) -> None:
         raise OSError(errno.ENOSPC, "no space left", path)
 
-    raft, address = FakeRaft(), ""
+    raft = FakeRaft()
+    address = ""
     node = create_node(tmp_path, raft)
     start = NativeListener.start
 
@@ -575,7 +576,8 @@ def test_leader_below_min_revision_responds_after_barrier(setup: ReadSetup) -> N
 
 
 def test_reads_in_one_iteration_are_prefetched_together(monkeypatch: pytest.MonkeyPatch) -> None:
-    setup, prefetched = ReadSetup(), []
+    setup = ReadSetup()
+    prefetched = []
 
     def prefetch(requests: Iterable[model.Read]) -> None:
         prefetched.append(len(list(requests)))
@@ -635,7 +637,8 @@ def test_reads_of_congested_connection_are_postponed() -> None:
         def postpone(self, work: Callable[[], object]) -> None:
             self.postponed.append(work)
 
-    setup, connection = ReadSetup(), CongestedConnection()
+    setup = ReadSetup()
+    connection = CongestedConnection()
     setup.reads.linearizable(setup.pending_read(1, connection))
     setup.reads.linearizable(setup.pending_read(2))
     setup.world.run_pending()
@@ -647,7 +650,8 @@ def test_reads_of_congested_connection_are_postponed() -> None:
 
 def test_postponed_read_is_not_served_from_reopened_state() -> None:
     """That state may be older than the read's barrier."""
-    setup, postponed = ReadSetup(), list[Callable[[], object]]()
+    setup = ReadSetup()
+    postponed = list[Callable[[], object]]()
     connection = SimpleNamespace(credential_id=0, congested=True, postpone=postponed.append)
     setup.reads.linearizable(setup.pending_read(1, connection))
     setup.world.run_pending()

@@ -57,7 +57,8 @@ def test_errno_is_parsed_from_rocksdb_message() -> None:
 
 async def test_startup_fails_if_threads_cannot_be_started(monkeypatch: pytest.MonkeyPatch) -> None:
     """Threads are started up front, so that a running node cannot hit the thread limit."""
-    start, remaining = threading.Thread.start, [2]
+    start = threading.Thread.start
+    remaining = [2]
 
     def limited_start(thread: threading.Thread) -> None:
         remaining[0] -= 1
@@ -103,7 +104,8 @@ def test_check_headroom_requires_spare_resources_and_cleans_up() -> None:
         (HEADROOM_BYTES - 1, 1000, errno.ENOSPC),
         (None, SPARE_DESCRIPTORS, errno.EMFILE),
     ):
-        files.capacity_bytes, files.descriptors_max = capacity_bytes, descriptors_max
+        files.capacity_bytes = capacity_bytes
+        files.descriptors_max = descriptors_max
         with pytest.raises(OSError) as caught:
             check_headroom(files, "/data")
         assert caught.value.errno == expected_errno
@@ -153,7 +155,8 @@ def test_log_is_readable_after_memory_error_during_append(record: int, monkeypat
     cluster = Cluster("a")
     [node] = cluster.start("a")
     cluster.commit("before")
-    encode, remaining = wal.encode_record_header, [record]
+    encode = wal.encode_record_header
+    remaining = [record]
 
     def failing_encode(*arguments: Any) -> bytes:
         remaining[0] -= 1
@@ -222,7 +225,8 @@ async def test_repeated_failures_back_off() -> None:
     waits = []
     for _ in range(5):
         setup.recovery.start()
-        before, started_at = setup.reopen_count, setup.world.now_s
+        before = setup.reopen_count
+        started_at = setup.world.now_s
         while setup.reopen_count == before:
             await setup.advance(0.5)
         waits.append(setup.world.now_s - started_at)

@@ -62,7 +62,8 @@ async def test_backup_notes_survive_restart_and_do_not_advance_revision(tmp_path
         await kv.note_backup_failure("it has a gap")
         assert node.machine.digest() != digest
     async with running_node(tmp_path) as (node, address), kvstore.connect(address) as kv:
-        status, report = await kv.status(), await kv.report()
+        status = await kv.status()
+        report = await kv.report()
         assert (status.revision, status.alarms) == (revision, ("backup_failed", "backup_late"))
         assert 600 <= report.statistics["backup_age_seconds"] < 900
         assert report.backup_problem == "it has a gap"

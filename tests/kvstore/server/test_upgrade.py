@@ -19,7 +19,8 @@ from tests.compatibility.archive import RELEASES, unpack
 from tests.support.patience import PATIENCE_S
 
 FILES = SystemFiles()
-APPLIED_INDEX, REVISION = 331, 286
+APPLIED_INDEX = 331
+REVISION = 286
 
 
 def store_with_unapplied_entry(kind: EntryKind, path: Path) -> Path:

@@ -145,7 +145,8 @@ class Model:
     def apply(self, log_time_ms: int, calls: Iterable[Call | Any]) -> list[Any]:
         self.index += 1
         self.log_time_ms = max(self.log_time_ms, log_time_ms)
-        calls, revision = [call if isinstance(call, Call) else Call(call) for call in calls], self.revision
+        calls = [call if isinstance(call, Call) else Call(call) for call in calls]
+        revision = self.revision
         self._entry_checksum = zlib.crc32(encode_entry(log_time_ms, calls), self._checksum)
         results = [self._call(position, call) for position, call in enumerate(calls)]
         if self.revision != revision:
@@ -247,8 +248,10 @@ class Model:
         return LeaseStatus(request.lease, lease.ttl_ms, remaining_ms, len(keys), keys if request.keys else ())
 
     def run_operation(self, request: Any, write: bool = True) -> Any:
-        before, state = self.current, dict(self.current)
-        self._appended, self._new_shared_leases = [], {}
+        before = self.current
+        state = dict(self.current)
+        self._appended = []
+        self._new_shared_leases = {}
         try:
             if isinstance(request, Txn):
                 collect_writes(request)
@@ -340,7 +343,8 @@ class Model:
             raise Refused("", code="lease_full")
 
     def _set(self, state: State, key: bytes, value: bytes, lease: int) -> None:
-        revision, old = self.revision + 1, state.get(key)
+        revision = self.revision + 1
+        old = state.get(key)
         if old is None:
             state[key] = Record(key, value, revision, revision, 1, lease)
         else:

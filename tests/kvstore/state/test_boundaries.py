@@ -50,7 +50,8 @@ from tests.kvstore.state.node import StateNode
 KEYS = (b"a", b"b", b"c")
 VALUE = bytes(LARGE_RECORD_BYTES - HEADER_BYTES)  # the smallest value of a large record
 STORED_BYTES, RETURNED_BYTES = 1 + LARGE_RECORD_BYTES, 1 + len(VALUE) + 48  # per record
-LEASE, TTL_MS = 5, 10_000
+LEASE = 5
+TTL_MS = 10_000
 
 
 def populated_node(lease: int = 0) -> StateNode:
@@ -64,8 +65,10 @@ def txn(*operations: Any) -> Txn:
 
 
 def test_request_succeeds_at_limit_and_fails_one_above(monkeypatch: pytest.MonkeyPatch) -> None:
-    everything, count_all = Range(b"", b""), Range(b"", b"", count_only=True)
-    by_value, multi_get = Range(b"", b"", sort=SortBy.VALUE), txn(*map(Range, KEYS))
+    everything = Range(b"", b"")
+    count_all = Range(b"", b"", count_only=True)
+    by_value = Range(b"", b"", sort=SortBy.VALUE)
+    multi_get = txn(*map(Range, KEYS))
     compare_all = Txn(tuple(Compare(key, Target.VERSION, Relation.EQUAL, 1) for key in KEYS))
     reads = [txn(everything), txn(by_value), multi_get, txn(Range(b"a", b"c"), Range(b"c"))]
     scans = [*reads, compare_all, txn(count_all), txn(Range(b"a", b"c", count_only=True), Range(b"c"))]
@@ -133,7 +136,8 @@ def test_digest_covers_one_page_at_requested_revision() -> None:
 def test_lease_size_is_tracked_after_each_kind_of_change(restarts: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(model, "LEASE_BYTES_MAX", 3 * STORED_BYTES)
     monkeypatch.setattr(model, "LEASE_KEYS_MAX", 3)
-    shrink, detach = Put(b"a", VALUE[7:], LEASE), Put(b"a", b"")
+    shrink = Put(b"a", VALUE[7:], LEASE)
+    detach = Put(b"a", b"")
     changes = [
         (shrink, 7),
         (detach, STORED_BYTES),
@@ -182,7 +186,8 @@ def test_access_keys_are_paginated_and_secrets_found_by_credential_id(monkeypatc
         AccessKey(name, number, (), (), True, (AccessSecret(number + 1, name.encode(), until_ms=1),))
         for name, number in (("a", 2), ("b", 4), ("c", 6))
     )
-    access, size = Access({key.name: key for key in keys}, 7), len(layout.encode(keys[0]))
+    access = Access({key.name: key for key in keys}, 7)
+    size = len(layout.encode(keys[0]))
     assert [access.secret_hash(credential_id) for credential_id in (2, 3, 5)] == [b"", b"a", b"b"]
     assert [access.secret_expiry_request(now_ms) for now_ms in (0, 1)] == [None, EndSecret("a", 3)]
 

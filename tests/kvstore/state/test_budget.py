@@ -335,7 +335,8 @@ def test_sorted_range_returns_top_records(limits: Any, seed: int) -> None:
         limit = rng.choice([0, 1, 2, 7, 100])
         request = Range(*FULL_RANGE, limit, 0, keys_only, False, reverse, sort)
         records.sort(key=lambda record: (sort_value(record, sort), record.key), reverse=reverse)
-        expected, size_bytes = [], 0
+        expected = []
+        size_bytes = 0
         for record in records[: limit or None]:
             size_bytes += len(record.key) + (0 if keys_only else len(record.value)) + 48
             if size_bytes > 3000 and expected:
@@ -393,7 +394,10 @@ def test_feed_memory_for_replaced_records_is_bounded(store: Store, monkeypatch: 
 
 def test_historical_range_does_not_reread_entry_for_each_key(monkeypatch: pytest.MonkeyPatch) -> None:
     """An entry can be megabytes in size, so rereading it would block the node."""
-    node, keys, starts, scan = StateNode(), [b"%d" % number for number in range(10)], [], MemoryStorage.scan
+    node = StateNode()
+    keys = [b"%d" % number for number in range(10)]
+    starts = []
+    scan = MemoryStorage.scan
     for values in ((b"1", b"2"), (b"3", b"4")):
         node.apply(*[Txn(success=tuple(Put(key, value) for key in keys)) for value in values])
     monkeypatch.setattr(MemoryStorage, "scan", lambda self, *a, **k: starts.append(a[0]) or scan(self, *a, **k))

@@ -76,8 +76,10 @@ async def test_reads_return_own_writes_with_original_revisions() -> None:
             txn.put(key, b"7")
         for key in (b"c", b"d"):
             txn.add(key, 2)
-        a, c = Record(b"a", b"7", 0, 0, 0), Record(b"c", b"2", 0, 0, 0)
-        b, d = Record(b"b", b"7", 1, 1, 1), Record(b"d", b"3", 1, 1, 1)
+        a = Record(b"a", b"7", 0, 0, 0)
+        c = Record(b"c", b"2", 0, 0, 0)
+        b = Record(b"b", b"7", 1, 1, 1)
+        d = Record(b"d", b"3", 1, 1, 1)
         assert [await txn.get(key) for key in (b"a", b"b", b"d")] == [a, b, d]
         assert len(store.sent) == 1, "cached records must not be read again"
         assert await txn.range(b"a", b"f", limit=4) == RangeResult(1, (a, b, c, d), 4)

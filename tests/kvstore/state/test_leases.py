@@ -159,7 +159,8 @@ def record_bytes(key: bytes, value: bytes) -> int:
 
 def test_bytes_per_lease_are_limited(node: StateNode, monkeypatch: pytest.MonkeyPatch) -> None:
     """A lease's records are deleted by one entry, which holds them all in memory until it is written."""
-    small, large = bytes(10), bytes(1000)
+    small = bytes(10)
+    large = bytes(1000)
     monkeypatch.setattr(model, "LEASE_BYTES_MAX", record_bytes(b"a", large) + 2 * record_bytes(b"b", small))
     node.apply(GrantLease(TTL_MS, 1), GrantLease(TTL_MS, 2))
     node.apply(Put(b"a", large, 1), Put(b"b", small, 1), Put(b"c", small, 1), Put(b"z", large, 2))

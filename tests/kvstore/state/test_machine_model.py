@@ -201,7 +201,8 @@ class Replica(RuleBasedStateMachine):
 
     @rule(lease=leases, with_keys=st.booleans(), step_ms=steps_ms)
     def describe_lease(self, lease: int, with_keys: bool, step_ms: int) -> None:
-        request, log_time_ms = DescribeLease(lease, with_keys), max(0, self.model.log_time_ms + step_ms)
+        request = DescribeLease(lease, with_keys)
+        log_time_ms = max(0, self.model.log_time_ms + step_ms)
         response = codec.decode_result(self.machine.read(request, log_time_ms))
         assert normalise(response) == normalise(self.model.lease_status(request, log_time_ms))
 
@@ -274,7 +275,8 @@ class Replica(RuleBasedStateMachine):
 
     @invariant()
     def position_matches_model(self) -> None:
-        machine, model = self.machine, self.model
+        machine = self.machine
+        model = self.model
         assert machine.applied_index == model.index == len(self.entries)
         assert machine.revision == model.revision
         assert machine.compacted_revision == model.compacted

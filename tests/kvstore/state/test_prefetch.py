@@ -165,8 +165,10 @@ def test_prefetched_record_in_newer_format_fails_only_its_reader() -> None:
 
 def test_prefetch_of_largest_records_stays_within_16_mib() -> None:
     """Prefetching cannot yield, so its size determines how long it blocks the event loop."""
-    node, keys = ColdNode(), [b"%d" % number for number in range(40)]
-    batch, record = node.storage.batch(), layout.pack_header(layout.FORMAT, 1, 1, 1, 0) + bytes(model.VALUE_BYTES_MAX)
+    node = ColdNode()
+    keys = [b"%d" % number for number in range(40)]
+    batch = node.storage.batch()
+    record = layout.pack_header(layout.FORMAT, 1, 1, 1, 0) + bytes(model.VALUE_BYTES_MAX)
     for key in keys:
         batch.put(layout.CURRENT + key, record)
     node.storage.write(batch)

@@ -139,7 +139,8 @@ def test_retried_open_creates_one_session(node: Node) -> None:
 
 
 def test_overdue_session_lives_until_expiry_is_applied(node: Node) -> None:
-    idle, busy = node.open(at_ms=1000), node.open(at_ms=1000)
+    idle = node.open(at_ms=1000)
+    busy = node.open(at_ms=1000)
     node.apply(Call(INCREMENT, busy, 1, 1), at_ms=30_000)
     assert not node.machine.expiry_due(999 + TTL_MS)
     assert node.machine.expiry_due(1000 + TTL_MS)
@@ -213,7 +214,8 @@ def test_cached_responses_are_limited_by_size(node: Node) -> None:
 def test_outcomes_are_deleted_once_sessions_are_snapshotted(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sessions, "_DIRTY_ENTRIES_MAX", 10)
     monkeypatch.setattr(sessions, "_TRIM_INTERVAL_ENTRIES", 8)
-    idle, busy = node.open(), node.open()
+    idle = node.open()
+    busy = node.open()
     node.apply(Call(INCREMENT, idle, 1, 1))
     for seq in range(1, 500):
         node.apply(Call(INCREMENT, busy, seq, seq))
@@ -238,7 +240,8 @@ def test_renewals_on_idle_store_do_not_accumulate_data(node: Node, monkeypatch: 
 def test_replay_skips_batch_covered_by_session_snapshot(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     """The batch is kept for another session, but a restart must not revive its acknowledged responses."""
     monkeypatch.setattr(sessions, "_DIRTY_ENTRIES_MAX", 2)
-    snapshotted, other = node.open(), node.open()
+    snapshotted = node.open()
+    other = node.open()
     node.apply(Call(INCREMENT, snapshotted, 1, 1), Call(INCREMENT, snapshotted, 2, 2), Call(INCREMENT, other, 1, 1))
     node.machine.close()
     stored = node.disk.open("state", True).scan(layout.SESSION, layout.family_end(layout.SESSION))

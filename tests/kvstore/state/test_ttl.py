@@ -37,7 +37,8 @@ def lease_ids(node: StateNode) -> tuple[int, ...]:
 
 @pytest.mark.parametrize("ttl_ms", [1000, 1001, 2_047_999, 2_048_000, 86_400_000, model.LEASE_TTL_MS_MAX])
 def test_record_never_expires_early_and_only_slightly_late(ttl_ms: int) -> None:
-    node, now_ms = StateNode(), 1_800_000_000_123
+    node = StateNode()
+    now_ms = 1_800_000_000_123
     node.apply(Put(b"a", b"", -ttl_ms), Append(b"log/", b"", -ttl_ms), at_ms=now_ms)
     node.restart()
     node.execute(ExpireLeases(), at_ms=now_ms + ttl_ms - 1)
@@ -124,7 +125,8 @@ def test_shared_lease_cannot_be_renewed_revoked_or_granted() -> None:
 
 
 def test_ordinary_lease_with_colliding_id_is_not_shared() -> None:
-    scratch, node = AccessNode(), AccessNode()
+    scratch = AccessNode()
+    node = AccessNode()
     scratch.send(Put(b"order/1", b"", MINUTE_LEASE), scratch.shop)
     (lease,) = lease_ids(scratch)
     with patch("kvstore.state.leases.LeaseChanges.check_not_shared"):  # a backup may contain such a lease

@@ -55,7 +55,8 @@ nested_transactions = transactions(simple_operations | transactions(simple_opera
 
 
 def check_against_model(batches: list[list[Any]]) -> None:
-    model, machine = Model(), open_machine(MemoryDisk().open, "state")
+    model = Model()
+    machine = open_machine(MemoryDisk().open, "state")
     for index, requests in enumerate(batches, 1):
         responses = decode_results(machine.apply(index, 1, DATA, encode_entry(index, requests)))
         expected = model.apply(index, requests)

@@ -12,7 +12,8 @@ from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import until
 
 # The minimum TTL, and an allowance for late expiry: the leader checks once a second and must then commit an entry.
-TTL_S, EXPIRY_SLACK_S = 1.0, 3.0
+TTL_S = 1.0
+EXPIRY_SLACK_S = 3.0
 
 
 class LeaseSuite(ClientSuite):

@@ -156,7 +156,8 @@ class LockSuite(ClientSuite):
         self, kv: Client, kv_factory: KvFactory, prefix: bytes, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         waiter = await kv_factory()
-        watch, watch_calls = waiter.watch, 0
+        watch = waiter.watch
+        watch_calls = 0
 
         def watch_from_compacted_revision(key: bytes, *, from_revision: int, puts: bool) -> Watch:
             nonlocal watch_calls

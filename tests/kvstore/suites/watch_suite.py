@@ -221,7 +221,8 @@ class WatchSuite(ClientSuite):
             await watch.close()
 
     async def test_transaction_larger_than_window_is_delivered_in_full(self, kv: Client, prefix: bytes) -> None:
-        count, value = 40, bytes(100 * 1024)
+        count = 40
+        value = bytes(100 * 1024)
         for number in range(count):
             await kv.put(prefix + b"%02d" % number, value)
         async with kv.watch(prefix=prefix, prev=True) as watch:
@@ -271,7 +272,8 @@ class WatchSuite(ClientSuite):
 
     async def test_closing_watch_or_client_interrupts_reader(self, kv_factory: KvFactory, prefix: bytes) -> None:
         kv = await kv_factory()
-        watch, other = kv.watch(prefix=prefix), kv.watch(prefix=prefix)
+        watch = kv.watch(prefix=prefix)
+        other = kv.watch(prefix=prefix)
         await watch.standing()
         await other.standing()
         for close, target, error in ((watch.close, watch, StopAsyncIteration), (kv.close, other, Unavailable)):
@@ -282,7 +284,8 @@ class WatchSuite(ClientSuite):
                 await reader
 
     async def test_watch_resumes_after_disconnect(self, kv: Client, kv_factory: KvFactory, prefix: bytes) -> None:
-        writer, event_count = await kv_factory(), 0
+        writer = await kv_factory()
+        event_count = 0
         async with kv.watch(prefix=prefix) as watch:
             for number in range(200):
                 await writer.put(prefix + b"%d" % number, b"")

@@ -30,7 +30,9 @@ def test_pause_is_split_by_cause(late_s: float, cpu_s: float, waited_s: float, e
     pauses = LoopPauses(thread, thread, lambda: thread.cpu_s)
     pauses.start()
     thread.advance(10.5 * TICK_INTERVAL_S)
-    thread.late_s, thread.cpu_s, thread.waited_s = late_s, cpu_s, waited_s
+    thread.late_s = late_s
+    thread.cpu_s = cpu_s
+    thread.waited_s = waited_s
     thread.advance(10 * TICK_INTERVAL_S)
     assert list(pauses.by_cause_s.values()) == pytest.approx(expected)
     assert sum(pauses.lengths.counts) == any(expected)

@@ -6,7 +6,8 @@ from tests.kvstore.server.fakes import RecordingLog, World
 
 
 def test_each_event_and_code_is_logged_once_per_interval() -> None:
-    world, log = World(), RecordingLog()
+    world = World()
+    log = RecordingLog()
     limited_log = RateLimitedLog(log, world)
     for number in range(1000):
         limited_log.warning("refused", "malformed", number=number)

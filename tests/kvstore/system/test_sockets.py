@@ -78,7 +78,8 @@ async def check_both_ends() -> None:
     listener = await network.listen("127.0.0.1:0", accept)
     peer = Endpoint()
     network.connect(listener.address, lambda: peer, lambda error: pytest.fail(str(error)), PATIENCE_S)
-    connector, events = TcpConnector(loop, lambda: 1), Events()
+    connector = TcpConnector(loop, lambda: 1)
+    events = Events()
     connector.connect(listener.address, events)
     transports = [await peer.connected, await accepted[0].connected]
     channel = await events.open

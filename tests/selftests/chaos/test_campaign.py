@@ -48,10 +48,13 @@ def test_writes_must_resume_within_five_seconds_of_a_disk_fault(fault: type[Faul
 
 def test_long_campaign_fails_on_missing_event_or_excessive_data_loss(tmp_path: Path) -> None:
     campaign = Chaos(Options(minutes=10), tmp_path)
-    campaign.spans, campaign.digest, campaign.losses_s = leader_kills(*[0.2] * 15), "equal", [0.3]
+    campaign.spans = leader_kills(*[0.2] * 15)
+    campaign.digest = "equal"
+    campaign.losses_s = [0.3]
     campaign.counts.update([*KINDS, SCRUB_EVENT])
     assert campaign.passed
-    campaign.counts["compact"], campaign.losses_s = 0, [0.3, 2.1]
+    campaign.counts["compact"] = 0
+    campaign.losses_s = [0.3, 2.1]
     assert [criterion.measured for criterion in campaign.pass_criteria() if not criterion.kept] == [
         "missing: compact",
         "2.10 s",

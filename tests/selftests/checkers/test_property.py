@@ -73,7 +73,8 @@ class SerialExecution:
             else:
                 result, revision, changed = responses[number]
                 entry = Entry(_HISTORY, 0, operation, called[number], 0.0, Outcome.OK, result, event)
-                entry.revision, entry.changed = revision, changed
+                entry.revision = revision
+                entry.changed = changed
             self.entries.append(entry)
         self.entries.sort(key=lambda entry: entry.called)
         return self.entries

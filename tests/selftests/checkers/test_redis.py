@@ -70,7 +70,9 @@ def test_model_accepts_only_the_correct_replies(commands: str, replies: tuple[An
 
 
 def test_transaction_must_be_atomic() -> None:
-    both, first, second = block("INCRBY n 1; INCRBY m 1"), block("GET n"), block("GET m")
+    both = block("INCRBY n 1; INCRBY m 1")
+    first = block("GET n")
+    second = block("GET m")
     check_keys(ok(1, 8, both, (1, 1)), ok(2, 3, first, (None,)), ok(4, 5, second, (b"1",)))
     torn = ok(1, 8, both, (1, 1)), ok(2, 3, first, (b"1",)), ok(4, 5, second, (None,))
     assert violated_rule(lambda: check_keys(*torn)) == "linearizability"
@@ -170,7 +172,8 @@ def test_detects_stream_entry_read_twice() -> None:
 
 
 def test_members_must_belong_to_exactly_one_key() -> None:
-    first_id, second_id = b"1" * 12, b"2" * 12
+    first_id = b"1" * 12
+    second_id = b"2" * 12
 
     def key(table_id: bytes, count: int) -> bytes:
         return _encode(KeyRecord(2, LargeTable(table_id, count)))

@@ -101,9 +101,12 @@ class _PreparedWorkload:
     """Wraps a workload that is already set up, and stops dropping responses before it finishes."""
 
     def __init__(self, workload: Workload, cluster: FakeCluster) -> None:
-        self.name, self.history = workload.name, workload.history
-        self._workload, self._cluster = workload, cluster
-        self.step, self.check = workload.step, workload.check
+        self.name = workload.name
+        self.history = workload.history
+        self._workload = workload
+        self._cluster = cluster
+        self.step = workload.step
+        self.check = workload.check
 
     async def set_up(self, kv: Client) -> None: ...
 

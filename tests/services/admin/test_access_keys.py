@@ -75,7 +75,8 @@ async def test_provisioning_requires_an_existing_admin_key(tmp_path: Path) -> No
 
 async def test_key_keeps_old_permissions_until_they_are_dropped(tmp_path: Path) -> None:
     async with running_cluster(tmp_path, admin_key=ADMIN_KEY) as cluster, cluster.client("ops") as ops:
-        url, secrets_dir = f"kvstore://ops:{SECRET}@{cluster.address}", tmp_path / "keys"
+        url = f"kvstore://ops:{SECRET}@{cluster.address}"
+        secrets_dir = tmp_path / "keys"
         messages = await provision_access_keys(url, ["orders", "worker"], secrets_dir)
         assert messages == [f"{name:<6}  new: its secret is in {secrets_dir / name}" for name in ("orders", "worker")]
         assert {path.stat().st_mode & 0o777 for path in secrets_dir.iterdir()} == {0o600}

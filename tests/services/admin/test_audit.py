@@ -117,7 +117,8 @@ async def test_auditor_reads_at_a_single_revision(damaged_shop: DamagedShop, mon
 async def test_audit_restarts_at_newer_revision_after_compaction(
     damaged_shop: DamagedShop, monkeypatch: pytest.MonkeyPatch, compaction_count: int
 ) -> None:
-    read_jobs, run_count = run.missing_jobs.read_jobs, 0
+    read_jobs = run.missing_jobs.read_jobs
+    run_count = 0
 
     async def compact_then_read(view: Any) -> Any:
         nonlocal run_count
@@ -164,7 +165,8 @@ async def test_progress_counts_the_orders_and_names_the_later_stages(damaged_sho
 
 async def test_order_that_disagrees_with_provider_is_rechecked(damaged_shop: DamagedShop) -> None:
     """The provider's books may be newer than the audited revision, so only a persistent mismatch is a violation."""
-    payment, order = damaged_shop.part("payment", "in parts"), damaged_shop.order("in parts")
+    payment = damaged_shop.part("payment", "in parts")
+    order = damaged_shop.order("in parts")
 
     class ChangingBooks(FixedBooks):
         reads = 0
@@ -201,7 +203,9 @@ async def test_split_store_audit_distinguishes_pending_from_lost_events(
         report = await audit(shop.store, users_store=shop.accounts_store)
         return report.counts, report.checked["events on their way"]
 
-    sam, ada, bob = await shop.register(Role.STAFF), await shop.register(), await shop.register()
+    sam = await shop.register(Role.STAFF)
+    ada = await shop.register()
+    bob = await shop.register()
     await shop.stock(sam, "cup", 5)
     assert (await erase(shop, ada)).status == 200
     await shop.wait_for_user_events()

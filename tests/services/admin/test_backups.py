@@ -211,7 +211,8 @@ async def test_damaged_base_is_replaced_and_trial_restore_is_isolated(
     machine: Machine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The two scenarios share a test because both need a running node."""
-    check, trial = machine.backup.check, machine.path / "trial"
+    check = machine.backup.check
+    trial = machine.path / "trial"
 
     async def damage_and_check(generation: Path) -> None:
         if generation.suffix != ".2":  # the first replacement is damaged too

@@ -96,7 +96,8 @@ def code_blocks(language: str) -> str:
 def test_guide_leads_from_empty_shop_to_shipped_and_invoiced_order(tmp_path: Path) -> None:
     """The settings are written up front to avoid a restart."""
     port, email_server, (email_port,) = free_base_port(), EmailServer(), free_ports(1)
-    url, snapshots = f"http://127.0.0.1:{port}", dict[str, str]()
+    url = f"http://127.0.0.1:{port}"
+    snapshots = dict[str, str]()
     settings = code_blocks("sh").replace("USER:PASSWORD@mail.example", f"127.0.0.1:{email_port}")
     (tmp_path / "my-shop").mkdir()
     (tmp_path / "my-shop" / "settings.env").write_text(settings.replace("http://127.0.0.1:8000", url))

@@ -225,7 +225,8 @@ def test_variants_of_every_example_postal_code_are_normalised() -> None:
         places = [place for key, place in data.items() if key.count("/") == (country in ("US", "CA", "AU"))]
         for place in places:
             for example in re.findall(r"[^,:]+", place.get("zipex", "")):
-                compact, region = re.sub("[ -]", "", example), place["key"]
+                compact = re.sub("[ -]", "", example)
+                region = place["key"]
                 if not re.fullmatch(data[country]["zip"], example):  # some regions list only a prefix
                     continue
                 stored = normalised_postal_code(country, example, region)
@@ -283,7 +284,8 @@ def test_amounts_are_formatted_with_their_currency_precision() -> None:
 
 
 async def test_skus_are_case_insensitive(shop: Shop) -> None:
-    staff, ada = await shop.staff(), await shop.customer()
+    staff = await shop.staff()
+    ada = await shop.customer()
     await shop.stock(staff, "Mug-1", 5)
     await shop.stock(staff, "MUG-1", 5)  # another five of the same product
     assert (await shop.on_hand("Mug-1"), await shop.on_hand("MUG-1")) == (10, 0)

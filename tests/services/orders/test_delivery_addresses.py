@@ -183,7 +183,8 @@ async def test_retained_address_is_deleted_when_last_open_line_is_cancelled(paid
 
 
 async def test_erasure_deletes_addresses_of_closed_orders_immediately(paid_shop: PaidShop) -> None:
-    delivered, cancelled = await paid_shop.place_paid_order(), await paid_shop.place_order()
+    delivered = await paid_shop.place_paid_order()
+    cancelled = await paid_shop.place_order()
     await paid_shop.post_ok(paid_shop.staff, f"{order_path(delivered)}/shipments", parcel())
     await paid_shop.post_ok(paid_shop.staff, f"{order_path(delivered)}/shipments/1/deliver")
     await paid_shop.post_ok(paid_shop.buyer, f"{order_path(cancelled)}/cancel", {"reason": "no"})
@@ -273,7 +274,8 @@ async def test_any_open_order_keeps_the_erasure_job_scheduled(
 ) -> None:
     """If only the last order read were considered, the job could be dropped and an address kept for ever."""
     monkeypatch.setattr(erasure, "_BATCH_SIZE", batch)
-    first, second = await paid_shop.place_order({"cup": 1}), await paid_shop.place_order({"cup": 1})
+    first = await paid_shop.place_order({"cup": 1})
+    second = await paid_shop.place_order({"cup": 1})
     closed_order, open_order = (second, first) if newest == "ended" else (first, second)
     await paid_shop.post_ok(paid_shop.buyer, f"{order_path(closed_order)}/cancel", {"reason": "no"})
     await paid_shop.wait_for_order(closed_order, state="cancelled")

@@ -31,13 +31,16 @@ async def event_metadata(paid_shop: PaidShop, subject: str) -> list[tuple[str, A
 
 
 async def test_order_events_carry_the_metadata_current_at_the_time(paid_shop: PaidShop) -> None:
-    first, second, headers = {"a": "1", "b": "茶"}, {"b": "茶", "c": "3"}, paid_shop.buyer.command_headers()
+    first = {"a": "1", "b": "茶"}
+    second = {"b": "茶", "c": "3"}
+    headers = paid_shop.buyer.command_headers()
     for metadata in (first, dict(reversed(first.items()))):  # the second request is a retry
         body = CUP | {"metadata": metadata, "payment": {"token": "tok_ok"}}
         order = await (await paid_shop.shop.orders.post("/v1/orders?wait=15", json=body, headers=headers)).json()
         assert order["metadata"] == first
     await paid_shop.wait_for_order(order, state="confirmed")
-    path, change = f"/v1/orders/{order['id']}/metadata", {"metadata": {"a": "", "c": "3"}}
+    path = f"/v1/orders/{order['id']}/metadata"
+    change = {"metadata": {"a": "", "c": "3"}}
     await problem(await paid_shop.post(paid_shop.buyer, path, change), 403, "forbidden")
     for _ in range(2):
         assert (await paid_shop.post_ok(paid_shop.staff, path, change))["metadata"] == second
@@ -61,10 +64,13 @@ async def test_invalid_metadata_or_note_without_address_is_rejected(paid_shop: P
 
 async def test_note_is_encrypted_exported_and_erased_along_with_metadata(paid_shop: PaidShop) -> None:
     body = CUP | {"ship_to": ADDRESS, "contact": {"email": "ada@example.com"}, "note": "Ring twice"}
-    key, metadata = {"Idempotency-Key": uuid.uuid4().hex}, {"metadata": {"visit": "visit 17"}}
+    key = {"Idempotency-Key": uuid.uuid4().hex}
+    metadata = {"metadata": {"visit": "visit 17"}}
     placed = await (await paid_shop.shop.orders.post("/v1/guest-orders", json=body | metadata, headers=key)).json()
-    guest, admin = Person(placed["order"]["user_id"], "", placed["token"]), await paid_shop.shop.admin()
-    path, export = f"/v1/orders/{placed['order']['id']}", f"/v1/order-exports?user_id={guest.id}"
+    guest = Person(placed["order"]["user_id"], "", placed["token"])
+    admin = await paid_shop.shop.admin()
+    path = f"/v1/orders/{placed['order']['id']}"
+    export = f"/v1/order-exports?user_id={guest.id}"
     await paid_shop.post_ok(guest, f"{path}/ship-to", ADDRESS | {"line1": "2 Street"})
     assert not [
         record.key async for record in paid_shop.shop.store.scan(prefix=b"orders/") if b"Ring twice" in record.value
@@ -82,7 +88,8 @@ async def test_metadata_is_encrypted_at_rest_and_erasure_clears_every_copy(paid_
     body = CUP | {"ship_to": ADDRESS, "contact": {"email": "ada@example.com"}, "metadata": {"for-grace": "With love"}}
     key = {"Idempotency-Key": uuid.uuid4().hex}
     placed = await (await paid_shop.shop.orders.post("/v1/guest-orders", json=body, headers=key)).json()
-    guest, subject = Person(placed["order"]["user_id"], "", placed["token"]), f"orders/{placed['order']['id']}"
+    guest = Person(placed["order"]["user_id"], "", placed["token"])
+    subject = f"orders/{placed['order']['id']}"
     commands = [
         ("metadata", {"metadata": {"number": "client 17"}}, paid_shop.staff.command_headers()),
         ("cancel", {}, guest.command_headers()),
@@ -113,7 +120,8 @@ def test_payment_job_does_not_contain_the_metadata_key() -> None:
 
 
 async def test_product_metadata_survives_updates_that_omit_it(paid_shop: PaidShop) -> None:
-    subject, metadata = f"products/{await paid_shop.shop.product_id('cup')}", {"erp_id": "A-17"}
+    subject = f"products/{await paid_shop.shop.product_id('cup')}"
+    metadata = {"erp_id": "A-17"}
     cup = {"name": "A cup", "currency": "EUR"}
     for path, body in (
         ("/v1/products/cup", cup | {"price": 1250, "metadata": metadata}),

@@ -20,7 +20,8 @@ from tests.support.shop.paid_shop import PaidShop
 async def test_old_parcel_completes_its_order_and_lets_erasure_finish(
     paid_shop: PaidShop, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    store, order = paid_shop.shop.store, await paid_shop.place_paid_order({"cup": 2})
+    store = paid_shop.shop.store
+    order = await paid_shop.place_paid_order({"cup": 2})
     path = f"{order_path(order)}/shipments"
     for _ in range(2):
         await paid_shop.post_ok(paid_shop.staff, path, parcel(1))

@@ -151,7 +151,8 @@ async def test_stock_adjustment_out_of_range_is_rejected(shop: Shop) -> None:
 
 
 async def test_only_staff_see_the_stock_breakdown(shop: Shop) -> None:
-    staff, ada = await shop.staff(), await shop.customer()
+    staff = await shop.staff()
+    ada = await shop.customer()
     await shop.stock(staff, "cup", 5)
     assert (await shop.order(ada, {"cup": 2})).status == 201
     for headers in ({}, ada.headers):
@@ -210,7 +211,8 @@ async def test_adjusting_stock_of_unknown_product_returns_404(shop: Shop) -> Non
 
 
 async def test_place_and_read_an_order(shop: Shop) -> None:
-    staff, ada = await shop.staff(), await shop.customer()
+    staff = await shop.staff()
+    ada = await shop.customer()
     await shop.stock(staff, "cup", 10, price=1250)
     await shop.stock(staff, "pot", 10, price=4999)
     response = await shop.order(ada, {"pot": 1, "cup": 3})
@@ -245,7 +247,8 @@ async def test_place_and_read_an_order(shop: Shop) -> None:
 
 
 async def test_user_orders_are_indexed_newest_first(shop: Shop) -> None:
-    staff, ada = await shop.staff(), await shop.customer()
+    staff = await shop.staff()
+    ada = await shop.customer()
     await shop.stock(staff, "cup", 10)
     order_ids = []
     for _ in range(3):
@@ -261,7 +264,8 @@ _SALE = {"lines": [{"sku": "cup", "quantity": 1}], "payment": {"token": "tok_ok"
 
 
 async def test_order_with_payment_takes_one_store_round_trip(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
-    staff, ada = await shop.staff(), await shop.customer()
+    staff = await shop.staff()
+    ada = await shop.customer()
     await shop.stock(staff, "cup", 10)
     assert (await shop.orders.post("/v1/orders", json=_SALE, headers=ada.command_headers())).status == 201
     calls: list[str] = []
@@ -291,7 +295,8 @@ async def test_lines_with_the_same_sku_are_summed(shop: Shop, ada: Person) -> No
 
 
 async def test_order_reserves_nothing_if_any_product_is_short(shop: Shop) -> None:
-    staff, ada = await shop.staff(), await shop.customer()
+    staff = await shop.staff()
+    ada = await shop.customer()
     await shop.stock(staff, "cup", 5)
     await shop.stock(staff, "pot", 1)
     body = await problem(await shop.order(ada, {"cup": 2, "pot": 2}), 409, "insufficient_stock")
@@ -303,7 +308,8 @@ async def test_order_reserves_nothing_if_any_product_is_short(shop: Shop) -> Non
 
 
 async def test_concurrent_orders_do_not_oversell(shop: Shop) -> None:
-    staff, ada = await shop.staff(), await shop.customer()
+    staff = await shop.staff()
+    ada = await shop.customer()
     await shop.stock(staff, "cup", 3)
     responses = await asyncio.gather(*(shop.order(ada, {"cup": 1}) for _ in range(12)))
     assert sorted(response.status for response in responses) == [201] * 3 + [409] * 9
@@ -312,7 +318,8 @@ async def test_concurrent_orders_do_not_oversell(shop: Shop) -> None:
 
 
 async def test_order_for_out_of_stock_product_is_rejected(shop: Shop) -> None:
-    staff, ada = await shop.staff(), await shop.customer()
+    staff = await shop.staff()
+    ada = await shop.customer()
     await shop.stock(staff, "cup", 0)
     await problem(await shop.order(ada, {"cup": 1}), 409, "insufficient_stock")
 
@@ -325,7 +332,8 @@ async def test_order_error_lists_every_unknown_product(shop: Shop, ada: Person) 
 
 async def test_order_uses_price_changed_by_another_process(shop: Shop) -> None:
     """The transaction detects that this process's cache is stale."""
-    staff, ada = await shop.staff(), await shop.customer()
+    staff = await shop.staff()
+    ada = await shop.customer()
     await shop.stock(staff, "cup", 5, price=100)
     assert (await (await shop.order(ada, {"cup": 1})).json())["total"] == 100
     other_process = Shop(shop.store, with_users=False)
@@ -338,7 +346,8 @@ async def test_order_uses_price_changed_by_another_process(shop: Shop) -> None:
 
 
 async def test_order_with_mixed_currencies_is_rejected(shop: Shop) -> None:
-    staff, ada = await shop.staff(), await shop.customer()
+    staff = await shop.staff()
+    ada = await shop.customer()
     await shop.stock(staff, "cup", 5, currency="EUR")
     await shop.stock(staff, "pot", 5, currency="USD")
     await problem(await shop.order(ada, {"cup": 1, "pot": 1}), 422, "mixed_currencies")
@@ -350,7 +359,8 @@ async def test_order_with_mixed_currencies_is_rejected(shop: Shop) -> None:
 
 
 async def test_order_with_oversized_total_is_rejected(shop: Shop) -> None:
-    staff, ada = await shop.staff(), await shop.customer()
+    staff = await shop.staff()
+    ada = await shop.customer()
     await shop.stock(staff, "sun", 1_000_000, price=10**12)
     await problem(await shop.order(ada, {"sun": 1_000_000}), 422, "total_too_large")
     await assert_nothing_ordered(shop, "sun", 1_000_000)
@@ -467,7 +477,8 @@ async def test_idempotency_ignores_json_whitespace_and_field_order(shop: Shop, a
 
 
 async def test_idempotency_key_is_scoped_to_caller_and_path(shop: Shop) -> None:
-    staff, ada = await shop.staff(), await shop.customer()
+    staff = await shop.staff()
+    ada = await shop.customer()
     await shop.stock(staff, "cup", 5)
     assert (await shop.order(ada, {"cup": 1}, "k")).status == 201
     other = await shop.order(staff, {"cup": 1}, "k")
@@ -482,7 +493,8 @@ async def test_idempotency_key_is_scoped_to_caller_and_path(shop: Shop) -> None:
 
 @pytest.mark.parametrize("same_process", [True, False])
 async def test_concurrent_requests_with_same_key_place_one_order(shop: Shop, same_process: bool) -> None:
-    staff, ada = await shop.staff(), await shop.customer()
+    staff = await shop.staff()
+    ada = await shop.customer()
     await shop.stock(staff, "cup", 50)
     async with Shop(shop.store, with_users=False) as other_process:
         shops = [shop, shop if same_process else other_process]
@@ -497,7 +509,8 @@ async def test_concurrent_requests_with_same_key_place_one_order(shop: Shop, sam
 
 async def test_rejection_is_replayed_even_if_request_would_now_succeed(shop: Shop) -> None:
     """Otherwise a delayed duplicate could place an order after the buyer was told that it had failed."""
-    staff, ada = await shop.staff(), await shop.customer()
+    staff = await shop.staff()
+    ada = await shop.customer()
     await shop.stock(staff, "cup", 1)
     first = await shop.order(ada, {"cup": 2}, "k")
     await problem(first, 409, "insufficient_stock")
@@ -567,7 +580,8 @@ async def test_unexpected_error_returns_500_without_details(
 
 
 async def place_order(shop: Shop) -> tuple[Person, int]:
-    staff, ada = await shop.staff(), await shop.customer()
+    staff = await shop.staff()
+    ada = await shop.customer()
     await shop.stock(staff, "cup", 5)
     return ada, (await (await shop.order(ada, {"cup": 1})).json())["id"]
 

@@ -84,7 +84,8 @@ class Workload:
                 self.orders.append(order["id"])
 
     async def _act_on(self, order: int) -> None:
-        rng, path = self.rng, f"/v1/orders/{order}"
+        rng = self.rng
+        path = f"/v1/orders/{order}"
         number = rng.randint(1, 2)
         amount = {} if rng.random() < 0.5 else {"amount": rng.randint(1, 3000)}
         goods = {"lines": self._random_lines(1)}

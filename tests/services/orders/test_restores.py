@@ -287,7 +287,8 @@ async def test_mistyped_email_revived_by_restore_receives_no_link(
     async def no_job_is_due() -> bool:
         return not (await paid_shop.get("/v1/due-jobs", paid_shop.staff))["count"]
 
-    erasure_list, outbox = tmp_path / "erased", Outbox()
+    erasure_list = tmp_path / "erased"
+    outbox = Outbox()
     async with (
         embedded_store(tmp_path / "store") as store,
         PaidShop(store, tmp_path, with_users=True, mailer=Outbox()) as paid_shop,

@@ -29,11 +29,13 @@ async def test_staff_command_with_stale_version_is_rejected(paid_shop: PaidShop)
             f"{path}/{action}", json=body, headers=paid_shop.staff.command_headers() | headers
         )
 
-    if_match, parcel = await current_if_match(), {"lines": CUP, "carrier": "Post", "tracking": "P"}
+    if_match = await current_if_match()
+    parcel = {"lines": CUP, "carrier": "Post", "tracking": "P"}
     await paid_shop.post_ok(paid_shop.buyer, f"{path}/ship-to", ADDRESS | {"line1": "2 Other Street"})
     await problem(await send("shipments", parcel, if_match), 412, "precondition_failed")
 
-    if_match, refund = await current_if_match(), {"amount": 500, "reason": "late"}
+    if_match = await current_if_match()
+    refund = {"amount": 500, "reason": "late"}
     first_tab = paid_shop.staff.command_headers() | if_match
     assert (await send("refunds", refund, first_tab)).status == 201
     await problem(await send("refunds", refund, if_match), 412, "precondition_failed")
@@ -43,7 +45,8 @@ async def test_staff_command_with_stale_version_is_rejected(paid_shop: PaidShop)
 
 
 async def test_staff_commands_that_move_goods_or_money_require_if_match(paid_shop: PaidShop) -> None:
-    path, reason = await _paid_order_path(paid_shop, 2), {"reason": "why"}
+    path = await _paid_order_path(paid_shop, 2)
+    reason = {"reason": "why"}
     unconditional_headers = paid_shop.staff.headers | {"Idempotency-Key": "blind"}
     for action, body in {
         "shipments": {"lines": CUP, "carrier": "Post", "tracking": "P"},

@@ -77,7 +77,8 @@ async def test_stream_ends_soon_after_client_disconnects(paid_shop: PaidShop) ->
 
 async def test_streams_have_a_separate_per_caller_limit(paid_shop: PaidShop, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(in_flight, "IN_FLIGHT_MAX", 2)
-    order, orders = await paid_shop.place_order(), paid_shop.shop.orders
+    order = await paid_shop.place_order()
+    orders = paid_shop.shop.orders
     async with AsyncExitStack() as stack:
         for _ in range(STREAMS_PER_CLIENT_MAX):
             response = await stack.enter_async_context(orders.get(stream_url(order), headers=paid_shop.buyer.headers))
@@ -101,7 +102,8 @@ async def test_closed_streams_do_not_count_towards_the_limit(
 ) -> None:
     """This must hold before the handler notices the disconnect, or quickly switching orders would hit the limit."""
     monkeypatch.setattr(streams, "POLL_EVERY_S", 6.0)
-    order, orders = await paid_shop.place_order(), paid_shop.shop.orders
+    order = await paid_shop.place_order()
+    orders = paid_shop.shop.orders
     # Unlike production, aiohttp's test server cancels a handler when its client disconnects.
     orders.server.runner.server.handler_cancellation = False  # type: ignore[union-attr]
     async with AsyncExitStack() as stack:
@@ -167,7 +169,8 @@ async def test_stream_ends_on_sign_out(paid_shop: PaidShop, monkeypatch: pytest.
 
 
 async def test_stream_ends_when_token_expires(paid_shop: PaidShop, monkeypatch: pytest.MonkeyPatch) -> None:
-    order, clock_offset_s = await paid_shop.place_order(), 0.0
+    order = await paid_shop.place_order()
+    clock_offset_s = 0.0
     is_still_valid = Tokens.is_still_valid
 
     async def is_valid_later(tokens: Tokens, caller: Caller) -> bool:

@@ -37,7 +37,8 @@ def validate_html(shop: RunningShop, tools: Path, directory: Path) -> bool:
 
 def run_lighthouse(shop: RunningShop, tools: Path) -> int:
     """Audit the home page, a category and a product, print the results, and return the lowest score."""
-    page, scores = shop.window(), list[int]()
+    page = shop.window()
+    scores = list[int]()
     page.goto("/")
     links = (page.locator(f"{part} a").first.get_attribute("href") for part in ("#categories", "#newest .products"))
     paths = ["/", *map(str, links)]

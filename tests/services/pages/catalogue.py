@@ -90,7 +90,9 @@ def read_translations(path: Path) -> dict[str, str]:
 
 
 def find_problems(path: Path) -> list[str]:
-    translations, expected, name = read_translations(path), messages()[path.parent], path.relative_to(ROOT)
+    translations = read_translations(path)
+    expected = messages()[path.parent]
+    name = path.relative_to(ROOT)
     complete = {message for message, text in translations.items() if text or path == TEMPLATE}
     return [
         *(

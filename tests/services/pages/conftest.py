@@ -40,7 +40,9 @@ class Pages:
     server: TestServer
 
     def __init__(self, store: kvstore.Client, paid_shop: PaidShop, stack: AsyncExitStack) -> None:
-        self.store, self.paid_shop, self._stack = store, paid_shop, stack
+        self.store = store
+        self.paid_shop = paid_shop
+        self._stack = stack
         self._numbers = itertools.count(1)
 
     async def serve(

@@ -72,7 +72,8 @@ def run_shop(path: Path) -> Iterator[RunningShop]:
 def _audit(path: Path) -> subprocess.CompletedProcess[str]:
     """Audit the running shop, including against its payment provider's records."""
     procfile = (path / "Procfile").read_text()
-    nodes, provider = re.findall(r"'kvstore://(\S+)\?", procfile)[0], re.findall(r"SANDBOX_PSP_URL=(\S+)", procfile)[0]
+    nodes = re.findall(r"'kvstore://(\S+)\?", procfile)[0]
+    provider = re.findall(r"SANDBOX_PSP_URL=(\S+)", procfile)[0]
     endpoints = f"kvstore://{nodes}?secret_file={path}/data/access/admin"
     command = python("services", "audit", "--endpoints", endpoints, "--provider", PROVIDERS[0])
     environment = {**os.environ, "SANDBOX_PSP_URL": provider}

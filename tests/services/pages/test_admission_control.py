@@ -31,14 +31,16 @@ async def test_uploads_are_parsed_only_for_staff_browsers(pages: Pages, monkeypa
     assert staff.page.select("[name=held]"), "form input must survive the end of the session"
     monkeypatch.setattr(web.BaseRequest, "multipart", parse := Mock())
     headers = {"Content-Type": "multipart/form-data; boundary=x"}
-    guest, customer = await pages.guest(), await pages.customer()
+    guest = await pages.guest()
+    customer = await pages.customer()
     for visitor in (guest, customer):
         await visitor.request("POST", visitor.url.with_path("/staff/import"), data=b"\n" * 100, headers=headers)
     assert (parse.called, guest.url.path, customer.status) == (False, "/sign-in", 403)
 
 
 async def test_only_probes_and_staff_bypass_admission_control(pages: Pages, monkeypatch: pytest.MonkeyPatch) -> None:
-    shop, guest = pages.paid_shop.shop, await pages.guest()
+    shop = pages.paid_shop.shop
+    guest = await pages.guest()
     monkeypatch.setattr(Gate, "enter", Mock(side_effect=Overloaded(0)))
     monkeypatch.setattr(routing, "parse_qsl", parse := Mock())
     requests: list[tuple[str, str, dict[str, Any]]] = [

@@ -50,7 +50,8 @@ class CacheHarness:
 
 @pytest.fixture
 async def harness(pages: Pages, monkeypatch: pytest.MonkeyPatch) -> CacheHarness:
-    controls, send = CacheHarness(), Service.send
+    controls = CacheHarness()
+    send = Service.send
 
     async def intercept(self: Service, method: str, path: str, *body: Any, **options: Any) -> Reply:
         controls.calls.append(path)
@@ -82,7 +83,8 @@ def cacheable_urls(values: dict[str, str]) -> Iterator[tuple[str, bool]]:
 
 
 async def test_cached_responses_never_leak_data_between_visitors(pages: Pages, harness: CacheHarness) -> None:
-    shop, admin = pages.paid_shop.shop, await pages.staff(Role.ADMIN)
+    shop = pages.paid_shop.shop
+    admin = await pages.staff(Role.ADMIN)
     image = await add_image(shop, pages.paid_shop.staff, RED)
     form = aiohttp.FormData((await admin.open("/staff/setup")).fields("name", {"name": "Tea", "logo": None}))
     form.add_field("logo", encode(solid_image(RED)), filename="logo.png")
@@ -113,7 +115,8 @@ async def test_cached_responses_never_leak_data_between_visitors(pages: Pages, h
         "starting_after": (await pages.paid_shop.get("/v1/products?limit=1"))["next_cursor"],
         "v": logo_hash(await (await shop.orders.get("/v1/shop/logo")).read()),
     }
-    ada, bob = await (await pages.customer()).add_to_cart("cup", 7), await (await pages.guest()).add_to_cart("pot")
+    ada = await (await pages.customer()).add_to_cart("cup", 7)
+    bob = await (await pages.guest()).add_to_cart("pot")
     secrets_by_visitor = {
         id(owner): [owner.fields("update")[name].encode() for name in ("form_token", "author")] for owner in (ada, bob)
     }
@@ -152,7 +155,8 @@ async def test_cached_responses_never_leak_data_between_visitors(pages: Pages, h
 
 async def test_pages_are_cached_per_language_and_locale(pages: Pages, harness: CacheHarness) -> None:
     chinese = await (await pages.guest()).open("/products/a-cup?lang=zh")
-    english, german = await pages.guest(), await pages.guest(**{"Accept-Language": "de"})
+    english = await pages.guest()
+    german = await pages.guest(**{"Accept-Language": "de"})
     assert [(await visitor.open("/products/a-cup")).text(".price") for visitor in (english, german)] == [
         "€12.50",
         "12,50 €",
@@ -184,9 +188,11 @@ async def test_forged_request_line_does_not_poison_the_cache(pages: Pages, harne
 
 
 async def test_staleness_is_bounded_and_only_affects_browsing(pages: Pages, harness: CacheHarness) -> None:
-    shop, owner = pages.paid_shop.shop, pages.paid_shop.staff
+    shop = pages.paid_shop.shop
+    owner = pages.paid_shop.staff
     image = f"/pictures/{await add_image(shop, owner, RED)}/small"
-    guest, staff = await (await pages.guest()).open("/products/a-cup"), await pages.staff()
+    guest = await (await pages.guest()).open("/products/a-cup")
+    staff = await pages.staff()
     assert (await fetch(guest, image))[0] == 200
     await set_images(shop, owner, [])
     await shop.stock(owner, "cup", 0, price=1300)
@@ -212,11 +218,13 @@ async def test_staleness_is_bounded_and_only_affects_browsing(pages: Pages, harn
 
 
 async def test_concurrent_misses_render_once_and_errors_are_not_cached(pages: Pages, harness: CacheHarness) -> None:
-    guest, state = await pages.guest(), pages.server.app[STATE]
+    guest = await pages.guest()
+    state = pages.server.app[STATE]
 
     async def fetch_concurrently(address: str, *refusals: Refusal) -> list[int]:
         harness.unblocked.clear()
-        harness.calls[:], harness.refusals[:] = [], refusals
+        harness.calls[:] = []
+        harness.refusals[:] = refusals
         requests = asyncio.gather(*(fetch(guest, address) for _ in range(4)))
         await until(lambda: state.in_flight == 4)
         harness.unblocked.set()
@@ -235,7 +243,8 @@ async def test_concurrent_misses_render_once_and_errors_are_not_cached(pages: Pa
     assert b'pages_cache_lookups_total{cache="settings",result="miss"} 2.0' in pages.server.app[METRICS].text()
 
     await pages.serve(has_cache=False)
-    guest, harness.calls[:] = await pages.guest(), []
+    guest = await pages.guest()
+    harness.calls[:] = []
     assert [(await fetch(guest, "/terms"))[2]["Cache-Control"] for _ in range(2)] == ["no-store"] * 2
     assert (len(harness.calls), list(guest.session.cookie_jar)) == (2, [])
     image = f"/pictures/{await add_image(pages.paid_shop.shop, pages.paid_shop.staff, RED)}/small"
@@ -247,8 +256,10 @@ async def test_requests_waiting_for_a_render_do_not_block_orders(
 ) -> None:
     monkeypatch.setattr(backend, "_VISITS_MAX", 2)
     monkeypatch.setattr(admission, "WAIT_TIMEOUT_S", PATIENCE_S)
-    ada, crowd = await (await pages.guest()).start_checkout("cup"), await pages.guest()
-    original_event, release_crowd = harness.unblocked, asyncio.Event()
+    ada = await (await pages.guest()).start_checkout("cup")
+    crowd = await pages.guest()
+    original_event = harness.unblocked
+    release_crowd = asyncio.Event()
     harness.unblocked = release_crowd
     requests = asyncio.gather(*(fetch(crowd, "/terms") for _ in range(12)))
     try:
@@ -287,7 +298,8 @@ async def test_expired_page_is_served_stale_for_a_limited_time(
 async def test_junk_urls_neither_evict_real_pages_nor_exhaust_memory(
     pages: Pages, harness: CacheHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    caches, cache_class = list[cache.TTLCache[Any, Any]](), cache.TTLCache
+    caches = list[cache.TTLCache[Any, Any]]()
+    cache_class = cache.TTLCache
     monkeypatch.setattr(cache, "TTLCache", lambda *arguments: caches.append(cache_class(*arguments)) or caches[-1])
     monkeypatch.setattr(page_cache, "_PAGE_REGION_BYTES", 400_000)
     await pages.serve(has_cache=True)
@@ -315,8 +327,11 @@ async def test_junk_urls_neither_evict_real_pages_nor_exhaust_memory(
 
 
 async def test_add_to_cart_without_token_requires_same_origin_headers(pages: Pages, harness: CacheHarness) -> None:
-    guest, victim = await (await pages.guest()).open("/products/a-cup"), await pages.customer("ada@example.com")
-    url, fields, origin = guest.url, guest.fields("add"), str(guest.url.origin())
+    guest = await (await pages.guest()).open("/products/a-cup")
+    victim = await pages.customer("ada@example.com")
+    url = guest.url
+    fields = guest.fields("add")
+    origin = str(guest.url.origin())
     for headers in (
         {},
         {"Origin": "null"},

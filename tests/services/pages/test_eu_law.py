@@ -70,7 +70,8 @@ async def test_setup_lists_eu_obligations_until_they_are_met(pages: Pages, monke
     monkeypatch.setattr(compliance, "_CONFIRM_BATCH_SIZE", 1)
     await run_import(pages.store, SHOPIFY)
     swiss_tables = {**TABLES, "home": "CH", "export_countries": [], "shipping_rates": []}
-    admin, guest = await configure_shop(pages, swiss_tables), await pages.guest()
+    admin = await configure_shop(pages, swiss_tables)
+    guest = await pages.guest()
     assert "fapiao" in admin.text("#limits")
     assert (await guest.open("/products/oil")).text("s") == "€9.00"
     admin = await configure_shop(pages, TABLES)

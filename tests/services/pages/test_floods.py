@@ -63,7 +63,8 @@ async def test_guests_can_buy_during_flood_of_large_forged_forms(door: FrontDoor
 
 async def test_guests_can_buy_during_flood_on_one_slow_page(door: FrontDoor, monkeypatch: pytest.MonkeyPatch) -> None:
     await (await door.pages.guest()).open("/products/a-cup")
-    send, finished = Service.send, asyncio.Event()
+    send = Service.send
+    finished = asyncio.Event()
 
     async def slow_search(service: Service, *arguments: Any, **options: Any) -> Reply:
         if "slow" in (options.get("parameters") or {}).values():

@@ -18,7 +18,8 @@ from tests.services.pages.conftest import Pages
 from tests.services.pages.visitor import ADDRESS, Visitor
 from tests.support.shop.shop import PASSWORD
 
-ADA, BOB = "ada@example.com", "bob@example.com"
+ADA = "ada@example.com"
+BOB = "bob@example.com"
 SAME_ORIGIN = {"Sec-Fetch-Site": "same-origin"}
 # Problem codes that no page can trigger, or that the router handles itself.
 INTERNAL_CODES = {
@@ -72,14 +73,17 @@ async def test_sign_in_from_another_tab_preserves_form_and_version(pages: Pages)
 
 
 async def test_attackers_form_input_is_not_shown_to_the_victim(pages: Pages) -> None:
-    victim, attacker = await pages.customer(), await (await pages.guest()).start_checkout("cup")
+    victim = await pages.customer()
+    attacker = await (await pages.guest()).start_checkout("cup")
     await victim.request("POST", attacker.url, data=attacker.fields("order", ADDRESS))
     assert (victim.status, "Bell Yard" in victim.html) == (403, False)
 
 
 async def test_replayed_form_does_not_receive_the_original_senders_cookie(pages: Pages) -> None:
-    ada, attacker = await (await pages.customer()).open("/products/cup"), await pages.guest(**SAME_ORIGIN)
-    url, fields = ada.url, ada.fields("add")
+    ada = await (await pages.customer()).open("/products/cup")
+    attacker = await pages.guest(**SAME_ORIGIN)
+    url = ada.url
+    fields = ada.fields("add")
     await ada.request("POST", url, data=fields)
     await attacker.request("POST", url, data=fields)
     assert (await attacker.open("/account")).url.path == "/sign-in"
@@ -89,7 +93,8 @@ async def test_restored_refund_form_does_not_refund_twice(pages: Pages) -> None:
     ada = await (await pages.customer()).buy({"pot": 1})
     await ada.wait_for_text("Paid €40.00", "#sums")
     staff = await (await pages.staff()).open(f"/staff{ada.url.path}")
-    url, fields = staff.url, staff.fields("refund", {"amount": "5.00", "reason": "A scratch"})
+    url = staff.url
+    fields = staff.fields("refund", {"amount": "5.00", "reason": "A scratch"})
     await staff.request("POST", url, data=fields)  # succeeds, but the response is lost
     await (await other_tab(staff).open("/")).submit("sign-out")
     await staff.request("POST", url, data=fields | {"reason": "A scratch "})  # bypasses double-click detection
@@ -157,7 +162,8 @@ async def test_every_form_redisplays_invalid_input_without_raw_api_errors(
     monkeypatch.setattr(Refusal, "__init__", recording_init)
     nav_paths = {str(link["href"]) for link in (await admin.open("/staff")).page.select("main nav a[href^='/staff']")}
     other_paths = ["/register", "/checkout", "/account/addresses", "/account/settings", "/staff/new-product"]
-    bad_value, forms_tested = "\u202e<" + "x" * 600, 0
+    bad_value = "\u202e<" + "x" * 600
+    forms_tested = 0
     for path in [*sorted(nav_paths), *other_paths, order, f"/staff{order}"]:
         forms = (await admin.open(path)).page.select("main form[method=post][id]")
         original_html = admin.html
@@ -169,7 +175,8 @@ async def test_every_form_redisplays_invalid_input_without_raw_api_errors(
             fields = admin.fields(str(form["id"]))
             api_messages.clear()
             await admin.request("POST", admin.url.with_path(path), data=fields | dict.fromkeys(names, bad_value))
-            page_text, case = admin.text("body"), (path, form["id"])
+            page_text = admin.text("body")
+            case = (path, form["id"])
             assert 400 <= admin.status < 500, case
             assert [message for message in api_messages if message in page_text] == [], case
             assert dict.fromkeys(names, bad_value).items() <= admin.fields(str(form["id"])).items(), case

@@ -84,7 +84,8 @@ class ValidRequest:
     def fuzz(self, rng: Random) -> bytes:
         """Serialise the request with one hostile value injected."""
         part = rng.choice(["path", "query", "header", "header", *(["field"] * 4 + ["body"]) * bool(self.fields)])
-        text, path = rng.choice(HOSTILE_STRINGS), self.path.encode()
+        text = rng.choice(HOSTILE_STRINGS)
+        path = self.path.encode()
         url_value = quote_from_bytes(text, "").encode() if rng.random() < 0.8 else text
         headers = {"Host": "localhost", "Idempotency-Key": rng.randbytes(8).hex(), **self.headers}
         body = b"" if self.fields is None else self._body(rng if part == "field" else None)
@@ -168,7 +169,8 @@ def sandbox_requests(server: TestServer, action: str, charge: str) -> Iterator[V
         assert route.resource is not None
         path = re.sub(r"\{\w+\}", charge, route.resource.canonical.replace("/actions/{action}", action))
         fields = bodies.get(path, {"amount": 1, "currency": "EUR"}) if route.method in ("POST", "PUT") else None
-        names, key = ["key", "limit", "starting_after"], {"Authorization": f"Bearer {API_KEY}"}
+        names = ["key", "limit", "starting_after"]
+        key = {"Authorization": f"Bearer {API_KEY}"}
         yield ValidRequest(cast(int, server.port), route.method, path, key, names, fields, is_form=path == action)
 
 
@@ -184,7 +186,8 @@ async def page_requests(visitor: Visitor, *addresses: str) -> AsyncIterator[Vali
 
 
 async def valid_requests(pages: Pages, node_port: int) -> list[ValidRequest]:
-    paid_shop, shop = pages.paid_shop, pages.paid_shop.shop
+    paid_shop = pages.paid_shop
+    shop = pages.paid_shop.shop
     order = await paid_shop.place_order()
     await paid_shop.pay(order, "tok_requires_action")
     action = "/actions/" + (await paid_shop.wait_for_payment(order, "requires_action"))["action_url"].rpartition("/")[2]

@@ -21,7 +21,8 @@ from tests.support.patience import block_until
 pytestmark = pytest.mark.skipif(find_chromium() is None, reason=NO_CHROMIUM)
 
 BERLIN_ADDRESS = {"Full name": "Grete Weiß", "Street": "Gartenweg 12", "Postal code": "10115", "City": "Berlin"}
-PAGE_BYTES_MAX, PAGE_REQUESTS_MAX = 100_000, 3
+PAGE_BYTES_MAX = 100_000
+PAGE_REQUESTS_MAX = 3
 SALE_ATTEMPTS_MAX = 5  # on a very busy machine, a sale may end before the browser kills the leader
 # Returns only the violations, because axe's full result is large.
 RUN_AXE = """async (options) => (await axe.run({ resultTypes: ["violations"], ...options })).violations.map(
@@ -131,7 +132,8 @@ def test_guest_checks_out_with_coupon_and_receives_email_and_invoice(shop: Runni
     guest.press("Continue to payment")
     journeys.confirm_at_bank(guest)
     assert page.locator("#sums").inner_text().startswith(totals)
-    heading, total = page.get_by_role("heading", level=1).inner_text(), page.locator("#sums .total dd").inner_text()
+    heading = page.get_by_role("heading", level=1).inner_text()
+    total = page.locator("#sums .total dd").inner_text()
 
     other_device = Person(shop.window(java_script_enabled=False), has_script=False)  # without the guest's cookies
     message = other_device.page.locator("article", has_text=f"Payment confirmed for {heading}")
@@ -149,7 +151,8 @@ def test_guest_checks_out_with_coupon_and_receives_email_and_invoice(shop: Runni
 def test_german_guest_withdraws_from_partly_shipped_order(shop: RunningShop, has_script: bool) -> None:
     """Locate controls by name or id, except where the law prescribes the label."""
     page = shop.window(java_script_enabled=has_script, viewport=NARROW, locale="de-DE")
-    guest, staff = Person(page, has_script=has_script), Person(shop.window())
+    guest = Person(page, has_script=has_script)
+    staff = Person(shop.window())
     email = f"grete-{has_script}@example.com".lower()
 
     def submit(form: str) -> None:
@@ -214,7 +217,8 @@ def test_german_guest_withdraws_from_partly_shipped_order(shop: RunningShop, has
 
 @pytest.mark.slow
 def test_staff_ship_20_orders_with_one_file(shop: RunningShop) -> None:
-    guest, staff = Person(shop.window(java_script_enabled=False), has_script=False), Person(shop.window())
+    guest = Person(shop.window(java_script_enabled=False), has_script=False)
+    staff = Person(shop.window())
     journeys.sign_in(staff, shop)
     page = staff.page
     page.goto("/staff/variant?sku=demo-cup")
@@ -280,7 +284,8 @@ def test_back_from_bank_reaches_order_when_checkout_was_a_post_response(shop: Ru
 
 
 def test_changing_quantity_or_country_updates_the_page_automatically(shop: RunningShop) -> None:
-    staff, guest = Person(shop.window()), Person(shop.window(viewport=NARROW))
+    staff = Person(shop.window())
+    guest = Person(shop.window(viewport=NARROW))
     journeys.sign_in(staff, shop)
     staff.page.goto("/products/demo-cup")
     staff.press("Edit")
@@ -359,7 +364,8 @@ def test_flash_sale_sells_out_exactly_when_the_leader_is_killed(shop: RunningSho
 @pytest.mark.slow
 def test_every_page_is_small_accessible_and_usable_without_javascript(shop: RunningShop) -> None:
     pages = journeys.all_pages(shop, Person(shop.window()), Person(shop.window()))
-    window, no_script = shop.window(), shop.window(java_script_enabled=False)
+    window = shop.window()
+    no_script = shop.window(java_script_enabled=False)
     responses: list[Response] = []
     problems: list[str] = []
     checked_layouts: set[str] = set()
@@ -396,7 +402,8 @@ def test_every_page_is_small_accessible_and_usable_without_javascript(shop: Runn
 
 @pytest.mark.slow
 def test_wide_logo_overlaps_nothing_and_no_photo_is_cropped(shop: RunningShop) -> None:
-    logo, portrait = io.BytesIO(), io.BytesIO()
+    logo = io.BytesIO()
+    portrait = io.BytesIO()
     Image.new("RGB", (480, 60)).save(logo, "PNG")
     Image.new("RGB", (200, 400)).save(portrait, "PNG")
     page = shop.window(java_script_enabled=False)

@@ -47,7 +47,8 @@ async def test_full_carts_do_not_exhaust_double_click_protection(pages: Pages, m
         await attacker.request("POST", attacker.url, data={**fields, "other": number}, allow_redirects=False)
 
     guest = await (await (await pages.guest()).open("/sign-in")).open("/products/cup")
-    address, fields = guest.url, guest.fields("add", {"quantity": 1})
+    address = guest.url
+    fields = guest.fields("add", {"quantity": 1})
     for _ in range(2):
         await guest.request("POST", address, data=fields)
     assert guest.text(".count") == "1"

@@ -36,7 +36,9 @@ class FaultyProxy:
     """
 
     def __init__(self, port: int, monkeypatch: pytest.MonkeyPatch) -> None:
-        self._port, self._monkeypatch, self._state = port, monkeypatch, "works"
+        self._port = port
+        self._monkeypatch = monkeypatch
+        self._state = "works"
         self._unblocked = asyncio.Event()
         self.withheld_count = 0
         self.tasks: list[asyncio.Task[None]] = []
@@ -87,7 +89,8 @@ def set_clock_ahead(monkeypatch: pytest.MonkeyPatch, seconds: float) -> None:
 async def test_ordering_and_shipping_work_without_the_user_service(
     pages: Pages, proxy: FaultyProxy, failure: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    customer, staff = await (await pages.customer()).buy({"pot": 1}), await pages.staff()
+    customer = await (await pages.customer()).buy({"pot": 1})
+    staff = await pages.staff()
     await customer.start_checkout("pot")
     proxy.set(failure)
     set_clock_ahead(monkeypatch, 545)  # the tokens are still valid, but every request tries to renew them
@@ -190,7 +193,8 @@ async def test_timeout_keeps_the_session(pages: Pages, monkeypatch: pytest.Monke
 async def test_registration_works_and_keeps_cart_without_the_order_service(
     pages: Pages, proxy: FaultyProxy, failure: str
 ) -> None:
-    staff, guest = await pages.staff(), await (await pages.guest()).add_to_cart("cup", 2)
+    staff = await pages.staff()
+    guest = await (await pages.guest()).add_to_cart("cup", 2)
     proxy.set(failure)
     await guest.open("/register?next=/account")
     await guest.submit("register", {"name": "Ada", "email": "ada@example.com", "password": PASSWORD})
@@ -210,8 +214,10 @@ async def test_admins_see_changes_the_order_service_has_not_confirmed(
     pages: Pages, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("services.users.orders_service.ACK_TIMEOUT_S", 0.0)
-    shop, admin = pages.paid_shop.shop, await pages.staff(Role.ADMIN)
-    ada, bob = await shop.register(), await shop.register()
+    shop = pages.paid_shop.shop
+    admin = await pages.staff(Role.ADMIN)
+    ada = await shop.register()
+    bob = await shop.register()
     await shop.orders.close()
     await shop.users.post("/v1/users/me/erasure", json={"password": PASSWORD}, headers=ada.account_headers)
     assert "awaiting confirmation from the order service: 1" in (await admin.open("/staff/customers")).text()
@@ -285,7 +291,9 @@ async def test_storefront_is_ready_without_the_user_service(pages: Pages, proxy:
 async def test_readiness_survives_an_election_but_not_a_longer_outage(
     pages: Pages, clock: SimpleNamespace, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    balancer, services, failures = await pages.guest(), (pages.paid_shop.shop.users, pages.paid_shop.shop.orders), []
+    balancer = await pages.guest()
+    services = (pages.paid_shop.shop.users, pages.paid_shop.shop.orders)
+    failures = []
 
     async def statuses() -> set[int]:
         return {

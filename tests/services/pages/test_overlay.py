@@ -25,7 +25,9 @@ from tests.services.pages.conftest import SECRET, Pages
 from tests.support.imports import ROOT
 from tests.support.patience import until
 
-HOME_TEMPLATE, PAID_EMAIL, FRENCH_CATALOGUE = "templates/shop/products.html", "emails/order-paid.txt", "locale/fr.po"
+HOME_TEMPLATE = "templates/shop/products.html"
+PAID_EMAIL = "emails/order-paid.txt"
+FRENCH_CATALOGUE = "locale/fr.po"
 EXTENDS = '{% extends "original/shop/products.html" %}'
 
 

@@ -33,7 +33,8 @@ def test_chinese_uses_the_everyday_word_for_a_credit_note(directory: Path) -> No
 
 
 def test_number_of_locales_clients_can_load_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
-    languages, tags = frozenset({"en", "az"}), [name.replace("_", "-") for name in localedata.locale_identifiers()]
+    languages = frozenset({"en", "az"})
+    tags = [name.replace("_", "-") for name in localedata.locale_identifiers()]
     locales = {str(negotiate(tag, "", languages)[1]) for tag in tags}
     assert (len(locales) < 450, {"az", "fr_CH"} <= locales) == (True, True)
     monkeypatch.delattr(localedata, "exists")  # it caches every name it is given
@@ -94,7 +95,8 @@ def test_address_follows_country_format_and_omits_nothing() -> None:
 
 
 def test_day_boundaries_follow_the_shop_time_zone() -> None:
-    reader, short_day = Reader("en-GB", "", ZoneInfo("Europe/Berlin")), date(2026, 3, 29)
+    reader = Reader("en-GB", "", ZoneInfo("Europe/Berlin"))
+    short_day = date(2026, 3, 29)
     assert (reader.midnight(short_day), reader.midnight(short_day, 1)) == (
         "2026-03-29T00:00:00+01:00",
         "2026-03-30T00:00:00+02:00",

@@ -29,7 +29,8 @@ SCRIPT = '"><script>alert(1)</script>%(x)s{{7*7}}'
 
 
 async def test_cross_site_forms_and_open_redirects_are_blocked(pages: Pages) -> None:
-    victim, attacker = await pages.customer(), await pages.guest()
+    victim = await pages.customer()
+    attacker = await pages.guest()
     victim_fields = (await victim.open("/products/cup")).fields("add")
     attacker_fields = (await (await attacker.add_to_cart("cup")).open("/products/cup")).fields("add")
     url = victim.url
@@ -51,7 +52,8 @@ async def test_cross_site_forms_and_open_redirects_are_blocked(pages: Pages) -> 
 
 
 async def test_user_input_is_escaped(pages: Pages) -> None:
-    customer, staff = await pages.customer(name=SCRIPT), await pages.staff()
+    customer = await pages.customer(name=SCRIPT)
+    staff = await pages.staff()
     await customer.start_checkout("cup")
     await customer.submit("order", {**ADDRESS, "line1": SCRIPT, "city": "%N %A"})
     await customer.submit("cancel", {"reason": SCRIPT})

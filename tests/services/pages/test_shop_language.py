@@ -46,7 +46,9 @@ def test_page_language_falls_back_to_shop_language(
 
 
 def test_formatted_values_use_words_from_the_page_language() -> None:
-    french, staff, day = Reader("fr", "", UTC), Reader("de", "", UTC, path="/staff"), date(2026, 12, 31)
+    french = Reader("fr", "", UTC)
+    staff = Reader("de", "", UTC, path="/staff")
+    day = date(2026, 12, 31)
     assert (french.duration(30), french.day(day)) == ("30 Sekunden", "31.12.2026")
     assert (staff.duration(30), staff.day(day)) == ("30 seconds", "31.12.2026")
 
@@ -79,7 +81,8 @@ async def test_shop_language_applies_to_pages_accounts_and_legal_texts(
     pages: Pages, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await pages.serve(has_cache=True)
-    crawler, admin = await pages.guest(), await pages.staff(Role.ADMIN)
+    crawler = await pages.guest()
+    admin = await pages.staff(Role.ADMIN)
     for path in ("/", "/missing"):
         for headers, language in (({}, "de"), ({"Accept-Language": "en"}, "en"), ({}, "de")):
             assert f'<html lang="{language}"' in (await crawler.open(path, **headers)).html

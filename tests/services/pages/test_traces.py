@@ -85,7 +85,8 @@ def record(monkeypatch: pytest.MonkeyPatch) -> Iterator[StartRecording]:
 
 @pytest.fixture
 async def collector(record: StartRecording) -> AsyncIterator[Collector]:
-    receiver, app = Collector([], []), web.Application()
+    receiver = Collector([], [])
+    app = web.Application()
     app.router.add_post("/v1/traces", receiver.handle_export)
     async with TestServer(app) as server:
         record(**{ENDPOINT_VARIABLE: str(server.make_url("")), "OTEL_BSP_SCHEDULE_DELAY": "20"})

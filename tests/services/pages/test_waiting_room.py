@@ -32,7 +32,8 @@ def no_waiting(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.fixture
 def admissions(monkeypatch: pytest.MonkeyPatch) -> list[tuple[Stage, float]]:
     """Record the stage and arrival time of each storefront request that asks for a slot."""
-    calls, enter = [], Gate.enter
+    calls = []
+    enter = Gate.enter
 
     async def record(gate: Gate, request: object, stage: Stage, arrived_s: float) -> None:
         if not request.path.startswith("/v1/"):  # type: ignore[attr-defined]
@@ -126,7 +127,8 @@ async def test_waiting_page_never_resubmits_passwords_or_cross_site_forms(pages:
     assert "Thank you for waiting" in (await resubmit(ada)).text()
     assert ada.fields("sign-in")["email"] == "ada@example.com"
     with overloaded(pages):
-        form, url = {"do": "add", "sku": "cup", "quantity": "1"}, ada.url.with_path("/products/cup")
+        form = {"do": "add", "sku": "cup", "quantity": "1"}
+        url = ada.url.with_path("/products/cup")
         for headers in ({"Sec-Fetch-Site": "cross-site"}, {"Origin": "https://evil.example"}, {}):
             await ada.request("POST", url, data=form, headers=headers)
             assert (ada.status, ada.page.select("form[data-retry]")) == (503, [])
@@ -141,7 +143,9 @@ async def test_no_slot_is_held_for_a_slow_sender_or_the_payment_provider(
     _, slow_writer = await asyncio.open_connection(pages.server.host, pages.server.port)
     slow_writer.write(b"POST /checkout HTTP/1.1\r\nHost: localhost\r\nContent-Length: 9\r\n\r\nd")
     ada = await (await pages.guest()).start_checkout("cup")
-    send, provider_called, provider_responded = Service.send, asyncio.Event(), asyncio.Event()
+    send = Service.send
+    provider_called = asyncio.Event()
+    provider_responded = asyncio.Event()
 
     async def slow_provider(service: Service, *arguments: Any, **options: Any) -> Reply:
         if "?wait=" in arguments[1]:

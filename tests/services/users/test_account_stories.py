@@ -42,7 +42,9 @@ async def test_sessions(story: AccountStory, monkeypatch: pytest.MonkeyPatch) ->
     monkeypatch.setattr(sessions, "SESSIONS_MAX", 2)
     monkeypatch.setattr(sessions, "LIFETIME_S", 40 * DAY_MS // 1000)
     monkeypatch.setattr(credentials, "_KNOWN_ADDRESSES_MAX", 2)
-    do, ada, user_sessions = story.do, story.ada, story.users.sessions
+    do = story.do
+    ada = story.ada
+    user_sessions = story.users.sessions
     await story.sign_in("An attacker tries an unknown email", CAFE, email="nobody@example.com")
     await story.sign_in("Ada mistypes", HOME, "wrong")
     first = await story.sign_in("She signs in at home", HOME)
@@ -68,7 +70,10 @@ async def test_sessions(story: AccountStory, monkeypatch: pytest.MonkeyPatch) ->
 
 
 async def test_recovery(story: AccountStory) -> None:
-    do, ada, recovery, messages = story.do, story.ada, story.users.recovery, story.outbox.mails
+    do = story.do
+    ada = story.ada
+    recovery = story.users.recovery
+    messages = story.outbox.mails
     caller = Caller(ada, Role.CUSTOMER, (await story.sign_in("Ada signs in", HOME)).session_id)
     await do("She asks for a new email, and mistypes", recovery.request_email_change(ada, "wrong", NEW_EMAIL, CAFE))
     await do(
@@ -90,7 +95,9 @@ async def test_recovery(story: AccountStory) -> None:
 
 
 async def test_administration_and_erasure(story: AccountStory, store: kvstore.Client) -> None:
-    do, ada, admin = story.do, story.ada, story.users.administration
+    do = story.do
+    ada = story.ada
+    admin = story.users.administration
     request = StaffRequest(Service.USERS, 2, "desk", 0, "", f"users/{ada}", CAFE)
     await store.put(session_key(request.user_id, request.session_id), b"{}")
     root = User(request.user_id, "root@example.com", "Root", 40, Role.ADMIN, await story.passwords.hash(PASSWORD), 0)
@@ -134,7 +141,8 @@ async def test_export_reports_whether_its_activity_is_complete(
 async def test_password_changed_during_verification_is_rejected(
     story: AccountStory, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    verify, users = story.passwords.verify, story.users
+    verify = story.passwords.verify
+    users = story.users
 
     async def change_then_verify(stored: str, password: str) -> bool:
         await users.accounts.ensure(ADA, PASSWORD, "Ada", 36, Role.CUSTOMER)  # rehashes with a new salt

@@ -57,7 +57,8 @@ async def test_staff_can_list_and_filter_accounts(shop: Shop) -> None:
 
 
 async def test_administration_endpoints_require_a_sufficient_role(shop: Shop) -> None:
-    ada, staff = await shop.register(), await shop.staff()
+    ada = await shop.register()
+    staff = await shop.staff()
     users = shop.users
     for path in ("/v1/users", f"/v1/users/{ada.id}", "/v1/audit"):
         await problem(await users.get(path), 401, "authentication_required")
@@ -71,7 +72,8 @@ async def test_administration_endpoints_require_a_sufficient_role(shop: Shop) ->
 
 
 async def test_role_change_revokes_existing_tokens(shop: Shop) -> None:
-    admin, ada = await shop.register(Role.ADMIN), await shop.register()
+    admin = await shop.register(Role.ADMIN)
+    ada = await shop.register()
     await shop.confirm_account(ada.id)
     response = await set_role(shop, admin, ada.id, "staff")
     assert (await response.json())["role"] == "staff"
@@ -123,7 +125,8 @@ async def test_create_staff_can_promote_but_not_demote_the_last_admin(store: kvs
 
 
 async def test_blocked_account_cannot_sign_in_until_unblocked(shop: Shop) -> None:
-    admin, ada = await shop.register(Role.ADMIN), await shop.register()
+    admin = await shop.register(Role.ADMIN)
+    ada = await shop.register()
     assert (await (await block(shop, admin, ada.id)).json())["is_blocked"] is True
     assert not await is_signed_in(shop, ada)
     body = {"email": ada.email, "password": PASSWORD}
@@ -155,7 +158,8 @@ async def test_blocked_account_cannot_sign_in_until_unblocked(shop: Shop) -> Non
 
 
 async def test_sign_in_racing_with_a_block_leaves_no_session(shop: Shop) -> None:
-    admin, ada = await shop.register(Role.ADMIN), await shop.register()
+    admin = await shop.register(Role.ADMIN)
+    ada = await shop.register()
     body = {"email": ada.email, "password": PASSWORD}
 
     async def sign_in() -> Any:
@@ -169,7 +173,8 @@ async def test_sign_in_racing_with_a_block_leaves_no_session(shop: Shop) -> None
 
 
 async def test_admin_can_end_a_users_sessions(shop: Shop) -> None:
-    admin, ada = await shop.register(Role.ADMIN), await shop.register()
+    admin = await shop.register(Role.ADMIN)
+    ada = await shop.register()
     response = await shop.users.delete(f"/v1/users/{ada.id}/sessions", headers=admin.account_headers)
     assert await response.json() == {"ended": 1, "orders_acknowledged": True}
     assert not await is_signed_in(shop, ada)
@@ -178,7 +183,8 @@ async def test_admin_can_end_a_users_sessions(shop: Shop) -> None:
 
 
 async def test_audit_log_records_actor_action_and_ip_address(shop: Shop) -> None:
-    admin, ada = await shop.register(Role.ADMIN), await shop.register()
+    admin = await shop.register(Role.ADMIN)
+    ada = await shop.register()
     await shop.confirm_account(ada.id)
     headers = {
         **admin.account_headers,
@@ -239,7 +245,8 @@ async def test_id_of_erased_account_is_not_reused(shop: Shop, monkeypatch: pytes
 
 
 async def test_account_list_skips_damaged_records(shop: Shop) -> None:
-    damaged, staff = await shop.register(), await shop.register(Role.ADMIN)
+    damaged = await shop.register()
+    staff = await shop.register(Role.ADMIN)
     await shop.store.put(b"users/user/%d" % damaged.id, b"{")
     response = await shop.users.get("/v1/users", headers=staff.account_headers)
     assert response.ok, await response.text()

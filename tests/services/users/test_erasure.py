@@ -52,7 +52,8 @@ async def dump_decrypted(shop: Shop) -> bytes:
 
     Throttle counters are skipped, because they retain an IP address for a few hours without identifying its user.
     """
-    codec, chunks = PersonalData(shop.store, Service.USERS), []
+    codec = PersonalData(shop.store, Service.USERS)
+    chunks = []
     async for record in shop.store.scan(b"", b""):
         if record.key.startswith(b"users/throttle/"):
             continue
@@ -122,7 +123,8 @@ async def test_export_covers_every_kind_of_record(shop: Shop) -> None:
 
 
 async def test_export_lists_ip_addresses_of_failed_sign_ins(shop: Shop) -> None:
-    ada, bob = await shop.register(), await shop.register()
+    ada = await shop.register()
+    bob = await shop.register()
     for person, address in ((ada, "203.0.113.66"), (ada, "203.0.113.66"), (ada, "203.0.113.67"), (bob, CLIENT_IP)):
         guess = {"email": person.email, "password": "guess"}
         assert (await shop.users.post("/v1/sessions", json=guess, headers={"X-Forwarded-For": address})).status == 401
@@ -137,7 +139,8 @@ async def test_export_lists_ip_addresses_of_failed_sign_ins(shop: Shop) -> None:
 
 
 async def test_erasure_removes_all_personal_data_from_current_records(shop: Shop) -> None:
-    ada, bob = await create_full_user(shop), await shop.register()
+    ada = await create_full_user(shop)
+    bob = await shop.register()
     identifiers = [b"lovelace", b"own browser", *(text.lower().encode() for text in (NAME, CLIENT_IP, HOME["phone"]))]
     before = await dump_decrypted(shop)
     assert [identifier for identifier in identifiers if identifier not in before] == []
@@ -189,7 +192,8 @@ async def test_erasure_removes_all_personal_data_from_current_records(shop: Shop
 
 
 async def test_audit_entries_for_staff_actions_survive_erasure(shop: Shop) -> None:
-    admin, ada = await shop.register(Role.ADMIN), await shop.register()
+    admin = await shop.register(Role.ADMIN)
+    ada = await shop.register()
     await shop.confirm_account(ada.id)
     from_office = {**admin.account_headers, "X-Forwarded-For": CLIENT_IP, "User-Agent": "office"}
     response = await shop.users.put(

@@ -85,7 +85,8 @@ async def add_address(shop: Shop, person: Person, **overrides: Any) -> Any:
 
 
 async def test_addresses_are_added_listed_changed_and_deleted(shop: Shop) -> None:
-    ada, bob = await shop.register(), await shop.register()
+    ada = await shop.register()
+    bob = await shop.register()
     response = await add_address(shop, ada)
     assert response.status == 201
     home = await response.json()
@@ -152,7 +153,8 @@ async def test_invalid_postal_address_is_rejected(shop: Shop) -> None:
 
 
 async def test_users_see_only_their_own_activity(shop: Shop) -> None:
-    ada, bob = await shop.register(), await shop.register()
+    ada = await shop.register()
+    bob = await shop.register()
     headers = {"X-Forwarded-For": "203.0.113.7", "User-Agent": "A browser"}
     wrong_password = {"email": ada.email, "password": "guess"}
     assert (await shop.users.post("/v1/sessions", json=wrong_password, headers=headers)).status == 401

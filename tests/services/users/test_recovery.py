@@ -113,7 +113,8 @@ async def test_reset_request_does_not_reveal_whether_account_exists(
     shop = quiet_shop
     ada = await shop.register()
     calls: list[str] = []
-    txn, get = shop.users_store.txn, shop.users_store.get
+    txn = shop.users_store.txn
+    get = shop.users_store.get
 
     async def record_txn(compare: Any = (), success: Any = (), failure: Any = (), **kwargs: Any) -> Any:
         calls.append(" ".join([type(operation).__name__ for operation in success]))
@@ -223,7 +224,8 @@ async def test_email_changes_only_after_new_address_is_confirmed(shop: Shop, ada
 
 
 async def test_taken_email_is_revealed_only_on_confirmation(shop: Shop) -> None:
-    ada, bob = await shop.register(), await shop.register()
+    ada = await shop.register()
+    bob = await shop.register()
     assert (await request_email_change(shop, ada, bob.email)).status == 202
     token = (await shop.outbox.next("email-change")).token
     await problem(await confirm_email(shop, ada, token), 409, "email_taken")

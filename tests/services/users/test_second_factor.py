@@ -204,7 +204,8 @@ async def test_enrolling_a_new_device_requires_an_existing_code(shop: Shop) -> N
 
 
 async def test_only_another_admin_or_the_operator_can_reset_second_factor(shop: Shop) -> None:
-    root, sam = (await enrol(shop, Role.ADMIN)).person, (await enrol(shop)).person
+    root = (await enrol(shop, Role.ADMIN)).person
+    sam = (await enrol(shop)).person
 
     async def reset(actor: Person, target: Person, password: str = PASSWORD) -> ClientResponse:
         path = f"/v1/users/{target.id}/second-factor-reset"
@@ -223,7 +224,8 @@ async def test_only_another_admin_or_the_operator_can_reset_second_factor(shop: 
 
 
 async def test_role_change_requires_the_admins_password(shop: Shop) -> None:
-    root, sam = (await enrol(shop, Role.ADMIN)).person, (await enrol(shop)).person
+    root = (await enrol(shop, Role.ADMIN)).person
+    sam = (await enrol(shop)).person
     path = f"/v1/users/{sam.id}/role"
     await problem(await shop.users.put(path, json={"role": "admin"}, headers=root.account_headers), 422, "invalid_body")
     guessed = {"role": "admin", "password": "not the password"}

@@ -190,7 +190,8 @@ async def test_refresh_with_unknown_outcome_can_be_retried_immediately(
 
 
 async def test_sessions_can_be_listed_and_ended_individually(shop: Shop) -> None:
-    ada, bob = await shop.register(), await shop.register()
+    ada = await shop.register()
+    bob = await shop.register()
     headers = {"User-Agent": "Firefox\u00e9 on the moon", "X-Forwarded-For": "203.0.113.7"}
     phone = await sign_in(shop, ada.email, **headers)
     sessions = await list_sessions(shop, ada)
@@ -291,7 +292,8 @@ async def test_sessions_per_user_are_limited(shop: Shop, ada: Person) -> None:
 
 async def test_other_processes_soon_reject_tokens_of_an_ended_session(store: kvstore.Client) -> None:
     now_s = 100.0
-    tokens, key = Tokens(SigningKeys(store)), await SigningKeys(store).current()
+    tokens = Tokens(SigningKeys(store))
+    key = await SigningKeys(store).current()
     tokens.ended = EndedSessions(store, Service.ORDERS, 600.0, lambda: now_s)
     header = f"Bearer {key.sign(7, Role.CUSTOMER, 'a' * 32)}"
     other = f"Bearer {key.sign(7, Role.CUSTOMER, 'b' * 32)}"

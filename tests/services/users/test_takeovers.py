@@ -90,7 +90,8 @@ async def test_token_issued_before_account_was_secured_is_rejected(shop: Shop) -
 
 async def test_promotion_requires_proof_of_mailbox_ownership(shop: Shop) -> None:
     """Mallory registers with Ada's email. Later, an admin wants to give Ada a role."""
-    admin, mallory = await shop.register(Role.ADMIN), await shop.register()
+    admin = await shop.register(Role.ADMIN)
+    mallory = await shop.register()
     email = mallory.email
     assert (await request_email_change(shop, mallory, "mallory@example.com")).status == 202
     stale_email = await shop.outbox.next("email-change")
@@ -112,7 +113,8 @@ async def test_promotion_requires_proof_of_mailbox_ownership(shop: Shop) -> None
 
 
 async def test_recipient_of_mistyped_email_change_cannot_confirm_it(shop: Shop) -> None:
-    ada, recipient = await shop.register(), await shop.register()
+    ada = await shop.register()
+    recipient = await shop.register()
     other_session = await shop.sign_in(ada.email)
     assert (await request_email_change(shop, ada, "strange@example.com")).status == 202
     token = (await shop.outbox.next("email-change")).token

@@ -49,7 +49,8 @@ def _retry_after_s(error: Problem) -> int:
 
 
 async def test_delay_doubles_after_the_free_attempts(store: kvstore.Client) -> None:
-    harness, counter = Harness(store), AttemptCounter(SIGN_INS_PER_ACCOUNT_IP, "a/203.0.113.7")
+    harness = Harness(store)
+    counter = AttemptCounter(SIGN_INS_PER_ACCOUNT_IP, "a/203.0.113.7")
     delays = []
     for _ in range(18):
         while (wait_s := await harness.attempt(counter)) > 0:
@@ -63,7 +64,8 @@ async def test_delay_doubles_after_the_free_attempts(store: kvstore.Client) -> N
 
 
 async def test_old_attempts_decay_over_time(store: kvstore.Client) -> None:
-    harness, counter = Harness(store), AttemptCounter(SIGN_INS_PER_ACCOUNT_IP, "a/203.0.113.7")
+    harness = Harness(store)
+    counter = AttemptCounter(SIGN_INS_PER_ACCOUNT_IP, "a/203.0.113.7")
     for _ in range(SIGN_INS_PER_ACCOUNT_IP.free + 1):
         assert await harness.attempt(counter) == 0
     assert await harness.attempt(counter) == 1
@@ -74,7 +76,8 @@ async def test_old_attempts_decay_over_time(store: kvstore.Client) -> None:
 
 
 async def test_undone_attempts_do_not_count(store: kvstore.Client) -> None:
-    harness, counter = Harness(store), AttemptCounter(SIGN_INS_PER_IP, "203.0.113.7")
+    harness = Harness(store)
+    counter = AttemptCounter(SIGN_INS_PER_IP, "203.0.113.7")
     for _ in range(3 * SIGN_INS_PER_IP.free // 2):
         attempt = await harness.throttles[0].count_attempt("sign_in_throttled", [counter])
         await harness.throttles[1].undo(attempt)
@@ -82,7 +85,8 @@ async def test_undone_attempts_do_not_count(store: kvstore.Client) -> None:
 
 async def test_undo_preserves_concurrent_attempts(store: kvstore.Client) -> None:
     harness = Harness(store)
-    by_address, by_account = AttemptCounter(SIGN_INS_PER_IP, "203.0.113.7"), AttemptCounter(SIGN_INS_PER_ACCOUNT, "a")
+    by_address = AttemptCounter(SIGN_INS_PER_IP, "203.0.113.7")
+    by_account = AttemptCounter(SIGN_INS_PER_ACCOUNT, "a")
     attempt = await harness.throttles[0].count_attempt("sign_in_throttled", [by_address, by_account])
     for _ in range(3):
         await harness.throttles[1].count_attempt("sign_in_throttled", [by_address])
@@ -108,7 +112,8 @@ async def test_throttled_attempt_increments_no_counter(store: kvstore.Client) ->
 
 
 async def test_concurrent_attempts_cannot_bypass_the_throttle(store: kvstore.Client) -> None:
-    harness, counter = Harness(store), AttemptCounter(SIGN_INS_PER_ACCOUNT_IP, "a/x")
+    harness = Harness(store)
+    counter = AttemptCounter(SIGN_INS_PER_ACCOUNT_IP, "a/x")
     waits = await asyncio.gather(*(harness.attempt(counter) for _ in range(20)))
     assert waits.count(0) <= SIGN_INS_PER_ACCOUNT_IP.free + 1
     (record,) = (await store.range(prefix=b"users/throttle/")).records
@@ -183,7 +188,8 @@ async def test_attempts_from_other_addresses_do_not_lock_out_a_known_one(shop: S
     # From a new address, a user can still reset the password by email.
     assert (await shop.users.post("/v1/password-resets", json={"email": ada.email})).status == 202
     token = (await shop.outbox.next("password-reset")).token
-    body, headers = {"token": token, "password": "a new password"}, {"X-Forwarded-For": "203.0.113.8"}
+    body = {"token": token, "password": "a new password"}
+    headers = {"X-Forwarded-For": "203.0.113.8"}
     response = await shop.users.post("/v1/password-resets/completion", json=body, headers=headers)
     assert response.status == 204
     assert (await sign_in(shop, ada.email, "a new password", "203.0.113.8")).status == 201

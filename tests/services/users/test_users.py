@@ -201,7 +201,9 @@ def test_normalise_email() -> None:
 
 
 async def test_another_users_account_is_not_found(shop: Shop) -> None:
-    ada, bob, staff = await shop.register(), await shop.register(), await shop.staff()
+    ada = await shop.register()
+    bob = await shop.register()
+    staff = await shop.staff()
     unknown = max(ada.id, bob.id) + 1
     bodies = []
     for user_id in (bob.id, unknown):

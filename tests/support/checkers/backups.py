@@ -118,9 +118,11 @@ def check_changes(backup: Backup, keys: Iterable[bytes], entries: Sequence[Entry
             entry for entry in changes if entry.is_ok and entry.changed and entry.revision <= backup.revision
         ]
         newest = max(acknowledged, key=lambda entry: entry.revision, default=None)
-        revision, value = 0, None
+        revision = 0
+        value = None
         if newest is not None:
-            revision, value = newest.revision, newest.operation.writes[key]
+            revision = newest.revision
+            value = newest.operation.writes[key]
         if record is None:
             is_valid = value is None or _may_have_written(changes, key, None)
         elif record.mod_revision == revision:

@@ -54,7 +54,9 @@ class Entry(Struct, eq=False):
 
     def ok(self, result: Any = None, *, revision: int = 0, changed: bool = False) -> None:
         self._end(Outcome.OK, self.history.next_event())
-        self.result, self.revision, self.changed = result, revision, changed
+        self.result = result
+        self.revision = revision
+        self.changed = changed
 
     def failed(self, reason: str = "") -> None:
         self._end(Outcome.FAILED, self.history.next_event())

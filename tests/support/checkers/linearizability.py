@@ -147,7 +147,9 @@ class _Search:
 
     def run(self) -> Order:
         visited: dict[tuple[int, Any], list[int]] = {}
-        state, used, placed = self._model.initial, 0, 0
+        state = self._model.initial
+        used = 0
+        placed = 0
         moves: list[Iterator[_Move]] = [self._moves(state, used)]
         path: list[_Move] = []
         best: list[_Move] = []
@@ -180,7 +182,10 @@ class _Search:
 
     def _moves(self, state: Any, used: int) -> Iterator[_Move]:
         """Yield the possible next moves, ordered by the length of the chain of unknown operations they need."""
-        step, operations, tags, successors = self._model.step, self._operations, self._tags, self._next
+        step = self._model.step
+        operations = self._operations
+        tags = self._tags
+        successors = self._next
         window: list[int] = []
         node = successors[0]
         while tags[node] > 0:
@@ -194,7 +199,8 @@ class _Search:
             direct_responses.append(response)
             if response[0]:
                 yield _Move(op_index, (), response[1], used)
-        unknown, duplicates = self._unknown, self._duplicates
+        unknown = self._unknown
+        duplicates = self._duplicates
         used_sets_by_state: dict[Any, list[int]] = {state: [used]}
         frontier: list[tuple[Any, int, tuple[int, ...]]] = [(state, used, ())]
         while frontier:
@@ -233,13 +239,15 @@ class _Search:
             )
 
     def _unlink(self, op_index: int) -> None:
-        successors, predecessors = self._next, self._prev
+        successors = self._next
+        predecessors = self._prev
         for node in (self._call_at[op_index], self._return_at[op_index]):
             successors[predecessors[node]] = successors[node]
             predecessors[successors[node]] = predecessors[node]
 
     def _relink(self, op_index: int) -> None:
-        successors, predecessors = self._next, self._prev
+        successors = self._next
+        predecessors = self._prev
         for node in (self._return_at[op_index], self._call_at[op_index]):
             successors[predecessors[node]] = node
             predecessors[successors[node]] = node
@@ -292,7 +300,8 @@ def _first_violation(model: Model[Any], entries: list[Entry]) -> tuple[list[Entr
             if entry.called < next_event
         ]
 
-    good, bad = 0, len(completed)
+    good = 0
+    bad = len(completed)
     while bad - good > 1:
         middle = (good + bad) // 2
         if find_order(model, prefix(middle)).complete:

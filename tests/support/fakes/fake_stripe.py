@@ -26,7 +26,8 @@ from services.orders.providers.provider import Authorise, Lookup, Operation, Req
 from services.orders.providers.stripe import API_VERSION, KEY_FIELD, StripeProvider
 from tests.support.patience import PATIENCE_S
 
-API_KEY, WEBHOOK_SECRET = "sk_test_fake", "whsec_fake"
+API_KEY = "sk_test_fake"
+WEBHOOK_SECRET = "whsec_fake"
 RETURN_URL = "https://shop.example/back"
 GOOD_CARD = "4242424242424242"
 Json = dict[str, Any]
@@ -49,7 +50,8 @@ def signed_webhook(
     event: Json, secret: str = WEBHOOK_SECRET, at_s: float | None = None
 ) -> tuple[dict[str, str], bytes]:
     """Return a webhook's headers and body, signed as Stripe documents it but without using Stripe's library."""
-    body, timestamp = json.dumps(event).encode(), int(at_s or time.time())
+    body = json.dumps(event).encode()
+    timestamp = int(at_s or time.time())
     signature = hmac.new(secret.encode(), b"%d.%b" % (timestamp, body), hashlib.sha256).hexdigest()
     return {"Stripe-Signature": f"t={timestamp},v1={signature}"}, body
 
@@ -168,7 +170,8 @@ class FakeStripe:
     """The server started by `fake_stripe()`. Responses queued in `failures` are sent instead of handling requests."""
 
     def __init__(self, session: aiohttp.ClientSession, upstream: str) -> None:
-        self.session, self.upstream = session, upstream
+        self.session = session
+        self.upstream = upstream
         self.url = ""
         self.ledger = _Ledger(self._emit)
         self.sessions: dict[str, Json] = {}
@@ -188,7 +191,8 @@ class FakeStripe:
         """Complete the checkout as the customer, and return the payment intent's id."""
         session = self.sessions[checkout_url.rpartition("/")[2]]
         assert session["status"] == "open"
-        amount, currency = session["amount_total"], session["currency"]
+        amount = session["amount_total"]
+        currency = session["currency"]
         data = self._session_params[session["id"]]["payment_intent_data"]
         if self.upstream:
             card_form = {"type": "card", "card[number]": card, "card[exp_month]": 12, "card[exp_year]": 2050}
@@ -311,14 +315,16 @@ class FakeStripe:
             "custom_text": {},
             "shipping_options": [],
         }
-        self.sessions[session["id"]], self._session_params[session["id"]] = session, params
+        self.sessions[session["id"]] = session
+        self._session_params[session["id"]] = params
         return session
 
 
 @asynccontextmanager
 async def fake_stripe(upstream: str = "") -> AsyncIterator[FakeStripe]:
     async with aiohttp.ClientSession() as session:
-        fake, app = FakeStripe(session, upstream), web.Application()
+        fake = FakeStripe(session, upstream)
+        app = web.Application()
         app.router.add_route("*", "/{path:.*}", fake.handle)
         async with TestServer(app) as server:
             fake.url = str(server.make_url("")).rstrip("/")

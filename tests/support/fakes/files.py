@@ -77,7 +77,8 @@ class FaultyFile:
 
     def write_at(self, offset: int, buffers: Sequence[bytes | bytearray | memoryview]) -> None:
         self._check_open()
-        files, inode = self._files, self._inode
+        files = self._files
+        inode = self._inode
         files.step("write")
         content = b"".join(buffers)
         excess = offset + len(content) - inode.size_bytes - files.free_bytes
@@ -117,7 +118,8 @@ class FaultyFile:
             self._resize(size_bytes)
 
     def _resize(self, size_bytes: int) -> None:
-        files, inode = self._files, self._inode
+        files = self._files
+        inode = self._inode
         if inode.links:
             files.used_bytes += size_bytes - inode.size_bytes
         files.track_write(inode, size_bytes, len(inode.data))

@@ -123,7 +123,8 @@ class _Stream(asyncio.Transport):
         self._is_waiting = False  # waiting for the link to heal or the peer to boot
         self._is_powered_off = False  # no kernel is left to retransmit
         self._is_eof_pending = False  # delivered once the inbox is drained
-        self._high_water, self._low_water = 64 * 1024, 16 * 1024
+        self._high_water = 64 * 1024
+        self._low_water = 16 * 1024
 
     # --- asyncio.Transport --------------------------------------------------------------------------------------------
 
@@ -211,9 +212,14 @@ class _Stream(asyncio.Transport):
 
     def _deliver(self) -> None:
         self._is_scheduled = False
-        outbox, peer, network = self._outbox, self.other, self.network
-        source, target, now_s = self.host, peer.host, network.time.now_s
-        ready_at, enter = network.ready_at, network.enter
+        outbox = self._outbox
+        peer = self.other
+        network = self.network
+        source = self.host
+        target = peer.host
+        now_s = network.time.now_s
+        ready_at = network.ready_at
+        enter = network.enter
         if not outbox:
             return
         if target in network.down or network.is_cut(source, target):
@@ -310,7 +316,8 @@ class _Stream(asyncio.Transport):
 
     def _drop_overdue(self) -> None:
         """Drop the data that should have arrived by now, because a powered-off host cannot retransmit it."""
-        now_s, outbox = self.network.time.now_s, self._outbox
+        now_s = self.network.time.now_s
+        outbox = self._outbox
         while outbox and outbox[0][0] <= now_s:
             outbox.popleft()
         if not outbox:
@@ -322,7 +329,9 @@ class _Stream(asyncio.Transport):
         self.other.deliver_at(0.0)
 
     def _drain_inbox(self) -> None:
-        network, local, remote = self.network, self.host, self.other.host
+        network = self.network
+        local = self.host
+        remote = self.other.host
         while self._inbox and not self._is_reading_paused and not self.is_lost:
             if (resumes_at := network.ready_at(local)) > network.time.now_s:
                 network.time.call_at(resumes_at, self._resume_delivery)
@@ -368,7 +377,8 @@ class _Stream(asyncio.Transport):
 
     def on_process_killed(self, silently: bool) -> None:
         """Tear down this end without notifying its protocol. With `silently`, the peer gets no reset either."""
-        now_s, outbox = self.network.time.now_s, self._outbox
+        now_s = self.network.time.now_s
+        outbox = self._outbox
         needs_reset = not self.is_lost
         self._unregister()
         self.protocol = None
@@ -444,7 +454,8 @@ class _ConnectAttempt:
         self, network: FakeNetwork, source: str, address: str, factory: Factory, failed: ErrorCallback, timeout_s: float
     ) -> None:
         self.network = network
-        self.source, self.target = source, network.host_by_address.get(address, address.rpartition(":")[0])
+        self.source = source
+        self.target = network.host_by_address.get(address, address.rpartition(":")[0])
         self.generation = network.generations.get(source, 0)
         self.address = address
         self.factory = factory
@@ -473,8 +484,10 @@ class _ConnectAttempt:
             return
         if self.generation != network.generations.get(self.source, 0):
             return
-        client_end, server_end = _Stream(network, self.source, host), _Stream(network, host, self.source)
-        client_end.other, server_end.other = server_end, client_end
+        client_end = _Stream(network, self.source, host)
+        server_end = _Stream(network, host, self.source)
+        client_end.other = server_end
+        server_end.other = client_end
         network.streams.update({client_end: None, server_end: None})
         # The remote kernel accepts immediately, even if its process is stalled.
         network.call(host, _attach_protocol, server_end, accept, None)

@@ -29,7 +29,8 @@ class Pki:
 
     def __init__(self, path: Path) -> None:
         self.path = path
-        self.authority, untrusted = new_authority(), new_authority()
+        self.authority = new_authority()
+        untrusted = new_authority()
         now = datetime.now(UTC)
         self.write("ca", self.authority)
         self.write("stranger", untrusted)

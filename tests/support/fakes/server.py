@@ -67,7 +67,9 @@ class Store(Protocol):
 class _Rejection(Exception):
     def __init__(self, code: str, message: str, *path: int) -> None:
         super().__init__(message)
-        self.code, self.message, self.path = code, message, path
+        self.code = code
+        self.message = message
+        self.path = path
 
 
 class _Session:

@@ -38,7 +38,8 @@ class SortedMap:
         self.keys = sorted(values)
 
     def apply(self, steps: list[tuple[Any, ...]]) -> None:
-        values, keys = self.values, self.keys
+        values = self.values
+        keys = self.keys
         for step in steps:
             if len(step) == 3:
                 low, high = bisect_left(keys, step[0]), bisect_left(keys, step[1])
@@ -75,7 +76,8 @@ class BaseMemoryStorage:
 
     def scan(self, begin: bytes, end: bytes, reverse: bool = False) -> Iterator[tuple[bytes, bytes]]:
         self._check("scanning")
-        keys, values = self._map.keys, self._map.values
+        keys = self._map.keys
+        values = self._map.values
         in_range = keys[bisect_left(keys, begin) : bisect_left(keys, end)]
         if reverse:
             in_range.reverse()

@@ -27,7 +27,8 @@ class _Timer:
 
     def cancel(self) -> None:
         if self.callback is not None:
-            self.callback, self.args = None, ()
+            self.callback = None
+            self.args = ()
             if self.heap_owner is not None:
                 self.heap_owner.on_timer_cancelled()
 
@@ -82,9 +83,11 @@ class VirtualTime:
 
     def run_in_thread(self, work: Callable[[], Any], done: Callable[[Any, BaseException | None], None]) -> None:
         try:
-            result, error = work(), None
+            result = work()
+            error = None
         except Exception as raised:
-            result, error = None, raised
+            result = None
+            error = raised
         self.call_later(self.thread_s, done, result, error)
 
     def on_timer_cancelled(self) -> None:
@@ -98,7 +101,8 @@ class VirtualTime:
 
     def _step(self, until_s: float) -> bool:
         """Run the next callback if it is due by `until_s`, and return whether there was one."""
-        soon, later = self._soon, self._later
+        soon = self._soon
+        later = self._later
         if soon and (not later or later[0][0] > self.now_s or later[0][1] > soon[0].count):
             if self.now_s > until_s:
                 return False

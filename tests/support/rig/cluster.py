@@ -119,7 +119,8 @@ class NodeProcess(Process):
 
     def run(self, main: Main, arguments: list[str], environment: Mapping[str, str], root: Path = ROOT) -> None:
         """Start the node from the source tree `root`."""
-        self.command, self.directory = python(main, *arguments), root
+        self.command = python(main, *arguments)
+        self.directory = root
         self.environment = {"KVSTORE_CLUSTER_TOKEN": TOKEN, **environment}
         self.start()
 

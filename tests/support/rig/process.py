@@ -204,7 +204,8 @@ def wait_until(
 
     Raise ProcessError on timeout, or if one of `processes` exits first.
     """
-    deadline, watched = time.monotonic() + within_s, list(processes)
+    deadline = time.monotonic() + within_s
+    watched = list(processes)
     while True:
         for process in watched:
             process.check()

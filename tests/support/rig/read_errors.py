@@ -28,7 +28,8 @@ def preload_environment() -> dict[str, str]:
     """Compile the library and return the environment variables that preload it, or {} if unsupported."""
     if not IS_SUPPORTED:
         return {}
-    library, source = working_directory() / "read_errors.so", Path(__file__).with_suffix(".c")
+    library = working_directory() / "read_errors.so"
+    source = Path(__file__).with_suffix(".c")
     subprocess.run(["cc", "-shared", "-fPIC", "-o", library, source, "-ldl"], check=True)
     return {"LD_PRELOAD": str(library)}
 

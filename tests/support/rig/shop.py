@@ -208,7 +208,8 @@ class Shop:
 
     async def leader(self, service: Service) -> str:
         """Return the leader of the highest term known to the service's nodes. Raise AssertionError on timeout."""
-        cluster, leader = self.clusters[service], ""
+        cluster = self.clusters[service]
+        leader = ""
 
         async def has_leader() -> bool:
             nonlocal leader

@@ -81,7 +81,8 @@ def take_snapshot() -> Snapshot:
 
 async def run_scenarios(paid_shop: PaidShop) -> dict[str, int]:
     """Run the scenarios that need a worker, and return the order ids by scenario name."""
-    staff, buyer = paid_shop.staff, paid_shop.buyer
+    staff = paid_shop.staff
+    buyer = paid_shop.buyer
     await paid_shop.shop.stock(staff, "cup", 100, price=1250)
     await paid_shop.shop.stock(staff, "pot", 50, price=4000)
     await paid_shop.shop.stock(staff, "leaflet", 50, price=0)

@@ -54,7 +54,8 @@ def extract_commands(page: str) -> list[CurlExample]:
     commands: list[CurlExample] = []
     for block in _BLOCK.finditer(page):
         first = page.count("\n", 0, block.start(1)) + 1
-        joined, number = "", first
+        joined = ""
+        number = first
         for offset, text in enumerate(block[1].splitlines()):
             number = number if joined else first + offset
             joined += text

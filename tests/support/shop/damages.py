@@ -34,7 +34,8 @@ class DamagedShop:
     def __init__(self, store: kvstore.Client, snapshot: Snapshot) -> None:
         self.store = store
         self.orders = snapshot.orders
-        self.charges, self.refunds = list(snapshot.charges), list(snapshot.refunds)
+        self.charges = list(snapshot.charges)
+        self.refunds = list(snapshot.refunds)
 
     async def read(self, key: str) -> dict[str, Any]:
         record = await self.store.get(key.encode())
@@ -1137,10 +1138,8 @@ async def staff_action_by_customer(shop: DamagedShop) -> str:
 @damage("admins_decision")
 async def staff_mark_their_own_order_as_paid(shop: DamagedShop) -> str:
     await _put_account(shop, ID_MAX, "staff")
-    key, self_approval = (
-        "orders/audit/entry/0000000000000001/a",
-        {"action": "mark_paid", "actor": ID_MAX, "subject": ID_MAX},
-    )
+    key = "orders/audit/entry/0000000000000001/a"
+    self_approval = {"action": "mark_paid", "actor": ID_MAX, "subject": ID_MAX}
     await shop.put(
         key, {**await shop.read((await shop.keys("orders/audit/entry/"))[0]), **self_approval, "origin_hash": ""}
     )

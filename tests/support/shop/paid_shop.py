@@ -70,11 +70,17 @@ class PaidShop:
         extra_providers: Sequence[ProviderFactory] = (),
         **psp_settings: Any,
     ) -> None:
-        self._store, self._path, self._workers = store, path, workers
-        self._pay_within_s, self._webhooks, self._with_users = pay_within_s, webhooks, with_users
-        self._accounts_store, self._erased_list = accounts_store, erased_list
+        self._store = store
+        self._path = path
+        self._workers = workers
+        self._pay_within_s = pay_within_s
+        self._webhooks = webhooks
+        self._with_users = with_users
+        self._accounts_store = accounts_store
+        self._erased_list = erased_list
         self._psp_settings = failures.Settings(**psp_settings)
-        self._lease_s, self.mailer = 2.0, mailer
+        self._lease_s = 2.0
+        self.mailer = mailer
         self._declined_cards = declined_cards
         self._extra_providers: list[ProviderFactory] = list(extra_providers)
         if all_methods:
@@ -158,7 +164,8 @@ class PaidShop:
 
     def start_patient_worker(self) -> None:
         """Start a worker with a long provider timeout and lease, so that a busy machine cannot cause retries."""
-        self.provider, self._lease_s = self.books, PATIENCE_S
+        self.provider = self.books
+        self._lease_s = PATIENCE_S
         self.start_workers(1)
 
     def start_workers(self, count: int) -> None:
@@ -270,7 +277,8 @@ class PaidShop:
         assert report.is_clean, report.violations
 
     async def control_sandbox(self, action: str, body: dict[str, Any] | None = None, method: str = "POST") -> None:
-        url, headers = self.psp.make_url(f"/control/{action}"), {"Authorization": f"Bearer {API_KEY}"}
+        url = self.psp.make_url(f"/control/{action}")
+        headers = {"Authorization": f"Bearer {API_KEY}"}
         async with self.session.request(method, url, json=body, headers=headers) as response:
             assert response.status == 200, await response.text()
 

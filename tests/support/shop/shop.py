@@ -154,11 +154,13 @@ class Shop:
         `accounts_store` gives the user service a separate store, and `allowance` is also passed to that service. With
         `notifies_orders=False`, it sends no events to the order service.
         """
-        self.store, self.accounts_store = store, accounts_store or store
+        self.store = store
+        self.accounts_store = accounts_store or store
         self.users_store, self.orders_store = client_for(self.accounts_store, "users"), client_for(store, "orders")
         self._with_users = with_users
         self._key: SigningKey | None = None
-        self.clock, self.outbox = Clock(), Outbox()
+        self.clock = Clock()
+        self.outbox = Outbox()
         self._access_lines = io.BytesIO()
         self._access_log = AccessLog("tests", self._access_lines)
         orders_socket = orders_socket or get_unused_port_socket("127.0.0.1")
@@ -259,7 +261,8 @@ class Shop:
             user = await assign_role(txn, before, role)
             await write_user(self.accounts_store, txn, msgspec.structs.replace(user, is_password_from_email_owner=True))
             if role is not before.role:
-                audit, details = AuditLog(self.accounts_store, Service.USERS), {"from": before.role, "to": role}
+                audit = AuditLog(self.accounts_store, Service.USERS)
+                details = {"from": before.role, "to": role}
                 write(txn, await audit.puts(Action.ROLE_CHANGED, OPERATOR, user_id, details, actor=0))
 
         await self.accounts_store.run_transaction(body)

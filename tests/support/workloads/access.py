@@ -17,7 +17,8 @@ from tests.support.checkers.access import Change, Publish, Seen, Use, check_acce
 from tests.support.checkers.history import Entry, History
 from tests.support.workloads.base import retry, try_call
 
-NAME, SECRET = "subject", "secret-of-the-subject-of-this-workload"
+NAME = "subject"
+SECRET = "secret-of-the-subject-of-this-workload"
 DENIED = "access_denied"
 # Long enough for the permissions to change several times during a watch.
 WATCH_DURATION_MAX_S = 4.0
@@ -111,7 +112,8 @@ class AccessWorkload:
             return
 
     async def _use(self, worker: int, number: int, rng: Random) -> None:
-        subject, key = self._subject, self._numbered_prefix(number) + b"%d" % rng.randrange(3)
+        subject = self._subject
+        key = self._numbered_prefix(number) + b"%d" % rng.randrange(3)
         calls: dict[str, Callable[[], Awaitable[object]]] = {
             "put": lambda: subject.put(key, b"", timeout=self._timeout_s),
             "add": lambda: subject.add(key + b"n", 1, timeout=self._timeout_s),

@@ -116,7 +116,9 @@ class BackupWorkload:
 
     async def _compare(self, kv: Client, backup: Backup, rng: Random) -> None:
         """Compare the backup with a random replica's digest at the same revision, if available."""
-        hasher, start, address = PagedHash(), b"", ""
+        hasher = PagedHash()
+        start = b""
+        address = ""
         try:
             address = rng.choice([member.client_address for member in (await kv.status()).members])
             while backup.revision:

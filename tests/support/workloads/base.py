@@ -23,7 +23,8 @@ ATTEMPTS = 5
 
 # The fraction of steps that issue a concurrent burst, and its maximum size. This gives dozens of bursts per run while
 # leaving most operations uncontended.
-BURST_PROBABILITY, BURST_SIZE_MAX = 0.1, 4
+BURST_PROBABILITY = 0.1
+BURST_SIZE_MAX = 4
 
 # The failure reason for a local read from a replica that has not applied the initial state yet, which is legal.
 NOT_INITIALISED = "replica not initialised yet"

@@ -28,7 +28,8 @@ from tests.support.workloads.base import run_step_or_burst, try_call
 # Short enough that many leases expire during a run, but long enough to be renewed across an election.
 TTLS_S = (1.0, 2.0, 4.0)
 # At the end, every lease must expire within its TTL plus a second or two for the leader to propose the expiry.
-FINAL_POLLS, FINAL_POLL_INTERVAL_S = 30, 0.5
+FINAL_POLLS = 30
+FINAL_POLL_INTERVAL_S = 0.5
 
 
 class _Lease(Struct):

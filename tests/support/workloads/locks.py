@@ -40,12 +40,18 @@ ACQUIRE_TIMEOUTS_S = (0.0, 1.0, 4.0)
 WRITE_INTERVAL_MAX_S = 0.6
 # Enough contenders that some wait behind another waiting client.
 CONTENDERS_MAX = 4
-CONTEND_PROBABILITY, ABANDON_PROBABILITY, LAG_PROBABILITY, REVOKE_PROBABILITY = 0.3, 0.15, 0.1, 0.02
+CONTEND_PROBABILITY = 0.3
+ABANDON_PROBABILITY = 0.15
+LAG_PROBABILITY = 0.1
+REVOKE_PROBABILITY = 0.02
 # A delayed grant uses up most of the TTL, which the holder must take into account.
 LAG_TTL_FRACTION = 0.7
 # At the end, abandoned leases must expire within their TTL plus a second or two. A few clients then take turns for
 # several rounds, so that some release the lock just as another starts waiting.
-FINAL_CONTENDERS, FINAL_ROUNDS, FINAL_DELAY_S, FINAL_TIMEOUT_S = 3, 3, 0.02, 12.0
+FINAL_CONTENDERS = 3
+FINAL_ROUNDS = 3
+FINAL_DELAY_S = 0.02
+FINAL_TIMEOUT_S = 12.0
 
 # Silence the client's warnings about failed releases, which are routine here.
 logging.getLogger("kvstore").addHandler(logging.NullHandler())
@@ -171,9 +177,12 @@ class LockWorkload:
             check_lock([entry for entry in self.history.entries if entry.operation.lock == lock])
 
     async def _contend(self, kv: Client, worker: int, lock: str, rng: Random) -> None:
-        ttl_s, wait_s, writes = rng.choice(TTLS_S), rng.choice(ACQUIRE_TIMEOUTS_S), rng.choice([0, 1, 1, 2])
+        ttl_s = rng.choice(TTLS_S)
+        wait_s = rng.choice(ACQUIRE_TIMEOUTS_S)
+        writes = rng.choice([0, 1, 1, 2])
         if rng.random() < LAG_PROBABILITY:
-            kv, writes = cast(Client, _LaggingClient(kv, LAG_TTL_FRACTION * ttl_s)), -1
+            kv = cast(Client, _LaggingClient(kv, LAG_TTL_FRACTION * ttl_s))
+            writes = -1
         await self._hold_once(kv, worker, lock, ttl_s, wait_s, rng, writes)
 
     async def _hold_once(
@@ -189,7 +198,9 @@ class LockWorkload:
         if await try_call(entry, lock.__aenter__()) is None:
             return False
         entry.ok(Held(lock.key, lock.token, lock.valid_for_s, observer.was_expired))
-        fence, key, token = lock.held, lock.key, lock.token
+        fence = lock.held
+        key = lock.key
+        token = lock.token
         try:
             for _ in range(writes):
                 await self._write(kv, worker, name, fence, key, token, lock)

@@ -156,7 +156,8 @@ class RegisterWorkload:
         slot.last = Seen(None, 0)
 
     async def _swap(self, kv: Client, worker: int, slot: _Slot, *, by_value: bool) -> None:
-        value, last = self._unique_value(worker), slot.last
+        value = self._unique_value(worker)
+        last = slot.last
         if by_value and last.value is not None:
             compare = Compare(slot.key, Target.VALUE, Relation.EQUAL, last.value)
             operation = models.Swap(slot.key, value, last.value)

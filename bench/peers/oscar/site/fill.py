@@ -25,9 +25,12 @@ def fill(seed):
     Country.objects.create(iso_3166_1_a2="DE", printable_name="Germany", is_shipping_country=True)
     for email in seed["customers"]:
         User.objects.create_user(email, email, seed["password"])
-    product_class, partner = ProductClass.objects.create(name="Goods"), Partner.objects.create(name="Shop")
+    product_class = ProductClass.objects.create(name="Goods")
+    partner = Partner.objects.create(name="Shop")
     paths = sorted({tuple(entry["category"]) for entry in seed["products"]})
-    categories, products, related_rows = {path: create_from_sequence(path)[-1] for path in paths}, [], []
+    categories = {path: create_from_sequence(path)[-1] for path in paths}
+    products = []
+    related_rows = []
     for entry in seed["products"]:
         structure = Product.PARENT if len(entry["variants"]) > 1 else Product.STANDALONE
         products.append(product := Product(**entry["fields"], product_class=product_class, structure=structure))

@@ -62,7 +62,8 @@ def _round_to_blocks(excess: int, count: int) -> int:
 
 def _parse_trim_strategy(args: Args, pos: int) -> tuple[_TrimStrategy, int]:
     """Parse the MAXLEN or MINID option at `pos`. Return it and the next position. Raises `CommandError`."""
-    name, modifier = args[pos].upper(), b""
+    name = args[pos].upper()
+    modifier = b""
     if len(args) > pos + 2 and args[pos + 1] in (b"~", b"="):
         pos, modifier = pos + 1, args[pos + 1]
     value = args[pos + 1]
@@ -89,7 +90,9 @@ class _Options(Struct):
 
 
 def _parse_options(args: Args, *, is_xadd: bool) -> _Options:
-    options, pos, limit = _Options(), 1, -1
+    options = _Options()
+    pos = 1
+    limit = -1
     while pos < len(args):
         option, has_value = args[pos].upper(), pos + 1 < len(args)
         if is_xadd and option == b"*":
@@ -169,7 +172,8 @@ def xadd(db: Database, args: Args) -> Reply:
     stream_blocks.record_addition(stream, new_id, len(value))
     state.last_id = new_id
     state.added += 1
-    trim, trimmed = options.trim, 0
+    trim = options.trim
+    trimmed = 0
     # Trimming by MINID costs a seek, so with `~` do it only once per block.
     if trim is not None and not (trim.is_approximate and trim.last != HIGHEST and state.added % BLOCK_ENTRIES):
         trimmed = _trim(stream, trim)
@@ -198,7 +202,9 @@ def xdel(db: Database, args: Args) -> Reply:
 
 @command("XSETID", -3, writes=True)
 def xsetid(db: Database, args: Args) -> Reply:
-    last_id, deleted_id, entries_added = stream_ids.parse(args[1]), LOWEST, -1
+    last_id = stream_ids.parse(args[1])
+    deleted_id = LOWEST
+    entries_added = -1
     options = iter(args[2:])
     for argument in options:
         option, value = argument.upper(), next(options, None)
@@ -238,7 +244,9 @@ def xlen(db: Database, args: Args) -> Reply:
 
 
 def _range(db: Database, name: bytes, first: bytes, last: bytes, options: Args, *, reverse: bool) -> Reply:
-    first_id, last_id, count = stream_ids.parse_range_start(first), stream_ids.parse_range_end(last), None
+    first_id = stream_ids.parse_range_start(first)
+    last_id = stream_ids.parse_range_end(last)
+    count = None
     for pos in range(0, len(options), 2):
         if options[pos].upper() != b"COUNT" or pos + 1 == len(options):
             raise syntax_error()

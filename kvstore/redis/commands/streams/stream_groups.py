@@ -38,7 +38,10 @@ from kvstore.redis.storage.stream_records import (
     reply_bytes,
 )
 
-_GROUPS, _CONSUMERS, _PENDING, _CONSUMER_PENDING = b"g", b"c", b"p", b"o"
+_GROUPS = b"g"
+_CONSUMERS = b"c"
+_PENDING = b"p"
+_CONSUMER_PENDING = b"o"
 UNKNOWN = -1
 # After skipping this many orphans, a scan switches to merging the consumers' own lists, at one seek per consumer.
 _ORPHANS_MAX = 100
@@ -133,7 +136,9 @@ class Group:
 
     def destroy(self) -> None:
         """Delete the group and its consumers. Large pending lists are left to the sweep without being read."""
-        table, consumers, prefix = self.stream.table, self.consumers(), self._consumer_prefix
+        table = self.stream.table
+        consumers = self.consumers()
+        prefix = self._consumer_prefix
         if self.stream.table.should_cut(len(consumers) + self.state.pending.count):
             for consumer in consumers:
                 consumer.pending.discard()
@@ -191,13 +196,16 @@ class Group:
 
     def delete_consumer(self, consumer: Consumer) -> None:
         """Delete a consumer and its pending entries, which the group will not redeliver."""
-        table, pending_state, count = self.stream.table, self.state.pending, consumer.state.pending.count
+        table = self.stream.table
+        pending_state = self.state.pending
+        count = consumer.state.pending.count
         table.delete(self._consumer_prefix + consumer.name)
         self._consumers.pop(consumer.name, None)
         if self.stream.table.should_cut(count):
             consumer.pending.discard(LinkKind.PENDING, _PENDING + self.state.number)
             pending_state.count -= count
-            pending_state.low, pending_state.gone = next(self.scan(), (LOWEST,))[0], 0
+            pending_state.low = next(self.scan(), (LOWEST,))[0]
+            pending_state.gone = 0
         else:
             for entry_id in [entry_id for entry_id, _ in consumer.pending.scan()]:
                 self._pending.delete(entry_id)
@@ -271,7 +279,8 @@ class Group:
 
     def advance_to(self, entry_id: bytes) -> None:
         """Record the delivery of a new entry."""
-        state, stream = self.state, self.stream
+        state = self.state
+        stream = self.stream
         if state.entries_read != UNKNOWN and not stream.has_gap_after(entry_id):
             state.entries_read += 1
         else:
@@ -280,7 +289,8 @@ class Group:
 
     def lag(self) -> int | None:
         """Return the number of undelivered entries, or None if it is unknown."""
-        state, stream = self.state, self.stream
+        state = self.state
+        stream = self.stream
         entries_read = state.entries_read
         if not stream.state.added:
             return 0
@@ -303,7 +313,8 @@ def parse_orphan(name: bytes) -> tuple[bytes, Callable[[bytes], bool]]:
     Return the entry id, and a predicate that tests whether the encoded `Pending` for that id is still an orphan of this
     consumer.
     """
-    number, entry_id = name[len(_CONSUMER_PENDING) : -len(LOWEST)], name[-len(LOWEST) :]
+    number = name[len(_CONSUMER_PENDING) : -len(LOWEST)]
+    entry_id = name[-len(LOWEST) :]
     return entry_id, lambda value: _decode_pending(value).owner in (b"", number)
 
 
@@ -331,7 +342,8 @@ def _decode_name(name: bytes) -> str:
 
 
 def _parse_group_options(args: Args, *, is_create: bool) -> tuple[bool, int]:
-    create_stream, entries_read = False, UNKNOWN
+    create_stream = False
+    entries_read = UNKNOWN
     options = iter(args[4:])
     for argument in options:
         option = argument.upper()
@@ -464,13 +476,16 @@ def xpending(db: Database, args: Args) -> Reply:
         return _pending_summary(find_group(db, args[0], args[1]))
     if not 5 <= len(args) <= 8:
         raise syntax_error()
-    min_idle_ms, range_args = 0, args[2:]
+    min_idle_ms = 0
+    range_args = args[2:]
     if range_args[0].upper() == b"IDLE":
-        min_idle_ms, range_args = parse_int(range_args[1]), range_args[2:]
+        min_idle_ms = parse_int(range_args[1])
+        range_args = range_args[2:]
         if len(range_args) < 3:
             raise syntax_error()
     count = max(0, parse_int(range_args[2]))
-    first, last = stream_ids.parse_range_start(range_args[0]), stream_ids.parse_range_end(range_args[1])
+    first = stream_ids.parse_range_start(range_args[0])
+    last = stream_ids.parse_range_end(range_args[1])
     group = find_group(db, args[0], args[1])
     if len(range_args) < 4:
         entries = group.scan(first, last)
@@ -488,7 +503,8 @@ def _pending_summary(group: Group) -> Reply:
     count = group.state.pending.count
     if not count:
         return [0, None, None, NULL_ARRAY]
-    first, last = next(group.scan())[0], next(group.scan(reverse=True))[0]
+    first = next(group.scan())[0]
+    last = next(group.scan(reverse=True))[0]
     consumers = [(consumer.name, consumer.state.pending.count) for consumer in group.consumers()]
     return [
         count,
@@ -560,7 +576,8 @@ def _parse_leading_ids(args: Args) -> list[bytes]:
 @command("XCLAIM", -6, writes=True)
 def xclaim(db: Database, args: Args) -> Reply:
     group = find_group(db, args[0], args[1])
-    consumer, min_idle_ms = args[2], _parse_int_argument(args[3], "min-idle-time argument for XCLAIM")
+    consumer = args[2]
+    min_idle_ms = _parse_int_argument(args[3], "min-idle-time argument for XCLAIM")
     entry_ids = _parse_leading_ids(args[4:])
     options = _parse_claim_options(db, args[4 + len(entry_ids) :])
     claimed: list[object] = []
@@ -585,8 +602,11 @@ def xclaim(db: Database, args: Args) -> Reply:
 
 @command("XAUTOCLAIM", -6, writes=True)
 def xautoclaim(db: Database, args: Args) -> Reply:
-    consumer, min_idle_ms = args[2], _parse_int_argument(args[3], "min-idle-time argument for XAUTOCLAIM")
-    first_id, count, only_ids = stream_ids.parse_range_start(args[4]), _DEFAULT_CLAIM_COUNT, False
+    consumer = args[2]
+    min_idle_ms = _parse_int_argument(args[3], "min-idle-time argument for XAUTOCLAIM")
+    first_id = stream_ids.parse_range_start(args[4])
+    count = _DEFAULT_CLAIM_COUNT
+    only_ids = False
     options = iter(args[5:])
     for argument in options:
         option = argument.upper()

@@ -76,9 +76,11 @@ def _consumer_details(group: Group, consumer: Consumer, count: int | None) -> _I
 
 
 def _info_stream(db: Database, args: Args) -> Reply:
-    stream, options = _require_stream(db, args[1]), args[2:]
+    stream = _require_stream(db, args[1])
+    options = args[2:]
     if not options:
-        first, last = next(stream.range(), None), next(stream.range(reverse=True), None)
+        first = next(stream.range(), None)
+        last = next(stream.range(reverse=True), None)
         return {
             **_stream_summary(stream),
             b"groups": len(Group.all(stream)),

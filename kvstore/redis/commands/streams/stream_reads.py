@@ -52,7 +52,8 @@ class _ReadRequest(Struct):
 def _parse_request(args: Args) -> _ReadRequest:
     """Parse `args`, which includes the command name. Raises `CommandError`."""
     has_group = args[0].upper() == b"XREADGROUP"
-    request, pos = _ReadRequest(), 1
+    request = _ReadRequest()
+    pos = 1
     while pos < len(args):
         option, remaining = args[pos].upper(), len(args) - pos - 1
         if option == b"BLOCK" and remaining:
@@ -170,7 +171,8 @@ def xreadgroup(db: Database, args: Args) -> Reply:
 
 def _deliver_new(group: Group, request: _ReadRequest) -> list[object]:
     """Return entries that the group has not yet delivered, and mark them as pending unless NOACK is set."""
-    stream, last_id = group.stream, group.state.last_id
+    stream = group.stream
+    last_id = group.state.last_id
     if last_id >= stream.state.last_id:
         return []
     entries = request.take(stream.range(stream_ids.successor(last_id)))

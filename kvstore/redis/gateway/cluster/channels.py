@@ -37,7 +37,8 @@ PATTERNS_WEIGHT_MAX = 50_000
 # Yield to the event loop after matching for this long.
 _TIME_SLICE_S = 0.005
 # Memory estimates: the fixed cost of a subscription, and the compiled size of each byte of a pattern.
-_SUBSCRIPTION_BYTES, _COMPILED_SIZE_FACTOR = 512, 32
+_SUBSCRIPTION_BYTES = 512
+_COMPILED_SIZE_FACTOR = 32
 
 
 class Subscriber(Protocol):
@@ -158,7 +159,8 @@ class Channels:
         return matches
 
     async def _receive(self, feed: _Feed, from_revision: int) -> None:
-        client, record = feed.store.client, feed.store.root + MESSAGES
+        client = feed.store.client
+        record = feed.store.root + MESSAGES
         fingerprint = None
         while True:
             watch = client.watch(

@@ -56,13 +56,15 @@ class Snapshot:
                 result = await self._store.client.run_commands(request, writes=True, timeout=timeout_s)
             except OutcomeUnknown as failure:  # TIME has no side effects
                 raise Unavailable(failure.message) from failure
-            reply, self.revision = result.answers[0], result.revision
+            reply = result.answers[0]
+            self.revision = result.revision
         seconds, microseconds = map(int, _check_reply(reply).split()[2::2])
         self._at_ms = 1000 * seconds + microseconds // 1000
 
     async def execute(self, database: int, protocol: int, commands: Sequence[Sequence[bytes]]) -> bytes:
         block = Block(database, protocol, ((AT, b"%d" % self.revision), *map(tuple, commands)), (), self._at_ms)
-        reply, deadline = block_replies.CHANGED, asyncio.get_running_loop().time() + TIMEOUT_S
+        reply = block_replies.CHANGED
+        deadline = asyncio.get_running_loop().time() + TIMEOUT_S
         while reply == block_replies.CHANGED:
             reply, _ = await self._store.execute(block, writes=False, deadline=deadline)
         return reply
@@ -84,7 +86,9 @@ class PagedReader:
         """
         name = args[0].upper()
         await self._snapshot.open()
-        parts, count, size_bytes = [], 0, 0
+        parts = []
+        count = 0
+        size_bytes = 0
         async for element_count, part in (
             self._scan(name, args[1]) if name in _SCAN_COMMANDS else self._range(name, args)
         ):

@@ -75,7 +75,8 @@ it did not run."""
 NO_REVISION = -1
 # The account of passwordless clients. Unlike their user name, `default`, this cannot be the name of an access key.
 LOCAL_ACCOUNT = "*"
-LOADING, NOAUTH = b"-LOADING ", b"-NOAUTH "
+LOADING = b"-LOADING "
+NOAUTH = b"-NOAUTH "
 NOT_RUN = b"-ERR not run; retry only this command: "
 _TIMEOUT_MESSAGE = (
     f"timed out after {TIMEOUT_S} s in the gateway, waiting for earlier commands; if this happens often, send smaller "
@@ -133,7 +134,8 @@ class Store:
         share_owner: ShareOwner = ADMINS,
         cpu_account: str = LOCAL_ACCOUNT,
     ) -> None:
-        self.share_owner, self.cpu_account = share_owner, cpu_account
+        self.share_owner = share_owner
+        self.cpu_account = cpu_account
         self.matching_lock = asyncio.Lock()
         """Held during pattern matching, which limits an access key to one time slice per event loop iteration."""
         self.client = client
@@ -145,7 +147,8 @@ class Store:
         """Values stored by CONFIG SET for settings that have no effect."""
         self.authorized_until = 0.0
         """The event loop time until which a successful `Permission.REDIS` check is cached."""
-        self._problem, self._problem_at = "", 0.0
+        self._problem = ""
+        self._problem_at = 0.0
         self._writes = _Lane(self, writes=True, defers=True)
         self._reads = _Lane(self, writes=False)
         self._key_lanes: dict[bytes, _Lane] = {}  # by record key
@@ -155,7 +158,8 @@ class Store:
         status = await self.client.status(timeout=timeout_s)
         share_owner = ADMINS if status.node_id else self.cpu_account  # only admin keys can see node IDs
         if share_owner != self.share_owner:
-            self.share_owner, self.counts = share_owner, None
+            self.share_owner = share_owner
+            self.counts = None
 
     def run(
         self,
@@ -287,7 +291,8 @@ class _Upload:
 
     def send_next(self) -> None:
         """Send the next chunk or, after the last chunk, the command that runs the upload."""
-        store, pending = self._store, self._pending
+        store = self._store
+        pending = self._pending
         try:
             command = next(self._commands)
         except RequestRefused as failure:
@@ -342,7 +347,8 @@ class _Lane:
     def _send(self, problem: str = "") -> None:
         """Send queued blocks. `problem` describes any store problem that delayed them."""
         self._is_scheduled = False
-        store, now = self._store, asyncio.get_running_loop().time()
+        store = self._store
+        now = asyncio.get_running_loop().time()
         while self._pending and self._in_flight < IN_FLIGHT_MAX:
             batch = self._next_batch(now, problem)
             if not batch:
@@ -367,7 +373,9 @@ class _Lane:
 
     def _next_batch(self, now: float, problem: str) -> list[PendingBlock]:
         """Dequeue the blocks for the next request, failing those that are too close to their deadline."""
-        queue, batch, size_bytes = self._pending, list[PendingBlock](), 0
+        queue = self._pending
+        batch = list[PendingBlock]()
+        size_bytes = 0
         urgent_before = now + _URGENT_THRESHOLD_S
         while queue and len(batch) < _BLOCKS_MAX:
             pending = queue[0]

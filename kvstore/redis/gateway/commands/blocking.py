@@ -44,7 +44,8 @@ class _BlockedCommand:
         """`has_blocked` treats even the first attempt as a retry, in which keys of the wrong type count as missing."""
         self._connection = connection
         self._watches = connection.backend.watches_for(connection.store)
-        self._store, self._database = connection.store, connection.database
+        self._store = connection.store
+        self._database = connection.database
         self._args = args
         self._writes = find_command(args).writes
         prefix = connection.store.root + b"%d/" % connection.database
@@ -64,7 +65,8 @@ class _BlockedCommand:
         if self._is_in_flight:
             self._needs_retry = True
             return
-        self._is_in_flight, self._needs_retry = True, False
+        self._is_in_flight = True
+        self._needs_retry = False
         self._connection.started_at = self._connection.backend.now()
         if self._has_blocked and not self._has_short_timeout:
             self._connection.reset_deadline()  # the client may have waited for hours

@@ -59,14 +59,17 @@ def hello(connection: Connection, args: Command) -> bytes | None:
             raise CommandError("ERR Protocol version is not an integer or out of range") from None
         if protocol not in (2, 3):
             raise CommandError("NOPROTO unsupported protocol version")
-    name, credentials = connection.name, None
+    name = connection.name
+    credentials = None
     options = args[2:]
     while options:
         option = options[0].upper()
         if option == b"AUTH" and len(options) > 2:
-            credentials, options = (options[1], options[2]), options[3:]
+            credentials = (options[1], options[2])
+            options = options[3:]
         elif option == b"SETNAME" and len(options) > 1:
-            name, options = _validate_name(options[1]), options[2:]
+            name = _validate_name(options[1])
+            options = options[2:]
         else:
             raise CommandError(f"ERR Syntax error in HELLO option '{options[0].decode(errors='replace')}'")
 
@@ -77,7 +80,8 @@ def hello(connection: Connection, args: Command) -> bytes | None:
                 "<user> <pass> option can be used to authenticate the client and select the RESP protocol version at "
                 "the same time"
             )
-        connection.protocol, connection.name = protocol, name
+        connection.protocol = protocol
+        connection.name = name
         return connection.encode(
             {
                 b"server": b"redis",
@@ -170,7 +174,8 @@ def _describe(connection: Connection) -> str:
     is_local=True,
 )
 def client(connection: Connection, args: Command) -> bytes:
-    subcommand, rest = args[1].upper().decode(), args[2:]
+    subcommand = args[1].upper().decode()
+    rest = args[2:]
     min_args, max_args, function = _CLIENT_SUBCOMMANDS[subcommand]
     if not min_args <= len(rest) <= max_args:
         raise wrong_arity(f"client|{subcommand.lower()}")
@@ -183,7 +188,8 @@ def _set_name(connection: Connection, args: Command) -> str:
 
 
 def _parse_filter(option: bytes, value: bytes) -> Callable[[Connection], bool]:
-    name, text = option.upper(), value.decode(errors="replace")
+    name = option.upper()
+    text = value.decode(errors="replace")
     if name == b"ID":
         client_id = parse_unsigned(value, "ERR client-id should be greater than 0", 1)
         return lambda other: other.id == client_id

@@ -39,7 +39,9 @@ def function(connection: Connection, args: Command) -> None:
 
 
 async def _run(connection: Connection, args: Command) -> Reply:
-    registry, store, deadline = connection.backend.libraries, connection.store, connection.deadline
+    registry = connection.backend.libraries
+    store = connection.store
+    deadline = connection.deadline
     subcommand = args[1].decode()
     match [args[1].upper(), *args[2:]]:
         case [b"LOAD", *options, code]:
@@ -88,7 +90,9 @@ async def _compile_library(connection: Connection, code: bytes) -> Library:
 
 
 async def _restore(connection: Connection, payload: bytes, policy: bytes) -> None:
-    backend, store, deadline = connection.backend, connection.store, connection.deadline
+    backend = connection.backend
+    store = connection.store
+    deadline = connection.deadline
     if policy not in (b"FLUSH", b"APPEND", b"REPLACE"):
         raise CommandError("ERR Wrong restore policy given, value should be either FLUSH, APPEND or REPLACE.")
     try:
@@ -121,7 +125,9 @@ def _remove_library(old: list[Library], name: bytes) -> list[Library]:
 
 
 def _list_libraries(libraries: list[Library], options: list[bytes]) -> Reply:
-    with_code, name_pattern, rest = False, None, iter(options)
+    with_code = False
+    name_pattern = None
+    rest = iter(options)
     for option in rest:
         if option.upper() == b"WITHCODE" and not with_code:
             with_code = True

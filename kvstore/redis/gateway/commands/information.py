@@ -60,7 +60,9 @@ def render_info(connection: Connection, args: Command) -> bytes:
     Admins and clients that may read all Redis keys see gateway-wide statistics. Other clients see only those of their
     own access key.
     """
-    backend, connections, counts = connection.backend, connection.connections, connection.store.counts
+    backend = connection.backend
+    connections = connection.connections
+    counts = connection.store.counts
     size_bytes = None if counts is None else counts.size_bytes
     has_global_view = size_bytes is not None or connection.store.share_owner == ADMINS
     stats = connections.all_statistics() if has_global_view else connection.statistics
@@ -116,7 +118,8 @@ def render_info(connection: Connection, args: Command) -> bytes:
             for number, keys, expires in (() if counts is None else counts.databases)
         },
     }
-    requested, lines = _requested_sections(args), []
+    requested = _requested_sections(args)
+    lines = []
     for title, fields in sections.items():
         if title.lower() in requested:
             lines += [f"# {title}", *[f"{name}:{value}" for name, value in fields.items() if value is not None], ""]
@@ -263,7 +266,8 @@ def _normalize_event_flags(flags: str) -> str:
 
 
 def _describe_command(name: bytes) -> list[object] | None:
-    command, gateway_handler = COMMANDS.get(name), HANDLERS.get(name)
+    command = COMMANDS.get(name)
+    gateway_handler = HANDLERS.get(name)
     if command is not None and not name.startswith(b"_"):
         flags = ["write" if command.writes else "readonly"]
         if command.timeout_parser is not None:
@@ -284,7 +288,8 @@ def _command_names() -> list[bytes]:
     is_local=True,
 )
 def command(connection: Connection, args: Command) -> bytes:
-    subcommand, rest = args[1].upper() if len(args) > 1 else b"INFO", args[2:]
+    subcommand = args[1].upper() if len(args) > 1 else b"INFO"
+    rest = args[2:]
     if subcommand == b"COUNT" and not rest:
         return connection.encode(len(_command_names()))
     if subcommand == b"LIST":

@@ -33,7 +33,8 @@ def _subscription_count(connection: Connection) -> int:
 def subscribe(connection: Connection, args: Command) -> bytes | None:
     """Subscribe immediately, because the application may publish on another connection before reading the reply."""
     _check_name_count(args)
-    channels, verb = connection.backend.channels, args[0].lower()
+    channels = connection.backend.channels
+    verb = args[0].lower()
     is_pattern = verb == b"psubscribe"
     new_names = set(args[1:]) - (connection.patterns if is_pattern else connection.channels)
     channels.check_limits(connection, new_names, is_pattern=is_pattern)
@@ -114,7 +115,8 @@ def publish(connection: Connection, args: Command) -> None:
 
 @handler("PUBSUB", -2, dict.fromkeys(b"CHANNELS NUMPAT NUMSUB".split(), Permission.MESSAGES), is_local=True)
 def pubsub(connection: Connection, args: Command) -> bytes:
-    channels, subcommand = connection.backend.channels, args[1].upper()
+    channels = connection.backend.channels
+    subcommand = args[1].upper()
     if subcommand == b"CHANNELS" and len(args) <= 3:
         return connection.encode(sorted(matching_names(args[2:] or [b"*"], channels.channels)))
     if subcommand == b"NUMSUB":

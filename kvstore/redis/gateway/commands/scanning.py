@@ -18,7 +18,8 @@ from kvstore.redis.protocol.reply import encode_error
 @handler("SSCAN", -3, Permission.KEYS)
 @handler("ZSCAN", -3, Permission.KEYS)
 def scan(connection: Connection, args: Command) -> None:
-    cursors, cursor_index = connection.backend.cursors, CURSOR_INDEXES[args[0].upper()]
+    cursors = connection.backend.cursors
+    cursor_index = CURSOR_INDEXES[args[0].upper()]
     share_owner = connection.store.share_owner
     args[cursor_index] = cursors.to_name(share_owner, args[cursor_index])
     if not args[cursor_index]:

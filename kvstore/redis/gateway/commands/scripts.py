@@ -20,7 +20,8 @@ from kvstore.redis.protocol.reply import encode_error
 @handler("EVALSHA", -3, Permission.REDIS)
 @handler("EVALSHA_RO", -3, Permission.REDIS)
 def run_script(connection: Connection, args: Command) -> bytes | None:
-    keys, script_cache = declared_keys(args), connection.backend.script_cache
+    keys = declared_keys(args)
+    script_cache = connection.backend.script_cache
     if (command := script_cache.resolve_cached(args)) is not None:
         run_code(connection, command, keys)
         return None
@@ -86,7 +87,8 @@ class _Pipeline:
 
 @handler("SCRIPT", -2, dict.fromkeys(b"EXISTS FLUSH KILL LOAD".split(), Permission.REDIS))
 def script(connection: Connection, args: Command) -> bytes | None:
-    script_cache, subcommand = connection.backend.script_cache, args[1].upper()
+    script_cache = connection.backend.script_cache
+    subcommand = args[1].upper()
 
     async def load() -> bytes:
         await connection.backend.runner_for(connection.store).check(args[2], connection.deadline, is_library=False)

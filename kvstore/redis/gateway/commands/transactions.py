@@ -81,7 +81,8 @@ def watch(connection: Connection, args: Command) -> bytes | None:
 
 @handler("EXEC", -1, Permission.KEYS)
 def execute(connection: Connection, args: Command) -> bytes | None:
-    transaction, watched = connection.transaction, tuple(connection.watched.values())
+    transaction = connection.transaction
+    watched = tuple(connection.watched.values())
     if len(args) > 1:
         _end_transaction(connection)
         raise CommandError("EXECABORT Transaction discarded because of: wrong number of arguments for 'exec' command")
@@ -105,7 +106,8 @@ class _Execution:
         self._store_commands = [args for args in commands if not _is_local(args)]
 
     def start(self) -> None:
-        connection, commands = self._connection, self._store_commands
+        connection = self._connection
+        commands = self._store_commands
         names = {args[0].upper() for args in commands}
         if names & LUA_COMMANDS or names & CURSOR_INDEXES.keys():
             self._run_in_sandbox()
@@ -170,7 +172,9 @@ class _Execution:
         connection.send_reply(reply)
 
     def _merge_local_replies(self, store_replies: list[bytes]) -> bytes:
-        replies, rest, local_bytes = [], iter(store_replies), 0
+        replies = []
+        rest = iter(store_replies)
+        local_bytes = 0
         for args in self._commands:
             if not _is_local(args):
                 replies.append(next(rest))

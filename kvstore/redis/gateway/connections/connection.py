@@ -85,7 +85,8 @@ _ANONYMOUS_COMMAND_BYTES_MAX = 16 * 1024  # as in Redis
 # Available to every connection even when its pool is exhausted. Enough for authentication and most commands.
 _GUARANTEED_BYTES = 4 * 1024
 # Yield to other clients after this much work or time. Each non-plain command and each KiB of reply is one unit of work.
-_SLICE_WORK_MAX, _TIME_SLICE_S = 256, 0.005
+_SLICE_WORK_MAX = 256
+_TIME_SLICE_S = 0.005
 # Limits per block, so that a long pipeline does not delay other clients.
 _BATCH_COMMANDS_MAX = 256
 _BATCH_BYTES_MAX = 256 * 1024
@@ -288,7 +289,8 @@ class Connection(asyncio.Protocol):
         self.eof_received()
 
     def data_received(self, data: bytes) -> None:
-        is_idle, started_at = not self.is_busy and not self._queue, self._time_shares.now()
+        is_idle = not self.is_busy and not self._queue
+        started_at = self._time_shares.now()
         self._receive(data)
         if is_idle and not self.is_closing:
             self._process_queue(started_at)
@@ -412,7 +414,9 @@ class Connection(asyncio.Protocol):
 
         Stops at the first command for which `prepare` returns None. The next reply must cover the whole batch.
         """
-        queue, commands, prepared = self._queue, list(self._running), list[_T]()
+        queue = self._queue
+        commands = list(self._running)
+        prepared = list[_T]()
         while queue and len(prepared) < limit and self.running_bytes < _BATCH_BYTES_MAX and not self._unbatched_count:
             item = prepare(queue[0])
             if item is None:
@@ -492,7 +496,8 @@ class Connection(asyncio.Protocol):
             return _SKIPPED_AFTER_LOADING if self._sent_loading and failure.startswith(NOT_RUN) else failure
         if self.may_have_written:
             return NOT_RUN + failure.removeprefix(LOADING)
-        self._sent_loading, self.deadline = True, 0.0
+        self._sent_loading = True
+        self.deadline = 0.0
         return failure
 
     def track_writes(self, reply: bytes) -> None:
@@ -542,9 +547,12 @@ class Connection(asyncio.Protocol):
         self.transaction = None
         self.watched.clear()
         self.connections.unsubscribe(self)
-        self.database, self.protocol, self.name = 0, 2, b""
+        self.database = 0
+        self.protocol = 2
+        self.name = b""
         self._leave_pools()
-        self._store, self._plain_commands = None, {}
+        self._store = None
+        self._plain_commands = {}
         self.statistics = self.connections.statistics_for("")
         self.set_reply_mode(b"ON")
         self.connections.apply_default_access(self)
@@ -589,7 +597,10 @@ class Connection(asyncio.Protocol):
 
     def _process_queue(self, started_at: float = 0.0) -> None:
         """Run queued commands until one has to wait for its reply. CPU time is charged from `started_at`."""
-        queue, work, time_shares, cpu_account = self._queue, 0, self._time_shares, self._cpu_account
+        queue = self._queue
+        work = 0
+        time_shares = self._time_shares
+        cpu_account = self._cpu_account
         started_at = started_at or time_shares.now()
         while queue and not self.is_busy and not (self._is_writing_paused and self._unread_bytes > UNREAD_BYTES_MAX):
             if self._sent_loading:
@@ -641,7 +652,8 @@ class Connection(asyncio.Protocol):
             self._output.clear()
 
     def _mark_running(self, commands: Sequence[Command], size_bytes: int, *, writes: bool) -> None:
-        self.is_busy, self._may_write = True, writes
+        self.is_busy = True
+        self._may_write = writes
         self._running, self.started_at = commands, self.backend.now()
         self._queued_bytes -= size_bytes
         self.running_bytes = size_bytes
@@ -653,9 +665,11 @@ class Connection(asyncio.Protocol):
 
     def _run_plain(self) -> None:
         """Run the plain commands at the front of the queue as one block."""
-        queue, plain = self._queue, self._plain_commands
+        queue = self._queue
+        plain = self._plain_commands
         commands: list[Command] = []
-        size_bytes, writes = 0, False
+        size_bytes = 0
+        writes = False
         while queue and len(commands) < _BATCH_COMMANDS_MAX and size_bytes < _BATCH_BYTES_MAX:
             args = queue[0]
             is_write = plain.get(args[0])
@@ -826,7 +840,8 @@ class Connection(asyncio.Protocol):
         usage, _, share_owner = self._pool
         usage.add(share_owner, -self._counted_bytes)
         self.connections.slots.add(share_owner, -1 if self._has_slot else 0)
-        self._counted_bytes, self._has_slot = 0, False
+        self._counted_bytes = 0
+        self._has_slot = False
 
     def _update_reading(self, *, is_throttled: bool = False) -> None:
         self._update_memory_usage()

@@ -7,7 +7,8 @@ from collections.abc import Iterable
 
 def split(replies: bytes) -> list[bytes]:
     """Split concatenated replies into a list."""
-    parts, offset = [], 0
+    parts = []
+    offset = 0
     while offset < len(replies):
         end = _find_end(replies, offset)
         parts.append(replies[offset:end])

@@ -15,11 +15,13 @@ from kvstore.redis.protocol.numbers import parse_int
 # Larger than any storable value, because a script may split up an argument.
 ARGUMENT_BYTES_MAX = 4 * REQUEST_BYTES_MAX
 # Larger lengths are protocol errors. The bulk limit matches Redis.
-_BULK_BYTES_MAX, _MULTIBULK_MAX = 512 * 1024 * 1024, 100_000_000
+_BULK_BYTES_MAX = 512 * 1024 * 1024
+_MULTIBULK_MAX = 100_000_000
 _LINE_BYTES_MAX = 64 * 1024  # as in Redis
 # One call to `feed` parses at most this many array headers, which takes tens of milliseconds and usually covers a whole
 # socket read. An inline command counts as `_INLINE_COST` headers, or more if it contains quotes.
-_HEADERS_PER_FEED_MAX, _INLINE_COST = 16_384, 2
+_HEADERS_PER_FEED_MAX = 16_384
+_INLINE_COST = 2
 _COMMON_LENGTHS = {b"%d" % size: size for size in range(1024)}  # a lookup is faster than parsing common lengths
 _ARRAY, _STRING = b"*$"
 # A web page can make a local browser send an HTTP request with commands in its body. Such a request contains a line
@@ -89,7 +91,9 @@ class RequestParser:
     def reject(self, reason: str) -> None:
         """Record a protocol error, discard buffered input and ignore any further data."""
         self.error = f"ERR Protocol error: {reason}"
-        self._args, self._parts, self.has_more = [], [], False
+        self._args = []
+        self._parts = []
+        self.has_more = False
         self._args_bytes = self._parts_bytes = 0
 
     def feed(self, data: bytes) -> list[Command]:
@@ -120,7 +124,9 @@ class RequestParser:
             self._args_bytes += sum(map(len, self._args[counted_args:]))
             self._parts_bytes = len(self._parts[0]) if self._parts else 0
             if self._args_bytes > BLOCK_BYTES_MAX or len(self._args) > BLOCK_ARGUMENTS_MAX or self.size_error:
-                self.size_error, self._args, self._args_bytes = self.size_error or TOO_LARGE, [], 0
+                self.size_error = self.size_error or TOO_LARGE
+                self._args = []
+                self._args_bytes = 0
         except ProtocolError as error:
             self.reject(str(error))
         return commands
@@ -131,8 +137,12 @@ class RequestParser:
 
     def _parse(self, data: bytes, commands: list[Command]) -> None:
         """Append complete commands to `commands` and buffer the remainder. Raises `ProtocolError`."""
-        args, remaining = self._args, self._remaining_args
-        offset, size_bytes, header_count, self.has_more = 0, len(data), 0, False
+        args = self._args
+        remaining = self._remaining_args
+        offset = 0
+        size_bytes = len(data)
+        header_count = 0
+        self.has_more = False
         while offset < size_bytes:
             end = data.find(b"\n", offset)
             if end < 0:
@@ -158,7 +168,8 @@ class RequestParser:
                     commands.append(self._end_oversized() if self.size_error else args)
                     args = []
             elif header_count >= _HEADERS_PER_FEED_MAX:
-                self._missing_bytes, self.has_more = 0, True
+                self._missing_bytes = 0
+                self.has_more = True
                 break
             elif data[offset] == _ARRAY:
                 header_count += 1
@@ -174,7 +185,8 @@ class RequestParser:
                 if words:
                     commands.append(words)
                 offset = end + 1
-        self._args, self._remaining_args = args, remaining
+        self._args = args
+        self._remaining_args = remaining
         if offset < size_bytes:
             self._parts = [data[offset:]]
 

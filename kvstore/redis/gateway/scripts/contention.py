@@ -34,7 +34,8 @@ from kvstore.redis.gateway.resp.requests import Command
 from kvstore.redis.gateway.scripts.runs import MoreParts, Part
 
 # Resetting too early costs one failed batch, whereas an unnecessary intent costs one round trip.
-_QUIET_PERIOD_S, _QUEUE_LIFETIME_S = 2.0, 30.0
+_QUIET_PERIOD_S = 2.0
+_QUEUE_LIFETIME_S = 30.0
 # Limit on keys mapped to queues. With the longest names, they take 4 MiB.
 _KEYS_MAX = 1024
 # With more queues, batches would be small and would hold their intents while waiting for a sandbox.
@@ -116,7 +117,8 @@ class RunQueue:
 
     def fill_batch(self, runs: list[ScriptRun], may_join: Callable[[ScriptRun], bool]) -> None:
         """Move as many waiting runs to `runs` as fit in one batch, then add their pipelined scripts."""
-        waiting, size_bytes = self.waiting, sum([run.size_bytes for run in runs[1:]])
+        waiting = self.waiting
+        size_bytes = sum([run.size_bytes for run in runs[1:]])
         capacity = _BATCH_SCRIPTS_MAX - sum([len(run.parts) for run in runs])
         while waiting and capacity > 0 and may_join(waiting[0]):
             if runs:
@@ -144,16 +146,19 @@ class Batch:
 
     def __init__(self, queue: RunQueue, runs: list[ScriptRun]) -> None:
         """Runs that join are appended to `runs`."""
-        self._queue, self._runs = queue, runs
+        self._queue = queue
+        self._runs = runs
         self._started_at = asyncio.get_running_loop().time()
         self._run_indexes = [index for index, run in enumerate(runs) for _ in run.parts]  # one per part
 
     def grow(self, remaining_min_s: float) -> MoreParts:
         """Add and return waiting scripts that have at least `remaining_min_s` left and have not had a conflict."""
-        now, runs = asyncio.get_running_loop().time(), self._runs
+        now = asyncio.get_running_loop().time()
+        runs = self._runs
         if now > self._started_at + _JOIN_WINDOW_S:
             return MoreParts([])
-        part_counts, parts = Counter(self._run_indexes), list[Part]()
+        part_counts = Counter(self._run_indexes)
+        parts = list[Part]()
         self._queue.fill_batch(runs, lambda run: run.failed_attempt_s is None and run.deadline >= now + remaining_min_s)
         for index, run in enumerate(runs):
             new_parts = run.parts[part_counts[index] :]
@@ -274,4 +279,6 @@ class RunQueues:
         """Send new runs to the common queue. Runs already in other queues still use write intents."""
         if self._reset_timer is not None:
             self._reset_timer.cancel()
-        self._queues, self._by_key, self._by_script = [], {}, {}
+        self._queues = []
+        self._by_key = {}
+        self._by_script = {}

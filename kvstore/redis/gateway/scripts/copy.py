@@ -36,9 +36,11 @@ from kvstore.redis.storage.table import LargeTable, members_prefix
 from kvstore.work import WORK_US_MAX, TooMuchWork, Work
 
 # The first pages of a table are small, because most commands stop early.
-_PAGE_MIN, _PAGE_MAX = 64, 8192
+_PAGE_MIN = 64
+_PAGE_MAX = 8192
 # Limits on the number of records and total key size per request, which a node reads in tens of milliseconds.
-_REQUEST_RECORDS_MAX, _REQUEST_BYTES_MAX = 8192, 512 * 1024
+_REQUEST_RECORDS_MAX = 8192
+_REQUEST_BYTES_MAX = 512 * 1024
 # After a reply smaller than this, the request size can safely be doubled.
 _SMALL_REPLY_BYTES = 384 * 1024
 # Limit per fetch on speculative records, which the script may never read.
@@ -137,7 +139,8 @@ class RecordCache:
         return key in self.records or bisect_right(self.bounds, key) % 2 == 1
 
     def sorted_keys(self) -> list[bytes]:
-        keys, unsorted = self._sorted_keys, self.unsorted
+        keys = self._sorted_keys
+        unsorted = self.unsorted
         if len(unsorted) > _PAGE_MIN + len(keys) // 16:
             keys[:] = sorted({*keys, *unsorted})
         else:
@@ -186,7 +189,8 @@ class RecordCache:
             watched = self.owner(key).key if key.startswith(self.members_prefix) else self.watched(key)
             by_database.setdefault(watched.database, []).append(target)
         for database, remaining in by_database.items():
-            limit, budget_bytes = _REQUEST_RECORDS_MAX, _PREFETCH_BYTES_MAX
+            limit = _REQUEST_RECORDS_MAX
+            budget_bytes = _PREFETCH_BYTES_MAX
             while remaining and (budget_bytes > 0 or remaining[0] not in prefetch):
                 chunk = _next_chunk(remaining, limit)
                 try:
@@ -211,7 +215,8 @@ class RecordCache:
 
     def _fetch_chunk(self, database: int, targets: list[Target]) -> int:
         """Fetch `targets` in one request and return their approximate size in bytes."""
-        keys, pages = list[bytes](), list[Page]()
+        keys = list[bytes]()
+        pages = list[Page]()
         members: dict[WatchedKey, list[bytes]] = {}
         for target in targets:
             if isinstance(target, Page):
@@ -220,7 +225,8 @@ class RecordCache:
                 members.setdefault(self.owner(target).key, []).append(target)
             else:
                 keys.append(target)
-        commands, prefix_bytes = list[Command](), self.prefix_bytes
+        commands = list[Command]()
+        prefix_bytes = self.prefix_bytes
         for owner, member_keys in members.items():
             commands.append(
                 [b"_MEMBERS_AT", owner.key, b"%d" % owner.revision, *[key[prefix_bytes:] for key in member_keys]]
@@ -251,8 +257,10 @@ class RecordCache:
         start, end, reverse, size = page
         if not start.startswith(self.members_prefix):
             return [b"_KEYS", self.watched(start).key, b"%d" % size]
-        owner, prefix = self.owner(start).key, start[: self.prefix_bytes]
-        low, high = start[len(prefix) :], end[len(prefix) :] if end.startswith(prefix) else b""
+        owner = self.owner(start).key
+        prefix = start[: self.prefix_bytes]
+        low = start[len(prefix) :]
+        high = end[len(prefix) :] if end.startswith(prefix) else b""
         return [b"_MEMBERS", owner.key, b"%d" % owner.revision, low, high, b"%d" % reverse, b"%d" % size]
 
     def _add_page(self, page: Page, reply: list[Any]) -> None:
@@ -308,8 +316,10 @@ class RecordCache:
     def _add_range(self, start: bytes, end: bytes, keys: list[bytes]) -> None:
         """Mark `[start, end)` as fully cached, with `keys` as its contents."""
         if start < end:
-            sorted_keys, bounds = self.sorted_keys(), self.bounds
-            low, high = bisect_left(sorted_keys, start), bisect_left(sorted_keys, end)
+            sorted_keys = self.sorted_keys()
+            bounds = self.bounds
+            low = bisect_left(sorted_keys, start)
+            high = bisect_left(sorted_keys, end)
             sorted_keys[low:high] = sorted({*sorted_keys[low:high], *keys} if low < high else keys)
             low, high = bisect_left(bounds, start), bisect_right(bounds, end)
             # An odd index lies inside a cached range, whose existing bound is kept.
@@ -412,11 +422,14 @@ class Copy:
         return self._cache.revisions.get(key, 0)
 
     def scan(self, start: bytes, end: bytes, reverse: bool = False) -> Iterator[tuple[bytes, bytes]]:
-        cache, changes, is_first = self._cache, self.changes, True
+        cache = self._cache
+        changes = self.changes
+        is_first = True
         if start.startswith(self._internal_prefix) and not start.startswith(cache.members_prefix):
             raise RequestRefused("ERR this command is not allowed in a script")
         while start < end:
-            low, high = start, end
+            low = start
+            high = end
             if not start.startswith(self._provisional_prefix):
                 index = bisect_left(cache.bounds, end) if reverse else bisect_right(cache.bounds, start)
                 if index % 2:
@@ -523,7 +536,8 @@ class Copy:
     def _require(self, target: Target) -> None:
         """Fetch a target that a command is waiting for. Raises `Denied` if the store rejects it."""
         denied = self._cache.denied
-        key, prefetch = target if isinstance(target, bytes) else target.start, []
+        key = target if isinstance(target, bytes) else target.start
+        prefetch = []
         if key.startswith(self._internal_prefix):
             # Once requests for a table have cost as much as reading all of it, prefetch the rest page by page.
             prefix = self._prefix_of(key)

@@ -30,11 +30,13 @@ _NAME_BYTES_MAX = 512
 # Shorter replies are usually the fields of one hash, which scripts rarely loop over.
 TRACKED_ITEMS_MIN = 16
 # Limits on the replies tracked for nested loops, and on distinct key templates.
-_REPLIES_MAX, _TEMPLATES_MAX = 4, 32
+_REPLIES_MAX = 4
+_TEMPLATES_MAX = 32
 # Only this many trailing bytes of a record key are searched for a name.
 _SEARCH_WINDOW_BYTES = 256
 # The prefetch size for a loop starts at the minimum and grows eightfold with each request.
-_PREFETCH_MIN, _PREFETCH_MAX = 64, 32_768
+_PREFETCH_MIN = 64
+_PREFETCH_MAX = 32_768
 _BINARY = re.compile(rb"[\0-\x1f\xc0\xc1]")  # bytes that do not occur in printable UTF-8
 _WORD = re.compile(rb"[^\W_]+")
 

@@ -21,7 +21,8 @@ from kvstore.redis.protocol.errors import CommandError
 from kvstore.system.timing.backoff import backoff_s
 
 # Processes that start together all load their library concurrently, and each write takes a few milliseconds.
-_BACKOFF_MIN_S, _BACKOFF_MAX_S = 0.005, 0.2
+_BACKOFF_MIN_S = 0.005
+_BACKOFF_MAX_S = 0.2
 
 
 class Function(Struct, frozen=True):

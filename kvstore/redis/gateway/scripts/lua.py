@@ -175,7 +175,8 @@ class ScriptEngine:
             if self._failure is None:
                 return _runtime_error(compiled.name, str(error) or "not enough memory")
         finally:
-            self._call, self._deadline = _no_active_script, inf
+            self._call = _no_active_script
+            self._deadline = inf
         failure, self._failure = self._failure, None
         if self._is_aborted:
             self._reset_runtime()
@@ -198,9 +199,12 @@ class ScriptEngine:
             return lua.execute((_LUALIB_DIR / f"{name}.lua").read_bytes(), *dependencies, name=b"=[redis]")
 
         self._dump, unpack = lua.eval(b"string.dump"), lua.eval(b"unpack")
-        errors, floats, state = load("errors"), load("floats"), lua.table_from({b"protocol": 2})
+        errors = load("errors")
+        floats = load("floats")
+        state = lua.table_from({b"protocol": 2})
         read_only, safe = load("guards", errors)
-        bit, replies = load("bit", errors), load("replies", state)
+        bit = load("bit", errors)
+        replies = load("replies", state)
         libraries = {
             b"bit": bit,
             b"cjson": load("cjson", errors, state),
@@ -245,11 +249,19 @@ class ScriptEngine:
 
     def _compile(self, script: bytes, is_library: bool) -> _Script:
         if is_library:
-            line_end, has_flags, writes = len(script.partition(b"\n")[0]), False, False
-            name, source, kind, prepare = "", b"@user_function", "function", self._prepare_library
+            line_end = len(script.partition(b"\n")[0])
+            has_flags = False
+            writes = False
+            name = ""
+            source = b"@user_function"
+            kind = "function"
+            prepare = self._prepare_library
         else:
             line_end, has_flags, writes = _parse_shebang(script)
-            name, source, kind, prepare = _digest(script), b"@user_script", "script (new function)", self._prepare
+            name = _digest(script)
+            source = b"@user_script"
+            kind = "script (new function)"
+            prepare = self._prepare
         code = script[line_end:]
         if code.startswith(b"\x1b"):  # bytecode could escape the sandbox; a space makes it a syntax error
             code = b" " + code
@@ -470,7 +482,8 @@ def _deny_access(*args: object) -> NoReturn:
 
 _HEADER_BYTES = 12
 _OPCODE_MASK = 0x3F
-_CALL, _TAIL_CALL = 28, 29
+_CALL = 28
+_TAIL_CALL = 29
 _NIL, _BOOLEAN, _NUMBER = 0, 1, 3  # constant types; any other constant is a string
 _INT = struct.Struct("@i")
 _SIZE = struct.Struct("@N")

@@ -74,7 +74,8 @@ def _read_value(values: Iterator[Any]) -> Reply:
     value = next(values)
     if value is not True:
         return to_int64(value) if type(value) is float else value
-    kind, content = next(values), next(values)
+    kind = next(values)
+    content = next(values)
     if kind == b"*":
         return [_read_value(values) for _ in range(content)]
     if kind == b"+":

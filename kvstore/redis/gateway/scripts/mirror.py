@@ -34,7 +34,8 @@ from kvstore.redis.storage.database import REDIS_ROOT, SETTINGS, decode_record, 
 # The mirror is reset after receiving this much data, which corresponds to a few thousand jobs.
 _RECEIVED_BYTES_MAX = 8 * 1024 * 1024
 # Limits on the declared keys that fit in the first request.
-_DECLARED_KEYS_MAX, _DECLARED_BYTES_MAX = 2048, 128 * 1024
+_DECLARED_KEYS_MAX = 2048
+_DECLARED_BYTES_MAX = 128 * 1024
 # TTLs count from the time of the read. If the effects arrive more than this much later, the scripts are retried.
 _COMMIT_DELAY_MS_MAX = 500
 # The commit delay could consume over 10% of a shorter TTL, so the store runs such commands and starts the TTL itself.
@@ -71,7 +72,8 @@ class Mirror(RecordCache):
         self._seen_keys: set[bytes] = set()
         self._expired_keys: set[bytes] = set()
         self._from_ms, self._until_ms = 0, self.now_ms + _COMMIT_DELAY_MS_MAX
-        self._is_raw, self._has_moving_deadline = True, False
+        self._is_raw = True
+        self._has_moving_deadline = False
 
     def _reset(self) -> None:
         self.clear()
@@ -146,7 +148,8 @@ class Mirror(RecordCache):
 
         `read_set` contains the record keys that were read or guessed to be absent.
         """
-        revisions, garbage = self.revisions, self._root + GARBAGE
+        revisions = self.revisions
+        garbage = self._root + GARBAGE
         read_revisions = {key: revisions.get(key, 0) for key in (*read_set, self._root + SETTINGS)}
         # The sweep deletes member records without changing their key, so only a node knows where new garbage starts.
         if any(key.startswith(garbage) for key in write_set):
@@ -184,7 +187,8 @@ class Mirror(RecordCache):
 
     def _read_keys(self, database: int, keys: list[bytes], commands: list[Command]) -> list[Any]:
         self.requests += 1
-        revision, name_offset = b"%d" % self.revision, len(self._root + b"%d/" % database)
+        revision = b"%d" % self.revision
+        name_offset = len(self._root + b"%d/" % database)
         changes_command = [b"_CHANGES", revision, *[key[name_offset:] for key in keys]]
         replies = self._read_store(database, [[AT, revision], changes_command, *commands])
         if type(replies[0]) is not bytes:  # a permission has been revoked
@@ -209,7 +213,8 @@ class Mirror(RecordCache):
         raise RequestRefused(DAMAGED)  # all records share one revision, so this cannot be a rename
 
     def _apply(self, packed: bytes) -> None:
-        raw, bounds = decode_raw(packed), self.bounds
+        raw = decode_raw(packed)
+        bounds = self.bounds
         deleted = [key for key, record in raw.records.items() if record is None and self.records.get(key) is not None]
         self.records.update(raw.records)
         self.revisions.update(raw.revisions)

@@ -72,7 +72,8 @@ _SLOW_BATCH_THRESHOLD_S = 0.25
 # The sandbox is killed after this long. Lua normally stops a script itself after 4 s.
 _SCRIPT_TIMEOUT_S = 4.2
 # Large reads get longer timeouts, because it is harmless if the client gives up and retries.
-_READ_TIMEOUT_S, _READ_SANDBOX_TIMEOUT_S = 30.0, 9.0
+_READ_TIMEOUT_S = 30.0
+_READ_SANDBOX_TIMEOUT_S = 9.0
 # Skip the mirror for this long after the store withholds changes or rejects effects. Each attempt costs a round trip.
 _MIRROR_BACKOFF_S = 1.0
 # A batch grows only if its scripts have this much time left, because one slow addition forces the others to rerun.
@@ -169,7 +170,8 @@ class Runner:
             self._ensure_worker(queue)
 
     async def _process_queue(self, queue: RunQueue) -> None:
-        loop, worker = asyncio.get_running_loop(), queue.worker
+        loop = asyncio.get_running_loop()
+        worker = queue.worker
         assert worker is not None
         intent = WriteIntent(self._store.client, self._store.rng, self._queues.record_contention)
         try:
@@ -210,12 +212,11 @@ class Runner:
 
     async def _run_batch(self, queue: RunQueue, runs: list[ScriptRun], intent: WriteIntent) -> None:
         """Execute and commit a batch, then reply to its runs or requeue them."""
-        loop, deadline = asyncio.get_running_loop(), min([run.deadline for run in runs])
+        loop = asyncio.get_running_loop()
+        deadline = min([run.deadline for run in runs])
         parts = [part for run in runs for part in run.parts]
-        failed_attempt_s, started_at = (
-            max([run.failed_attempt_s for run in runs if run.failed_attempt_s is not None], default=None),
-            loop.time(),
-        )
+        failed_attempt_s = max([run.failed_attempt_s for run in runs if run.failed_attempt_s is not None], default=None)
+        started_at = loop.time()
         may_use_mirror = (
             failed_attempt_s is None and started_at >= self._mirror_retry_at and not any(run.watched for run in runs)
         )
@@ -238,7 +239,8 @@ class Runner:
                 break
             if isinstance(result, Done) and not await self._find_changed(result.watched, deadline):
                 break
-        reply, revision = block_replies.CHANGED, 0
+        reply = block_replies.CHANGED
+        revision = 0
         if isinstance(result, Done):
             result.replies = batch.sort_replies(result.replies)
             reply, revision = await self._commit(result, task.seed, runs, intent)
@@ -365,7 +367,9 @@ class Runner:
         self, task: Task, deadline: float, limit_s: float, source: _Source = None, batch: Batch | None = None
     ) -> Outcome:
         """Run a task in a sandbox, which is killed after `limit_s` or at `deadline`."""
-        loop, time_shares, cpu_account = asyncio.get_running_loop(), self._time_shares, self._store.cpu_account
+        loop = asyncio.get_running_loop()
+        time_shares = self._time_shares
+        cpu_account = self._store.cpu_account
         started_at = time_shares.now()
 
         def charge() -> None:  # sandboxes compete with the gateway for CPU

@@ -256,7 +256,9 @@ class _Runner:
         )
 
     def _run(self) -> Done:
-        task, copy, cache = self._task, self._copy, self._cache
+        task = self._task
+        copy = self._copy
+        cache = self._cache
         # Send the request even without keys, so that the store can reject an unauthorised client.
         for database, names in () if self._uses_mirror else self._keys.items():
             cache.load(database, list(dict.fromkeys(names)), self._prefetch_count)
@@ -270,11 +272,9 @@ class _Runner:
             pass  # `Copy` limits the number of wrong guesses
         # A batch that bypasses the mirror may be a retry caused by a wrong guess.
         self._mirror.record_guesses(all_correct=self._uses_mirror and not copy.retries)
-        keys_read, commands, listing_checks = (
-            copy.watched if copy.retries or not self._effects else (),
-            self._commands,
-            [],
-        )
+        keys_read = copy.watched if copy.retries or not self._effects else ()
+        commands = self._commands
+        listing_checks = []
         if self._listings and not task.is_snapshot:
             listing_checks = self._listings.commands(self._reset(may_guess=False))
         # The first request predates any parts that joined later, so it may miss writes that their clients have seen.
@@ -302,7 +302,8 @@ class _Runner:
 
     def _reset(self, *, may_guess: bool) -> SharedState:
         """Discard the previous attempt and return a fresh view of the fetched records."""
-        task, copy = self._task, self._copy
+        task = self._task
+        copy = self._copy
         copy.reset(may_guess=may_guess)
         self._commands, self._recorded_calls, self._selected_database, self._listings = [], set(), 0, Listings()
         shared = SharedState(copy, task.root, self._cache.now_ms, self._cache.now_ms, task.seed, writes=True)
@@ -330,7 +331,8 @@ class _Runner:
 
     def _pack_effects(self, shared: SharedState) -> bytes | None:
         """Return the packed effects of the commands, or None if the store has to run them."""
-        copy, mirror = self._copy, self._mirror
+        copy = self._copy
+        mirror = self._mirror
         is_large = (
             max(len(self._commands), len(copy.changes)) > effects.RECORDS_MAX
             or copy.work.done_us > _EFFECTS_WORK_US_MAX
@@ -365,7 +367,8 @@ class _Runner:
         self._may_grow = False
 
     def _run_parts(self, shared: SharedState, libraries: list[Library]) -> list[bytes]:
-        all_replies, budget_bytes = [], REPLY_BYTES_MAX
+        all_replies = []
+        budget_bytes = REPLY_BYTES_MAX
         for part in self._all_parts(shared):
             shared.selected = shared.database(part.database)
             replies = []
@@ -382,7 +385,8 @@ class _Runner:
         return all_replies
 
     def _run_command(self, shared: SharedState, libraries: list[Library], command: Command) -> Reply:
-        name, selected = command[0].upper(), shared.selected
+        name = command[0].upper()
+        selected = shared.selected
         call: Call = partial(self._call, shared)
         if name in (b"EVALSHA", b"EVALSHA_RO"):
             return CommandError(NO_SCRIPT)
@@ -406,7 +410,8 @@ class _Runner:
     def _call(self, shared: SharedState, args: Command) -> Reply:
         """Run a command on the copy and, if it writes, record it for the commit."""
         self._copy.check_old_guesses()
-        name, database = args[0].upper(), shared.selected.number
+        name = args[0].upper()
+        database = shared.selected.number
         writes = name in _WRITE_COMMANDS
         if writes:
             shared.rewind_random()  # the store skips reads, so SPOP would otherwise pick another member there
@@ -477,7 +482,8 @@ def _parse_replies(reply: bytes, count: int) -> list[Any]:
 
 def _run_and_compare(shared: SharedState, args: Command) -> tuple[Reply, bool]:
     """Run one of the `_SKIPPABLE_COMMANDS`. Return its reply and whether it may have changed anything."""
-    seed, key = shared.seed, shared.selected.find(args[1])
+    seed = shared.seed
+    key = shared.selected.find(args[1])
     if key is None:
         reply = run_one(shared, args)
         has_changed = reply != 0 or type(reply) is not int  # `ZADD INCR` may return the score 0.0

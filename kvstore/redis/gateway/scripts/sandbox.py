@@ -53,7 +53,8 @@ BATCH_TIMEOUT_S = 1.5
 _SOURCES_BYTES_MAX = 8 * 1024 * 1024
 _SOURCE_OVERHEAD_BYTES = 128
 # Garbage collection thresholds, which shift most collections to the idle time between tasks.
-_GC_IDLE_THRESHOLD, _GC_BUSY_THRESHOLD = 700, 20_000
+_GC_IDLE_THRESHOLD = 700
+_GC_BUSY_THRESHOLD = 20_000
 _TIMEOUT_ERROR = encode_error(
     "ERR the script or command ran for too long and was stopped; nothing was changed. Split it into smaller steps"
 )
@@ -127,7 +128,8 @@ class SandboxProcess:
 
     async def run(self, task: Task, send_query: QueryHandler, limit_s: float) -> Outcome:
         assert self._writer is not None, "the sandbox has not been started"
-        message, now = msgpack.encode(self._build_message(task)), asyncio.get_running_loop().time
+        message = msgpack.encode(self._build_message(task))
+        now = asyncio.get_running_loop().time
         while self.is_open and limit_s > 0:
             started_at = now()
             try:
@@ -158,7 +160,8 @@ class SandboxProcess:
             self._writer.transport.abort()
 
     def _build_message(self, task: Task | MoreParts) -> _TaskMessage:
-        indexes, new_sources = self._script_indexes, list[bytes]()
+        indexes = self._script_indexes
+        new_sources = list[bytes]()
         if self._sources_bytes > _SOURCES_BYTES_MAX:
             indexes.clear()
             self._sources_bytes = 0
@@ -306,7 +309,9 @@ def _serve() -> None:
         limit = _MEMORY_BYTES_MAX if hard_limit == resource.RLIM_INFINITY else min(hard_limit, _MEMORY_BYTES_MAX)
         resource.setrlimit(resource.RLIMIT_AS, (limit, limit))
     resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
-    scripts, hints, mirror = ScriptEngine(), Hints(), Mirror()
+    scripts = ScriptEngine()
+    hints = Hints()
+    mirror = Mirror()
     sources: list[bytes] = []
     gc.freeze()  # exclude the imported modules from future collections
     gc.set_threshold(_GC_BUSY_THRESHOLD)

@@ -19,7 +19,8 @@ from kvstore.redis.gateway.resp.requests import Command
 from kvstore.redis.gateway.scripts.runs import FCALL_COMMANDS
 
 # Applications typically have a few dozen scripts of about a kilobyte each.
-_CACHED_SCRIPTS_MAX, _CACHED_BYTES_MAX = 10_000, 64 * 1024 * 1024
+_CACHED_SCRIPTS_MAX = 10_000
+_CACHED_BYTES_MAX = 64 * 1024 * 1024
 # Even read-only clients may load scripts, so without a limit they could fill the store.
 _STORED_SCRIPTS_MAX = 1_000
 EVALSHA_TO_EVAL = {b"EVALSHA": b"EVAL", b"EVALSHA_RO": b"EVAL_RO"}

@@ -82,7 +82,8 @@ class DocumentPass:
                 self._view.findings.add(MISSING_JOB, record.key, f"a job {FAILED_JOB}/{subject}", "none")
 
     def add(self, case: OrderRecords, records: Sequence[kvstore.Record]) -> None:
-        view, order = self._view, case.order
+        view = self._view
+        order = case.order
         self._document_count += len(records)
         documents = [document for record in records if (document := view.decode(decode_document, record)) is not None]
         for difference in check_documents(case, documents, self._pending.pop(order.id, [])):
@@ -95,10 +96,13 @@ class DocumentPass:
 
     async def finish(self) -> int:
         """Check the numbering and the movements, and return the number of documents."""
-        view, findings = self._view, self._view.findings
+        view = self._view
+        findings = self._view.findings
         for order_id in self._pending:
             findings.add(DOCUMENT_SUMS, PENDING_DOCUMENTS, f"an order {order_id}", "none")
-        last_number, last_issued_at, count = 0, "", 0
+        last_number = 0
+        last_issued_at = ""
+        count = 0
         async for batch in batched(view.scan(SUMMARIES), KEYS_PER_READ):
             summaries = [
                 (record, decoded) for record in batch if (decoded := view.decode(decode_summary, record)) is not None
@@ -112,7 +116,9 @@ class DocumentPass:
                     findings.add(DOCUMENT_NUMBERS, record.key, f"number {last_number + 1}", summary.number)
                 if summary.issued_at < last_issued_at:
                     findings.add(DOCUMENT_NUMBERS, record.key, f"{last_issued_at} or later", summary.issued_at)
-                last_number, last_issued_at, count = summary.number, summary.issued_at, count + 1
+                last_number = summary.number
+                last_issued_at = summary.issued_at
+                count = count + 1
                 document = stored and view.decode(decode_document, stored)
                 if not (stored and document) or astuple(document.summary) != astuple(summary):
                     findings.add(
@@ -170,7 +176,8 @@ def _as_cause(summary: Summary) -> Cause:
 
 def _compare_totals(case: OrderRecords, documents: Sequence[Cause]) -> Iterator[Difference]:
     """Compare the totals of an order's issued and pending documents with its payments, grants and disputes."""
-    order, refunds = case.order, list(filter(counts_as_refunded, case.refunds))
+    order = case.order
+    refunds = list(filter(counts_as_refunded, case.refunds))
     expected = Counter(
         {"captured": order.captured, "refunded twice": -sum(payment.given_twice for payment in case.payments)}
     )

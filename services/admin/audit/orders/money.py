@@ -68,7 +68,8 @@ def payment_state(case: OrderRecords) -> Iterator[Difference]:
 
 
 def _amounts_match_state(payment: Payment) -> bool:
-    authorised, captured = payment.authorised, payment.captured
+    authorised = payment.authorised
+    captured = payment.captured
     match str(payment.state):
         case state if state in UNAUTHORISED_STATES:
             return authorised == captured == 0
@@ -164,7 +165,8 @@ def order_money(case: OrderRecords) -> Iterator[Difference]:
 @ORDER_CHECKS("order_disputes")
 def order_disputes(case: OrderRecords) -> Iterator[Difference]:
     """Chargebacks do not exceed an order's captured amount, and match the amounts in its events."""
-    disputes, event_totals = case.order.disputes, Counter[str]()
+    disputes = case.order.disputes
+    event_totals = Counter[str]()
     for event in case.events:
         event_totals[event.type] += event.data.get("amount", 0)
     won = event_totals["order.dispute_won"]

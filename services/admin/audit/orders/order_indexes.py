@@ -62,7 +62,8 @@ def expected_order_number(order_id: int) -> str:
     The check digit is the sum, in GF(32), of each digit multiplied by α raised to the digit's position.
     """
     values = [order_id // 32**place % 32 for place in range(10, -1, -1)]
-    check_digit, power = 0, 1
+    check_digit = 0
+    power = 1
     for value in reversed(values):
         power = _multiply_by_alpha(power)
         check_digit ^= _multiply(value, power)

@@ -157,7 +157,9 @@ class OrderPass:
         proofs = await self._proofs.get([b"%b%d" % (PROOFS, order.id) for _, order, _ in orders])
         carts = await self._carts.get([b"%b%d" % (responses.CARTS, order.cart_id) for _, order, _ in orders])
         for index, (key, order, parts) in enumerate(orders):
-            reasons, cart, entry = attention[index], carts[index], state_entries[index]
+            reasons = attention[index]
+            cart = carts[index]
+            entry = state_entries[index]
             parts["event"][:0] = first_events(order)
             case = OrderRecords(
                 key=key,

@@ -41,7 +41,8 @@ def _apportion(amount: int, weights: Sequence[int]) -> list[int]:
 def order_total(case: OrderRecords) -> Iterator[Difference]:
     """An order has exactly one line per product. Its discounts, taxes, shipping costs and totals follow from its unit
     prices and tax rates, as specified in docs/shop/prices.md."""
-    quote, lines = case.order.quote, case.order.lines
+    quote = case.order.quote
+    lines = case.order.lines
     skus = [line.sku for line in lines]
     if not skus or len(skus) != len(set(skus)):
         yield Difference(case.key, "one line for each product", skus)
@@ -57,7 +58,9 @@ def order_total(case: OrderRecords) -> Iterator[Difference]:
 
 
 def _recalculate_totals(case: OrderRecords, subtotals: list[int]) -> Iterator[Difference]:
-    order, quote, lines = case.order, case.order.quote, case.order.lines
+    order = case.order
+    quote = case.order.quote
+    lines = case.order.lines
     discounts = _apportion(quote.discount, subtotals)
     discounted = [amount - discount for amount, discount in zip(subtotals, discounts, strict=True)]
     rates = [0] if quote.is_export else sorted({line.rate for line in lines}, reverse=True)
@@ -78,7 +81,8 @@ def _recalculate_totals(case: OrderRecords, subtotals: list[int]) -> Iterator[Di
         net = amount - tax if is_gross else amount
         return rate, net, tax, net + tax
 
-    shipping, by_rate = [], []
+    shipping = []
+    by_rate = []
     for rate, group, share in zip(rates, groups, shares, strict=True):
         amounts, divisor = [*(discounted[index] for index in group), share], _RATE_SCALE + rate * is_gross
         quotient, remainder = divmod(sum(amounts) * rate, divisor)
@@ -134,7 +138,9 @@ async def check_coupons(view: View, uses: CouponUses) -> int:
     """Check all coupons, and that the price tables can be decoded. Return the number of coupons."""
     if (tables := (await view.get([b"orders/prices/tables"]))[0]) is not None:
         view.decode(decode_tables, tables)
-    limits, missing_codes, coupon_count = dict(uses.limits), {name for name in uses.counts if "/" not in name}, 0
+    limits = dict(uses.limits)
+    missing_codes = {name for name in uses.counts if "/" not in name}
+    coupon_count = 0
     async for record in view.scan(COUPONS):
         if (coupon := view.decode(decode_coupon, record)) is not None:
             if record.key != COUPONS + coupon.code.encode():

@@ -34,7 +34,8 @@ def _events_without_retries(case: OrderRecords) -> Iterator[EventRecord]:
 def grant_balance(case: OrderRecords) -> Iterator[Difference]:
     """An order's grants do not exceed what the customer paid, and equal the sum of the amounts paid out, offset and
     outstanding."""
-    order, grants = case.order, _active_grants(case)
+    order = case.order
+    grants = _active_grants(case)
     granted = sum(grant.amount for grant in grants)
     if granted > order.captured:
         yield Difference(case.key, f"at most {order.captured} granted", granted)
@@ -104,7 +105,8 @@ def grant_state(case: OrderRecords) -> Iterator[Difference]:
 def grant_missing(case: OrderRecords) -> Iterator[Difference]:
     """Grants, including withdrawn ones, cover the whole captured amount of a cancelled or expired order. A return and
     its grant refer to each other."""
-    order, grants = case.order, [grant for grant in case.grants if grant.origin != "provider"]
+    order = case.order
+    grants = [grant for grant in case.grants if grant.origin != "provider"]
     granted = sum(grant.amount for grant in grants)
     if order.state in ("cancelled", "expired") and granted < order.captured:
         yield Difference(case.key, f"{order.captured} granted", granted)
@@ -120,10 +122,13 @@ def grant_missing(case: OrderRecords) -> Iterator[Difference]:
 def grant_too_small(case: OrderRecords) -> Iterator[Difference]:
     """Grants cover the price of cancelled and returned goods, plus shipping if the customer keeps nothing, unless no
     money is left, staff applied a deduction, or the order is flagged for attention."""
-    order, grants = case.order, [grant for grant in _active_grants(case) if grant.origin != "provider"]
+    order = case.order
+    grants = [grant for grant in _active_grants(case) if grant.origin != "provider"]
     if sum(grant.amount for grant in grants) >= order.captured or "refund_incomplete" in order.attention_codes:
         return
-    granted, covered, has_ended = Counter[str](), Counter[str](), order.state in ("cancelled", "expired")
+    granted = Counter[str]()
+    covered = Counter[str]()
+    has_ended = order.state in ("cancelled", "expired")
     for grant in grants:
         granted.update(amounts := {line.sku: line.amount for line in grant.lines})
         covered.update({} if grant.origin == "staff" else amounts)
@@ -170,7 +175,8 @@ def grant_tax(case: OrderRecords) -> Iterator[Difference]:
 @ORDER_CHECKS("grant_goods")
 def grant_goods(case: OrderRecords) -> Iterator[Difference]:
     """Grants for a line or for shipping do not exceed what was paid for it. Only cancelled units may be uncharged."""
-    order, grants = case.order, _active_grants(case)
+    order = case.order
+    grants = _active_grants(case)
     remaining = Counter({line.sku: line.total - line.uncharged for line in order.lines})
     for grant in grants:
         for grant_line in grant.lines:

@@ -76,7 +76,8 @@ def _has_released_cart(case: OrderRecords) -> bool:
 def ordered_cart(case: OrderRecords) -> Iterator[Difference]:
     """An order and its cart refer to each other and belong to the same user. The cart can be reused once the order has
     expired or been cancelled."""
-    cart, order = case.cart, case.order
+    cart = case.cart
+    order = case.order
     if cart is None or _has_released_cart(case):
         return
     if cart.state is not CartState.ORDERED or cart.order_id != order.id:

@@ -90,7 +90,8 @@ class StaffIndexPass:
 
 def _expected_flags(case: OrderRecords) -> list[str]:
     order = case.order
-    is_confirmed, has_balance_due = order.state == "confirmed", order.captured < order.owed
+    is_confirmed = order.state == "confirmed"
+    has_balance_due = order.captured < order.owed
     has_unshipped = any(line.quantity > line.cancelled + line.shipped for line in order.lines)
     may_ship = not order.holds and (order.is_due_on_delivery or not has_balance_due)
     flags = {

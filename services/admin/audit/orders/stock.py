@@ -129,7 +129,8 @@ def stock_allocated(stock: ProductStock) -> Iterator[Difference]:
 def stock_negative(stock: ProductStock) -> Iterator[Difference]:
     """Stock is never oversold: a counter can be negative only by the units that a stock count found missing."""
     for counter in _COUNTERS:
-        value, minimum = getattr(stock, counter), -stock.shrinkage if counter in ("on_hand", "total") else 0
+        value = getattr(stock, counter)
+        minimum = -stock.shrinkage if counter in ("on_hand", "total") else 0
         if value < minimum:
             yield Difference(stock.key(counter), f"at least {minimum}", value)
 

@@ -233,7 +233,8 @@ def parse_price(entry: Entry, row: Row, column: str, currency: str) -> int:
     as a thousands separator, and a point as a decimal mark unless the currency has no decimal places. In a currency
     with three decimal places, a lone separator is always a decimal mark.
     """
-    cell, digits = row[column], MINOR_DIGITS[currency]
+    cell = row[column]
+    digits = MINOR_DIGITS[currency]
     text = _THOUSANDS.sub(r"\1\2", cell)
     if digits >= 3 or (row.decimal_mark and row.decimal_mark in cell):
         text = cell

@@ -54,7 +54,9 @@ class _Code(str):
 async def export(store: kvstore.Client, image_location: Callable[[str], str]) -> AsyncIterator[bytes]:
     """Yield the CSV file in chunks. `image_location` maps an image hash to a URL or file name."""
     yield BYTE_ORDER_MARK + _encode_rows([_HEADER.values()])
-    categories, start, has_more = Categories(store), PRODUCTS, True
+    categories = Categories(store)
+    start = PRODUCTS
+    has_more = True
     while has_more:
         page = await store.range(start, kvstore.prefix_end(PRODUCTS), limit=_PAGE_SIZE)
         products, tree = await decode_intact(store, page.records, decode_product), await categories.tree()

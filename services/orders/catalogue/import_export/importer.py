@@ -191,14 +191,16 @@ class Importer:
         `survey` covers the products already imported. Raises `KvError`, or `Problem` `invalid_token` if the staff
         session has ended.
         """
-        tables, survey = (await Pricing(self._store).read()).tables, survey or Survey()
+        tables = (await Pricing(self._store).read()).tables
+        survey = survey or Survey()
         if not after:
             ignored_columns = _wrap_names(file.unread_columns)
             remarks = [Remark.of(1, "unread_columns", columns, is_refusal=False) for columns in ignored_columns]
             yield Batch(1, Counts(rows=file.rows, warnings=len(remarks)), remarks, [], survey)
         entries = file.entries(after)
         while batch := _next_batch(entries):
-            counts, remarks = Counts(rows=file.rows), []
+            counts = Counts(rows=file.rows)
+            remarks = []
             self._categories.clear()
             locks: defaultdict[int, asyncio.Lock] = defaultdict(asyncio.Lock)
             tasks = [asyncio.create_task(self._import(file, entry, counts, locks)) for _, entry in batch]
@@ -251,7 +253,8 @@ class Importer:
     async def _write(self, file: ProductFile, entry: Entry, locks: dict[int, asyncio.Lock]) -> _ProductResult:
         """Write a product without its new images. Raises `Refused`."""
         self._sanitise_description(entry)
-        category_ids, remarks = await self._category_ids(entry), entry.remarks
+        category_ids = await self._category_ids(entry)
+        remarks = entry.remarks
         for _ in range(UPDATE_ATTEMPTS_MAX):
             entry.remarks = list(remarks)
             product_id, taken_skus = await self._match_product(file, entry)
@@ -285,13 +288,16 @@ class Importer:
     async def _prepare(
         self, entry: Entry, before: StoredProduct | None, taken_skus: set[str], category_ids: list[int] | None
     ) -> _ProductResult:
-        name, is_single = entry.fields.get("name"), not entry.options and not entry.handle
+        name = entry.fields.get("name")
+        is_single = not entry.options and not entry.handle
         name_differs = name != before.product.name if before is not None and (name or entry.foreign_id) else False
         if is_single and name_differs and before is not None and before.product.options:
             # The row describes a single variant, such as "Tee - S", and must not overwrite product-level fields.
             if entry.fields or entry.pictures or category_ids is not None:
                 entry.warn(entry.rows[0], "no_place", name or ", ".join(map(str, entry.fields.values())))
-            entry.fields, entry.pictures, category_ids = {}, {}, None
+            entry.fields = {}
+            entry.pictures = {}
+            category_ids = None
             entry.description_images = {}
         product = merge_entry(entry, before.product if before else None, taken_skus, category_ids)
         data = with_images(entry, product, known_images(entry, product.data))
@@ -452,7 +458,8 @@ class Importer:
 
     async def _add_images(self, entry: Entry, product: MergedProduct, product_id: int) -> bool:
         """Add the images that the product is missing, and return whether any were added."""
-        hashes, has_added = known_images(entry, product.data), False
+        hashes = known_images(entry, product.data)
+        has_added = False
 
         async def prepare_reorder() -> ProductWrite:
             before = await self._catalogue.product(product_id)
@@ -471,7 +478,8 @@ class Importer:
                 elif source not in hashes:
                     image = await self._sources.get(source, is_embedded=source not in gallery_sources)
                     await self._images.add(product_id, image, self._staff, source=stored_source(source))
-                    hashes[source], has_added = image.hash, True
+                    hashes[source] = image.hash
+                    has_added = True
             except Refused as error:
                 entry.warn(row, error.code, error.value)
             except Problem as problem:
@@ -505,7 +513,8 @@ def _wrap_names(names: list[str]) -> list[str]:
 
 def _content_matches(entry: Entry, product: Product) -> bool:
     """Return whether the descriptions and images match, where both sides have them. At least one must be comparable."""
-    description, sources = entry.fields.get("description"), {image.source for image in product.pictures}
+    description = entry.fields.get("description")
+    sources = {image.source for image in product.pictures}
     checks = [description == product.description] if description and product.description else []
     if sources and entry.pictures:
         checks.append(not sources.isdisjoint(map(stored_source, entry.pictures)))
@@ -513,7 +522,8 @@ def _content_matches(entry: Entry, product: Product) -> bool:
 
 
 def _next_batch(entries: Iterator[tuple[int, Entry]]) -> list[tuple[int, Entry]]:
-    batch, rows = [], 0
+    batch = []
+    rows = 0
     for position, entry in entries:
         batch.append((position, entry))
         rows += len(entry.rows)

@@ -85,7 +85,8 @@ class Import(Struct, frozen=True, tag_field="v", tag=1):
 
     def body(self) -> ImportBody:
         state = ImportState.STOPPED if self.state is ImportState.RUNNING and not self.is_running else self.state
-        report, created_at = self.report, timestamp(self.created_ms)
+        report = self.report
+        created_at = timestamp(self.created_ms)
         result = report.counts, report.remarks, report.more_remarks, self.failure
         effects = report.changes, report.changed_fields, report.survey
         return ImportBody(self.id, state, self.is_dry_run, self.currency, *result, self.user_id, created_at, *effects)
@@ -127,7 +128,8 @@ class Imports:
         if latest is not None and latest.is_running:
             raise busy_error
         new_import = _as_running(Import(self._ids.next(), currency, is_dry_run, now_ms()), staff)
-        prefix, guard = _key_prefix(_FILES_PREFIX, new_import.id), kvstore.unchanged(LATEST_KEY, revision)
+        prefix = _key_prefix(_FILES_PREFIX, new_import.id)
+        guard = kvstore.unchanged(LATEST_KEY, revision)
         for offset in range(0, len(content), _CHUNK_BYTES):
             chunk = await asyncio.to_thread(zlib.compress, content[offset : offset + _CHUNK_BYTES], 1)
             put = kvstore.Put(b"%b%010d" % (prefix, offset), chunk)

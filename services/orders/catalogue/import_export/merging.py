@@ -140,7 +140,8 @@ class _VariantMerger:
         return is_identified and "price" in row.fields and set(self._old_names) <= set(self._names)
 
     def _reject_if_foreign(self, row: VariantEntry) -> None:
-        entry, old_skus = self._entry, self._old_skus
+        entry = self._entry
+        old_skus = self._old_skus
         if old_skus and row.lacks_handle and row.sku in self._taken_skus and generate_sku(entry, row) not in old_skus:
             entry.pictures = {source: number for source, number in entry.pictures.items() if number != row.row}
             row.picture = None
@@ -197,7 +198,8 @@ def _option_names(entry: Entry, old: tuple[str, ...]) -> tuple[tuple[str, ...], 
     if not entry.options and len(entry.variants) > 1 and entry.fields.get("name") and old in ((), ("SKU",)):
         return ("SKU",), old
     indexes = entry.option_indexes or range(len(entry.options) if len(entry.options) >= len(old) else 0)
-    names, renamed = list[str](), list(old)
+    names = list[str]()
+    renamed = list(old)
     for position, name in enumerate(entry.options):
         index = indexes[position] if indexes else len(old)
         is_existing = 0 <= index < len(old) and name not in old and old[index] not in entry.options

@@ -82,7 +82,8 @@ class Header:
 
     def __init__(self, cells: list[str] | None) -> None:
         self.cells = cells = cells or []
-        as_shopify, as_woocommerce = _match_titles(cells, shopify.COLUMNS), _match_titles(cells, woocommerce.COLUMNS)
+        as_shopify = _match_titles(cells, shopify.COLUMNS)
+        as_woocommerce = _match_titles(cells, woocommerce.COLUMNS)
         has_woocommerce_name = "name" in as_woocommerce.values()
         self.is_shopify = "handle" in as_shopify.values() or (
             not has_woocommerce_name
@@ -167,7 +168,8 @@ class ProductFile:
     def __init__(self, file: BinaryIO, currency: str, today: str, encoding: str = "") -> None:
         self.encoding = encoding or spreadsheets.detect_encoding(file)
         self.rows = 0
-        self._currency, self._today = currency, today
+        self._currency = currency
+        self._today = today
         self._ignored_indexes: set[int] = set()
         self._is_stock_count = False
         self._decimal_marks: set[str] = set()
@@ -216,7 +218,9 @@ class ProductFile:
             yield position, entry
 
     def _load(self, rows: Iterator[list[str] | None]) -> None:
-        width, product, is_rectangular = len(self.header.cells), 0, False
+        width = len(self.header.cells)
+        product = 0
+        is_rectangular = False
         for number, (cells, next_cells) in enumerate(pairwise(chain(rows, [_END_OF_FILE])), 2):
             if number > _FILE_ROWS_MAX:
                 raise Problem(
@@ -257,7 +261,8 @@ class ProductFile:
                 self._first_row("sku", clean_line(row["sku"]), number)
 
     def _parse_row(self, number: int, cells: list[str]) -> Row:
-        columns, row = self.header.columns, Row(number, {}, columns=self.header.titles)
+        columns = self.header.columns
+        row = Row(number, {}, columns=self.header.titles)
         self._ignored_indexes.update(
             index for index, cell in enumerate(cells) if cell not in _EMPTY_VALUES and index not in columns
         )

@@ -201,7 +201,8 @@ def _read_stock(entry: Entry, row: Row, variant: VariantEntry) -> None:
         variant.defaults = {"is_counted": True}
     is_counted = (variant.defaults | variant.fields).get("is_counted")
     if is_counted and row["backorders"].lower() in ("continue", "true"):
-        variant.fields["is_counted"], variant.defaults = False, {}
+        variant.fields["is_counted"] = False
+        variant.defaults = {}
         entry.warn(row.number, "no_backorders")
     elif is_counted and "stock" not in row.columns and variant.on_shelf is None:  # omitted by multi-location shops
         entry.warn(row.number, "no_stock")

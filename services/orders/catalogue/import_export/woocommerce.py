@@ -238,7 +238,8 @@ def _parse_variant(entry: Entry, row: Row, parent: Row, currency: str, unit: str
     if variant.stock is not None:
         fields["is_counted"] = _is_counted(entry, row)
     elif not is_yes(row["in_stock"]):
-        variant.stock, fields["is_counted"] = 0, True
+        variant.stock = 0
+        fields["is_counted"] = True
     elif row.cells.get("stock") == "":
         fields["is_counted"] = False
     if "downloadable" in row["type"]:
@@ -264,7 +265,8 @@ def _prices(entry: Entry, row: Row, currency: str, today: str) -> dict[str, Any]
     if not row["price"] and not row["sale_price"]:
         return {}
     regular, sale = (entries.parse_price(entry, row, column, currency) for column in ("price", "sale_price"))
-    start_date, end_date = _parse_date(row["sale_starts"]), _parse_date(row["sale_ends"])
+    start_date = _parse_date(row["sale_starts"])
+    end_date = _parse_date(row["sale_ends"])
     has_sale = bool(row["sale_price"]) and (not row["price"] or sale < regular) and today <= (end_date or today)
     has_invalid_date = bool(row["sale_starts"] and not start_date) or bool(row["sale_ends"] and not end_date)
     if has_sale and regular and not sale:
@@ -285,7 +287,9 @@ def _parse_date(cell: str) -> str:
     match = re.match(r"(\d{1,4})([-/.])(\d{1,2})\2(\d{1,4})", re.sub("[年月]", "-", cell))
     if match is None:
         return ""
-    year, month, day = int(match[1]), int(match[3]), int(match[4])
+    year = int(match[1])
+    month = int(match[3])
+    day = int(match[4])
     if len(match[1]) < 4:
         year, day = day % 100 + 2000, year
         if match[2] == "/" and day <= 12:  # the month comes first in the United States
@@ -305,7 +309,8 @@ def _share_stock(entry: Entry, parent: Row, variations: list[Row]) -> None:
         return
     entry.warn(parent.number, "shared_stock", parent["stock"])
     for index, variant in enumerate(sharing_variants):
-        variant.stock, variant.is_stock_shared = share + (index < remainder), True
+        variant.stock = share + (index < remainder)
+        variant.is_stock_shared = True
         variant.fields["is_counted"] = _is_counted(entry, parent)
 
 
@@ -320,7 +325,8 @@ def _expand_wildcards(entry: Entry, choices: dict[str, tuple[str, ...]]) -> None
         for row in entry.variants
     ]
     can_expand = sum(math.prod(map(len, values)) for values in candidates) <= _COMBINATIONS_MAX
-    used_options, expanded = {variant.options for variant in entry.variants}, []
+    used_options = {variant.options for variant in entry.variants}
+    expanded = []
     for variant, values in zip(entry.variants, candidates, strict=True):
         new_options = (
             [options for options in itertools.product(*values) if options not in used_options] if can_expand else []

@@ -224,10 +224,19 @@ class SearchIndex:
         self._analyser = analyser
         self._slots: dict[int, int] = {}  # by product id
         self._entries: dict[int, Entry] = {}  # by slot
-        self.all, self.active, self.unanalysed = BitMap(), BitMap(), BitMap()
-        self._names, self._labels, self._descriptions, self._codes = NameTerms(), Terms(), Terms(), Terms()
-        self.currencies, self.categories, self.prices = Postings[str](), Postings[int](), Postings[int]()
-        self.goods, self.brands, self.unconfirmed_ids = BitMap(), Postings[str](), SortedList()
+        self.all = BitMap()
+        self.active = BitMap()
+        self.unanalysed = BitMap()
+        self._names = NameTerms()
+        self._labels = Terms()
+        self._descriptions = Terms()
+        self._codes = Terms()
+        self.currencies = Postings[str]()
+        self.categories = Postings[int]()
+        self.prices = Postings[int]()
+        self.goods = BitMap()
+        self.brands = Postings[str]()
+        self.unconfirmed_ids = SortedList()
         self._filters: tuple[tuple[Postings[Any], Callable[[Product], set[Any]]], ...] = (
             (self.currencies, lambda product: {product.currency}),
             (self.categories, lambda product: set(product.category_ids)),
@@ -491,7 +500,8 @@ class SearchIndex:
         """Return all slots in this order. Sorting on first use is much faster than inserting one at a time."""
         sort = Sort.NAME if sort is Sort.RELEVANCE else sort
         if sort not in self._sorted:
-            key, entries = _SORT_KEYS[sort], self._entries
+            key = _SORT_KEYS[sort]
+            entries = self._entries
             self._sorted[sort] = SortedKeyList(self.all, key=lambda slot: key(entries[slot]))
         return self._sorted[sort]
 

@@ -176,7 +176,8 @@ class ProductSearch:
 
     async def _demote_sold_out(self, results: Results, query: ProductsQuery, stock: Stock) -> Results:
         """Rank the sold-out products among the first `VARIANTS_READ_MAX` variants last, reading stock as needed."""
-        index, after = self._index, _decode_cursor(query.starting_after)
+        index = self._index
+        after = _decode_cursor(query.starting_after)
 
         def list_entries(start: Position | None, size: int | None) -> list[Entry]:
             ordered = index.iter_sorted(index.demote(results.slots, ()), query.sort, start)
@@ -208,7 +209,8 @@ class ProductSearch:
         tree, [change_marker] = await self._categories.tree_and_records([PRODUCTS_CHANGED])
         if self._revision >= 0:
             await self._wait_for_revision(revision_of(change_marker))
-        index, tiles = self._index, []
+        index = self._index
+        tiles = []
 
         def newest_pictures(slots: BitMap) -> list[str]:
             newest = islice(index.iter_sorted(Results(slots, {}), Sort.NEWEST, None), _COVER_CANDIDATES)
@@ -326,7 +328,9 @@ class ProductSearch:
                     await self._follow()
             except* kvstore.KvError as errors:  # the history may have been compacted, or the store restored
                 log.warning("search indexing failed, rebuilding the index", error=str(errors.exceptions[0]))
-            self._index, self._tree, self._revision = SearchIndex(self._analyser), None, -1
+            self._index = SearchIndex(self._analyser)
+            self._tree = None
+            self._revision = -1
             await asyncio.sleep(_RETRY_DELAY_S)
 
     async def _load_listings(self) -> int:
@@ -352,7 +356,9 @@ class ProductSearch:
                 await self._yield_if_due()
 
     async def _follow(self) -> None:
-        start, end, first = PRODUCTS_CHANGED, kvstore.prefix_end(PRODUCTS), self._revision + 1
+        start = PRODUCTS_CHANGED
+        end = kvstore.prefix_end(PRODUCTS)
+        first = self._revision + 1
         async with self._store.watch(start, end, from_revision=first, prev=True, timeout=_WATCH_TIMEOUT_S) as watch:
             async for events in watch.revisions():
                 for event in events:

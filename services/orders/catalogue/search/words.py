@@ -225,7 +225,8 @@ def _fold_char(character: str) -> str:
     """Fold one character of decomposed, lower-case text. Word separators become a space."""
     if character in _EQUIVALENT_LETTERS:
         return _EQUIVALENT_LETTERS[character]
-    category, name = unicodedata.category(character), unicodedata.name(character, "")
+    category = unicodedata.category(character)
+    name = unicodedata.name(character, "")
     if category == "Nd":
         return str(unicodedata.decimal(character))
     if category == "Cf" or name.startswith(("VARIATION SELECTOR", "MODIFIER LETTER")):

@@ -64,7 +64,8 @@ class Gateway(Feature):
                     break
                 except ConnectionError:  # the gateway is starting
                     await asyncio.sleep(0.05)
-            parser, replies = hiredis.Reader(), []
+            parser = hiredis.Reader()
+            replies = []
             with closing(writer), suppress(ConnectionError):
                 writer.write(b"".join(map(hiredis.pack_command, commands)))
                 while len(replies) < len(commands) and (data := await reader.read(65536)):

@@ -28,7 +28,8 @@ _STARTED_PREFIX = f"_queue/{QUEUE_NAME}/begun/".encode()
 _BATCH_SIZE = 5
 # One job in 100 runs for more than twice the lease's TTL. That also exceeds the 5 s after which version 1.0.0
 # reassigned a job.
-_LONG_JOB_INTERVAL, _LONG_JOB_DURATION_S = 100, 7.0
+_LONG_JOB_INTERVAL = 100
+_LONG_JOB_DURATION_S = 7.0
 _POLL_INTERVAL_S = 0.1
 
 
@@ -108,12 +109,14 @@ class Jobs(Feature):
         return worker
 
     def _kill(self, worker: Program) -> None:
-        exited_at, is_killed = time.time(), worker.running
+        exited_at = time.time()
+        is_killed = worker.running
         worker.kill()
         self._runs += parse_runs(worker.name, worker.log(), exited_at, is_killed)
 
     async def step(self) -> None:
-        queue, end = self.kv.queue(QUEUE_NAME, Payment), self._job_count + _BATCH_SIZE
+        queue = self.kv.queue(QUEUE_NAME, Payment)
+        end = self._job_count + _BATCH_SIZE
         payments = [
             Payment(n, 0 if n % _LONG_JOB_INTERVAL else _LONG_JOB_DURATION_S * self.context.pace)
             for n in range(self._job_count, end)

@@ -122,7 +122,8 @@ class Restores(Feature):
 
     async def wait_until_caught_up(self) -> list[Span]:
         """Wait until the follower and the observer have seen every earlier write. Return the backup's chains."""
-        started_at, revision = time.time(), await latest_revision(self.kv)
+        started_at = time.time()
+        revision = await latest_revision(self.kv)
 
         async def has_caught_up() -> bool:
             self.follower.check()
@@ -227,8 +228,10 @@ class Restores(Feature):
         revision = await self._restore(generation, "--at", format_time(at_ms))
         if revision is None:
             return False
-        target_s, written = at_ms / 1000, [stamp for stamp in self._written_revisions if stamp.generation == generation]
-        earliest, latest = target_s - _TIME_SLACK_S, target_s + _TIME_SLACK_S
+        target_s = at_ms / 1000
+        written = [stamp for stamp in self._written_revisions if stamp.generation == generation]
+        earliest = target_s - _TIME_SLACK_S
+        latest = target_s + _TIME_SLACK_S
         missing = [stamp for stamp in written if stamp.ended_at < earliest and stamp.revision > revision]
         too_new = [stamp for stamp in written if stamp.started_at > latest and stamp.revision <= revision]
         if missing or too_new:

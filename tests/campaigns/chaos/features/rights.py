@@ -117,9 +117,11 @@ class Rights(Feature):
 
     async def _change(self, call: Callable[..., Awaitable[object]], name: str, *args: object, **kwargs: object) -> None:
         async with self.lock:
-            before, started_at = await read_grants(self.kv), time.time()
+            before = await read_grants(self.kv)
+            started_at = time.time()
             await call(name, *args, **kwargs)
-            grants, revision = await read_grants(self.kv), await latest_revision(self.kv)
+            grants = await read_grants(self.kv)
+            revision = await latest_revision(self.kv)
             self.changes.append(
                 Change(name, self._generation, revision, started_at, time.time(), grants, before - grants)
             )

@@ -50,7 +50,8 @@ def taskiq(target: Target) -> None:
         return left + right
 
     async def run() -> None:
-        tasks, workers = [], []
+        tasks = []
+        workers = []
         for broker_class in (ListQueueBroker, RedisStreamBroker):
             broker = broker_class(url=target.url, queue_name=broker_class.__name__)
             broker = broker.with_result_backend(RedisAsyncResultBackend(redis_url=target.url))
@@ -107,7 +108,8 @@ def bullmq(target: Target) -> None:
 
     async def run() -> None:
         options = {"connection": target.url}
-        queue, worker = Queue("shop", options), Worker("shop", process, options)
+        queue = Queue("shop", options)
+        worker = Worker("shop", process, options)
         for _ in target.rounds():
             await queue.add("now", target.count)
             await queue.add("later", target.count, {"delay": 500})

@@ -69,7 +69,8 @@ def walrus(target: Target) -> None:
         name = TextField(primary_key=True)
         born = IntegerField(index=True)
 
-    cache, limit = database.cache(), database.rate_limit("calls", limit=2, per=60)
+    cache = database.cache()
+    limit = database.rate_limit("calls", limit=2, per=60)
     for name in target.rounds():
         people = database.ZSet(f"{name}:people")
         people.add({"Ada": 1815, "Alan": 1912})

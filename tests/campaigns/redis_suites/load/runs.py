@@ -61,9 +61,11 @@ class _Run:
         self._stack = stack
 
     def start(self, role: str, command: Command, ports: Sequence[int]) -> list[Process]:
-        started, jobs = [], self.journal.jobs
+        started = []
+        jobs = self.journal.jobs
         for index, port in enumerate(ports):
-            jobs_file, log_path = self._path / f"jobs-{index}", self._path / f"{role}-{index}.log"
+            jobs_file = self._path / f"jobs-{index}"
+            log_path = self._path / f"{role}-{index}.log"
             numbers = range(index, jobs, len(ports))
             jobs_file.write_text("".join(f"{number} {_delay_s(number, jobs)}\n" for number in numbers))
             variables = {
@@ -83,7 +85,8 @@ class _Run:
 
     async def until(self, condition: Callable[[], object], description: str, poll_s: float = _POLL_INTERVAL_S) -> float:
         """Wait for the condition, logging progress, and return the time at which it held. Raises `_Aborted`."""
-        journal, progress = self.journal, ""
+        journal = self.journal
+        progress = ""
         progressed_at = logged_at = monotonic()
         while True:
             journal.read()
@@ -120,7 +123,9 @@ async def run_jobs(queue: Queue, ports: Sequence[int], jobs: int, log: LogFuncti
     with ExitStack() as stack:
         run = _Run(Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="kvstore-jobs-"))), jobs, log, stack)
         client = stack.enter_context(Redis(port=ports[0], socket_timeout=PATIENCE_S))
-        journal, seconds, faults = run.journal, 0.0, []
+        journal = run.journal
+        seconds = 0.0
+        faults = []
         try:
             await asyncio.to_thread(queue.write_old_records, client, round(jobs * _OLD_RECORDS_PER_JOB))
             workers = run.start("worker", worker, ports)
@@ -161,7 +166,8 @@ async def compare_with_redis(jobs: int, rounds: int, log: LogFunction) -> tuple[
 
     Return whether every job ran exactly once, and a summary. Raises `NotInstalled`.
     """
-    queue, ratios = QUEUES["bullmq-load"], []
+    queue = QUEUES["bullmq-load"]
+    ratios = []
     for _ in range(rounds):
         with tempfile.TemporaryDirectory(prefix="kvstore-load-") as path:
             async with _redis_server(Path(path)) as port:

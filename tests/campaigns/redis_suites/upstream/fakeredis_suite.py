@@ -75,7 +75,8 @@ async def run_file(python: Path, path: Path) -> Result:
             "--timeout", str(_TEST_TIMEOUT_S), "--junitxml", report, cwd=BUILD_DIR, stdout=log, stderr=log,
         )  # fmt: skip
         await process.wait()
-    passed, failed = 0, []
+    passed = 0
+    failed = []
     for case in ElementTree.parse(report).iter("testcase"):
         outcomes = {outcome.tag for outcome in case}
         if outcomes & {"failure", "error"}:

@@ -114,7 +114,8 @@ async def run(units: Sequence[str], port: int, console: Console) -> bool:
     problems: list[str] = []
     console.print(f"{'':22} Redis   here  failed")
     for unit in units or expectations["passed_by_redis"]:
-        start, expected = time.monotonic(), expectations["passed_by_redis"][unit]
+        start = time.monotonic()
+        expected = expectations["passed_by_redis"][unit]
         unit_skips = [name.partition("::")[2] for name in skipped if name.startswith(f"{unit}::")]
         async with server(port) as server_port:
             result = await run_unit(source, unit, server_port, [] if port else unit_skips)

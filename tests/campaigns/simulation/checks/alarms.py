@@ -36,7 +36,8 @@ def check_event(machine: Machine, event: str, fields: Mapping[str, Any]) -> None
             world.fail("false alarm", f"{machine.name} reports damage that was not injected: {fields['reason']}")
         world.counts.rewrites += 1
     elif event == "peer has lost entries":
-        peer, raft = world.machines.get(fields["peer"]), machine.node and machine.node.raft
+        peer = world.machines.get(fields["peer"])
+        raft = machine.node and machine.node.raft
         if peer is not None and raft is not None and raft.term not in peer.terms_with_losses:
             world.fail("false alarm", f"{machine.name} wrongly reports that {peer.name} has lost entries: {fields}")
         world.counts.resends += 1

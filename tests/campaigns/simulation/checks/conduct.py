@@ -72,8 +72,12 @@ class ConductMonitor:
         self._hook_appends(raft)
 
     def _hook_node(self, raft: Any) -> None:
-        build_engine, tick, peer_down, send = raft._build_engine, raft._tick, raft.peer_down, raft._transport.send
-        run_actions, extend_timeouts = raft._run_actions, raft._extend_peer_timeouts
+        build_engine = raft._build_engine
+        tick = raft._tick
+        peer_down = raft.peer_down
+        send = raft._transport.send
+        run_actions = raft._run_actions
+        extend_timeouts = raft._extend_peer_timeouts
 
         def extend_timeouts_hook(blocked_at: float) -> None:
             if (now := raft._env.clock.monotonic()) - blocked_at > _BLOCKED_THRESHOLD_S:
@@ -105,9 +109,12 @@ class ConductMonitor:
                 self._monitor._run_check(self._check_vote_request, messages.decode(body))
             return send(peer, body)  # type: ignore[no-any-return]
 
-        raft._run_actions, raft._extend_peer_timeouts = run_actions_hook, extend_timeouts_hook
-        raft._build_engine, raft._tick = build_engine_hook, tick_hook
-        raft.peer_down, raft._transport.send = peer_down_hook, send_hook
+        raft._run_actions = run_actions_hook
+        raft._extend_peer_timeouts = extend_timeouts_hook
+        raft._build_engine = build_engine_hook
+        raft._tick = tick_hook
+        raft.peer_down = peer_down_hook
+        raft._transport.send = send_hook
         self._hook_guard()
 
     def _hook_guard(self) -> None:
@@ -124,7 +131,9 @@ class ConductMonitor:
 
     def _hook_appends(self, raft: Any) -> None:
         outbox = raft._outbox
-        add_append, peer_up, peer_down = outbox.add_append, raft.peer_up, raft.peer_down
+        add_append = outbox.add_append
+        peer_up = raft.peer_up
+        peer_down = raft.peer_down
 
         def add_append_hook(peer: str, append: dict[str, Any], position: int) -> bool:
             if append["entries"]:
@@ -143,12 +152,15 @@ class ConductMonitor:
             self._sent_positions.pop(name, None)
             peer_down(name)
 
-        outbox.add_append, raft.peer_up, raft.peer_down = add_append_hook, peer_up_hook, peer_down_hook
+        outbox.add_append = add_append_hook
+        raft.peer_up = peer_up_hook
+        raft.peer_down = peer_down_hook
         self._hook_replicas()
 
     def _hook_replicas(self) -> None:
         replicas = self._raft._replicas
-        append_dropped, snapshot_sent = replicas.on_append_dropped, replicas._on_snapshot_sent
+        append_dropped = replicas.on_append_dropped
+        snapshot_sent = replicas._on_snapshot_sent
 
         def append_dropped_hook(peer: str, first_unsent: int) -> None:
             self._sent_positions.pop(peer, None)
@@ -158,7 +170,8 @@ class ConductMonitor:
             self._sent_positions.pop(peer, None)
             snapshot_sent(peer, *outcome)
 
-        replicas.on_append_dropped, replicas._on_snapshot_sent = append_dropped_hook, snapshot_sent_hook
+        replicas.on_append_dropped = append_dropped_hook
+        replicas._on_snapshot_sent = snapshot_sent_hook
 
     def _check_received(self, peer: str, message: Message, term: int, now: float, actions: list[Action]) -> None:
         """Check the guard's `actions` for a message that arrived while this node was in `term`."""
@@ -171,7 +184,8 @@ class ConductMonitor:
                 self._record_append_reply(peer, message)
         elif isinstance(message, (AppendEntries, ReadProbe)):
             if message.term >= term and actions:
-                self._leader_contact_at, self._leader = now, peer
+                self._leader_contact_at = now
+                self._leader = peer
         elif isinstance(message, PreVoteReply):
             if message.granted:
                 self._pre_vote_grants.setdefault(message.next_term, set()).add(peer)
@@ -264,7 +278,9 @@ class ConductMonitor:
         configuration = self._raft._members
         if term != self._leader_term or configuration is not self._last_configuration:
             # The timeout restarts after an election or a configuration change.
-            self._leader_term, self._last_configuration, self._quorum_timer_start = term, configuration, now
+            self._leader_term = term
+            self._last_configuration = configuration
+            self._quorum_timer_start = now
         if now - self._quorum_timer_start <= self._election_max_s + _SLACK_S:
             return
         cutoff = now - self._election_max_s - _SLACK_S

@@ -216,7 +216,8 @@ class DurableLog:
 
     def _read_records(self, data: bytes) -> tuple[int, int]:
         """Replay all complete records. Return the bytes consumed and the bytes needed next (0 at the log's end)."""
-        offset, size = 0, len(data)
+        offset = 0
+        size = len(data)
         while True:
             payload_start = offset + RECORD_HEADER_BYTES
             if payload_start > size:
@@ -266,5 +267,7 @@ class DurableLog:
             }
             self.removals_on_disk += 1
         elif kind == RecordKind.RESET:
-            self.first, self.terms, self._configurations = index, [term], {}
+            self.first = index
+            self.terms = [term]
+            self._configurations = {}
             self.removals_on_disk += 1

@@ -18,11 +18,14 @@ if TYPE_CHECKING:
 # Enough writers to fill the leader's four-entry pipeline, so that an entry is always in flight.
 WRITER_COUNT = 8
 # A leader that has lasted for `STABLE_PERIOD_S` has established all its connections.
-STABLE_PERIOD_S, SETTLE_TIMEOUT_S = 2.0, 10.0
+STABLE_PERIOD_S = 2.0
+SETTLE_TIMEOUT_S = 10.0
 # A transfer is attempted for two election timeouts. The resulting election takes one or two round trips.
-TRANSFER_TIMEOUT_S, ELECTION_TIMEOUT_S = 3.0, 0.3
+TRANSFER_TIMEOUT_S = 3.0
+ELECTION_TIMEOUT_S = 0.3
 # The pause outlasts the transfer attempt and the subsequent write.
-PAUSE_DURATION_S, WRITE_TIMEOUT_S = 8.0, 4.5
+PAUSE_DURATION_S = 8.0
+WRITE_TIMEOUT_S = 4.5
 # Enough writes that the lagging node needs a snapshot, unless the run flushes rarely. They are issued in rounds to keep
 # log entries at a normal size.
 BACKLOG_ROUNDS, BACKLOG_VALUE = 20, bytes(100)
@@ -47,7 +50,8 @@ async def check_final_transfer(world: World, rng: Random) -> None:
 
 async def _wait_for_stable_leader(world: World) -> Machine:
     """Return the leader once it has lasted for `STABLE_PERIOD_S` and can replicate to every node."""
-    stable_since, last_leader = world.time.now_s, None
+    stable_since = world.time.now_s
+    last_leader = None
 
     def is_stable() -> bool:
         nonlocal stable_since, last_leader
@@ -100,7 +104,8 @@ async def _transfer_to_each(world: World, names: list[str]) -> None:
 
 async def _transfer_to_lagging_node(world: World, name: str) -> None:
     world.story.log("final", "transfer leadership to a lagging node", name=name)
-    machine, put = world.machines[name], world.operator.client.put
+    machine = world.machines[name]
+    put = world.operator.client.put
     machine.kill()
     for _ in range(BACKLOG_ROUNDS):
         writes = [put(b"last/%d" % number, BACKLOG_VALUE, timeout=TRANSFER_TIMEOUT_S) for number in range(WRITER_COUNT)]
@@ -124,7 +129,8 @@ async def _replace_while_node_is_down(world: World, absent: str, replaced: str) 
     _boot(absent_machine)
 
     def has_caught_up() -> bool:
-        leader, node = world.machines[replaced].node, absent_machine.node
+        leader = world.machines[replaced].node
+        node = absent_machine.node
         return leader is not None and node is not None and node.machine.applied_index >= leader.machine.applied_index
 
     await world.wait(

@@ -94,7 +94,8 @@ class ProcessMonitor:
 
         A sole voter starts leading before its term is durable, so it may legitimately lead the same term again.
         """
-        ledger, term = self.ledger, self.wal.term + 1
+        ledger = self.ledger
+        term = self.wal.term + 1
         if ledger.leaders.get(term) != self.node_id or term in ledger.committed:
             return
         if all(monitor.wal.term < term for monitor in self.checks.monitors.values()):
@@ -104,7 +105,8 @@ class ProcessMonitor:
 
     def _check_log_at_start(self) -> None:
         previous_term: int | None = None
-        committed, known = self.ledger.committed, self.ledger.entries
+        committed = self.ledger.committed
+        known = self.ledger.entries
         for payload, index, term in self.wal.load_payloads(self.entries):
             if previous_term is None and payload == RESET_PAYLOAD:
                 # The first entry is a placeholder for a snapshot, and lacks the original payload.
@@ -121,9 +123,11 @@ class ProcessMonitor:
 
     def _check_disk_at_start(self) -> None:
         """Check that the new process recovered everything that was durable when the previous one exited."""
-        disk, wal = self.disk, self.wal
+        disk = self.disk
+        wal = self.wal
         if wal.term < disk.term or (wal.term == disk.term and disk.voted_for not in (None, wal.voted_for)):
-            durable, recovered = (disk.term, disk.voted_for), (wal.term, wal.voted_for)
+            durable = (disk.term, disk.voted_for)
+            recovered = (wal.term, wal.voted_for)
             raise InvariantViolation(
                 "nothing durable is lost",
                 f"{self.name} had term and vote {durable} on disk, but starts with {recovered}",
@@ -138,8 +142,10 @@ class ProcessMonitor:
         disk.removals_in_memory = disk.removals_on_disk
 
     def _check_state_at_start(self) -> None:
-        machine, wal = self.raft.machine, self.wal
-        applied, term = machine.applied_index, machine.applied_term
+        machine = self.raft.machine
+        wal = self.wal
+        applied = machine.applied_index
+        term = machine.applied_term
         self.ledger.check_applied(self.name, applied, term)
         if applied and wal.term_at(applied) != term:
             message = f"the state of {self.name} ends with entry {applied} of term {term}, but its log has term"
@@ -160,8 +166,12 @@ class ProcessMonitor:
 
     def _hook_log(self) -> None:
         wal: Any = self.wal
-        append, truncate, reset, set_term = wal.append, wal.truncate_from, wal.reset, wal.set_term
-        rewrite, unload = wal.rewrite, wal.unload_before
+        append = wal.append
+        truncate = wal.truncate_from
+        reset = wal.reset
+        set_term = wal.set_term
+        rewrite = wal.rewrite
+        unload = wal.unload_before
 
         def append_hook(payload: bytes, index: int, term: int) -> None:
             append(payload, index, term)
@@ -185,7 +195,8 @@ class ProcessMonitor:
             unload(index)
 
         def rewrite_hook() -> None:
-            before, hooks = list(self.entries), (wal.append, wal.truncate_from)
+            before = list(self.entries)
+            hooks = (wal.append, wal.truncate_from)
             wal.append, wal.truncate_from = append, truncate  # a rewrite is atomic, so check only its result
             self.disk.removals_in_memory += 1
             try:
@@ -194,8 +205,12 @@ class ProcessMonitor:
                 wal.append, wal.truncate_from = hooks
                 self._run_check(self.after_rewrite, before)
 
-        wal.append, wal.truncate_from, wal.reset, wal.set_term = append_hook, truncate_hook, reset_hook, set_term_hook
-        wal.rewrite, wal.unload_before = rewrite_hook, unload_hook
+        wal.append = append_hook
+        wal.truncate_from = truncate_hook
+        wal.reset = reset_hook
+        wal.set_term = set_term_hook
+        wal.rewrite = rewrite_hook
+        wal.unload_before = unload_hook
 
     def after_rewrite(self, before: list[tuple[bytes, int, int]]) -> None:
         """Check that a rewrite changed no entries and dropped only applied ones."""
@@ -246,7 +261,8 @@ class ProcessMonitor:
         if payload[0] == _MEMBERS:
             # A joining node starts with the cluster's current configuration, and then replays older ones from the log.
             has_joined = bool(self.membership_changes or self.raft.machine.members)
-            before, after = self.configuration(), Configuration.decode(payload[1:])
+            before = self.configuration()
+            after = Configuration.decode(payload[1:])
             if self.core._SyncObj__raftState == _LEADER and not after.is_voter(self.name):
                 message = f"leader {self.name} appends configuration {index}, in which it is not a voter"
                 raise InvariantViolation("configuration", message, index)
@@ -318,7 +334,10 @@ class ProcessMonitor:
         self.engine, self.core = engine, engine._core
         self.engine_commit = 0
         self.commit = self.raft.committed
-        tick, deliver, adopt_term, after_step = engine.tick, engine.deliver, engine.adopt_term, self.after_step
+        tick = engine.tick
+        deliver = engine.deliver
+        adopt_term = engine.adopt_term
+        after_step = self.after_step
         deliver_ack = engine.deliver_ack
         checked_matches: dict[str, tuple[int, int]] = {}  # peer -> last checked (term, match index)
 
@@ -343,7 +362,9 @@ class ProcessMonitor:
             adopt_term(term)
             after_step()
 
-        engine.tick, engine.deliver, engine.deliver_ack = tick_hook, deliver_hook, deliver_ack_hook
+        engine.tick = tick_hook
+        engine.deliver = deliver_hook
+        engine.deliver_ack = deliver_ack_hook
         engine.adopt_term = adopt_term_hook
 
     def after_step(self) -> None:
@@ -357,7 +378,8 @@ class ProcessMonitor:
 
     def _check_new_leader(self, first_own_index: int = 0) -> None:
         """Check a new leader. `first_own_index` is the entry, if any, that it has already appended in its term."""
-        ledger, term = self.ledger, self.core._SyncObj__raftCurrentTerm
+        ledger = self.ledger
+        term = self.core._SyncObj__raftCurrentTerm
         self.leader_term = term
         ledger.record_leader(self.name, self.node_id, term)
         if self.raft._elections.transfer_term == term:
@@ -373,7 +395,8 @@ class ProcessMonitor:
             message = f"{self.name} became leader of term {term} with the votes of {votes} in configuration"
             raise InvariantViolation("election safety", f"{message} {describe_members(configuration)}")
         # Votes may arrive late, so entries committed in a later term need not be in this leader's log.
-        index, wal = ledger.committed_before(term), self.wal
+        index = ledger.committed_before(term)
+        wal = self.wal
         last = first_own_index - 1 if first_own_index else wal.last_index
         if last < index or (index >= wal.first_index and wal.term_at(index) != ledger.committed[index]):
             log_term = wal.term_at(index) if index <= last else None
@@ -393,7 +416,8 @@ class ProcessMonitor:
                 "commit safety", f"{self.name} lowers its commit index from {self.commit} to {commit}", commit
             )
         self.commit = commit
-        ledger, term = self.ledger, self.wal.term_at(commit)
+        ledger = self.ledger
+        term = self.wal.term_at(commit)
         # The leader may have committed and then stepped down in the same step.
         if commit > ledger.commit and self.leader_term == self.core._SyncObj__raftCurrentTerm:
             self._check_quorum(commit, term)
@@ -435,10 +459,12 @@ class ProcessMonitor:
         A peer in a later term is exempt, because it may legitimately have removed the entry. A valid acknowledgement
         may also arrive after a fault has destroyed the entry.
         """
-        term, member = self.wal.term_at(index), self.configuration().get(peer)
+        term = self.wal.term_at(index)
+        member = self.configuration().get(peer)
         if term is None or member is None or self.core._SyncObj__raftState != _LEADER:
             return
-        disk, peer_monitor = self.checks.disk_of(peer, member.node_id), self.checks.monitor_of(peer)
+        disk = self.checks.disk_of(peer, member.node_id)
+        peer_monitor = self.checks.monitor_of(peer)
         if disk is None or (disk.term if peer_monitor is None else peer_monitor.wal.term) > self.leader_term:
             return
         if not disk.holds(index, term) and not disk.held_before_loss(index, term):
@@ -464,7 +490,8 @@ class ProcessMonitor:
         transport.send = send_hook
 
     def check_promise(self, peer: str, message: messages.Message) -> None:
-        disk, term = self.disk, message.term
+        disk = self.disk
+        term = message.term
         if isinstance(message, RequestVote | VoteReply):
             candidate = peer if isinstance(message, VoteReply) else self.name
             self.ledger.record_vote(self.name, self.node_id, term, candidate)
@@ -511,7 +538,8 @@ class ProcessMonitor:
             return
         if self.wal.last_term == term:
             return  # another leader sent these entries while the vote was being synced
-        theirs, ours = (requester.wal.last_term, requester.wal.last_index), (self.wal.last_term, self.wal.last_index)
+        theirs = (requester.wal.last_term, requester.wal.last_index)
+        ours = (self.wal.last_term, self.wal.last_index)
         if theirs < ours:
             message = (
                 f"{self.name} (last term and index {ours}) votes in term {term} for {candidate}, "
@@ -584,7 +612,9 @@ class ProcessMonitor:
 
     def _hook_node(self) -> None:
         raft: Any = self.raft
-        propose, read_index, build_engine = raft.propose_entry, raft.read_index, raft._build_engine
+        propose = raft.propose_entry
+        read_index = raft.read_index
+        build_engine = raft._build_engine
 
         def propose_hook(entry: bytes, done: Callable[[Any, KvError | None], None]) -> None:
             def on_response(result: Any, error: KvError | None) -> None:
@@ -610,11 +640,14 @@ class ProcessMonitor:
             self._hook_engine()
             self.after_step()
 
-        raft.propose_entry, raft.read_index, raft._build_engine = propose_hook, read_index_hook, build_engine_hook
+        raft.propose_entry = propose_hook
+        raft.read_index = read_index_hook
+        raft._build_engine = build_engine_hook
 
     def check_response(self, entry: bytes, result: Any, error: KvError | None) -> None:
         if error is None:
-            ledger, index = self.ledger, self.raft.machine.applied_index
+            ledger = self.ledger
+            index = self.raft.machine.applied_index
             ledger.acknowledged = max(ledger.acknowledged, index)
             committed = ledger.committed[index] if index <= ledger.commit else None
             known = ledger.entries.get((index, committed)) if committed is not None else None
@@ -646,7 +679,8 @@ class ProcessMonitor:
         return Configuration.decode(members) if members else Configuration.of(self.raft.config.members)
 
     def check_members(self) -> None:
-        raft, core = self.raft, self.core
+        raft = self.raft
+        core = self.core
         self.checked_members, self.checked_voters = raft._members, core._SyncObj__otherNodes
         expected = self.configuration()
         if raft._members.members != expected.members:

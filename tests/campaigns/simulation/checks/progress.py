@@ -81,7 +81,8 @@ class ProgressCheck:
         self._check_catching_up()
 
     def _update_health(self, since_s: float) -> None:
-        world, before = self._world, self._healthy_since
+        world = self._world
+        before = self._healthy_since
         rafts = {
             name: machine.node.raft for name, machine in world.machines.items() if machine.node and not machine.faults()
         }
@@ -94,7 +95,8 @@ class ProgressCheck:
         }
 
     def _link_faults(self, first: str, second: str) -> set[str]:
-        network, faults = self._world.network, set()
+        network = self._world.network
+        faults = set()
         for source, target in ((first, second), (second, first)):
             link = network.link(source, target)
             if network.is_cut(source, target):
@@ -167,18 +169,23 @@ class ProgressCheck:
             )
 
     def _check_catching_up(self) -> None:
-        world, leader, ledger = self._world, self._leader, self._world.checks.ledger
+        world = self._world
+        leader = self._leader
+        ledger = self._world.checks.ledger
         previous_targets, self._targets = self._targets, {}
         if leader is None or leader.node is None or ledger.configuration is None:
             return
-        now_s, raft = world.time.now_s, leader.node.raft
+        now_s = world.time.now_s
+        raft = leader.node.raft
         for name in sorted(self._healthy_members(ledger.configuration) & {member.name for member in raft.members}):
-            node, key = world.machines[name].node, (leader.name, raft.term, name)
+            node = world.machines[name].node
+            key = (leader.name, raft.term, name)
             if node is None or not self._has_been_healthy([leader.name, name], 0.0):
                 continue
             deadline_s, index = previous_targets.get(key, (now_s, 0))
             if node.machine.applied_index >= index:
-                deadline_s, index = now_s + CATCH_UP_TIMEOUT_S, raft.committed
+                deadline_s = now_s + CATCH_UP_TIMEOUT_S
+                index = raft.committed
             elif now_s > deadline_s and self._has_been_healthy([leader.name, name], CATCH_UP_TIMEOUT_S):
                 world.fail(
                     "catching up",

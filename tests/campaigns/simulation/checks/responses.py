@@ -39,7 +39,8 @@ class ExactlyOnceCheck:
                 self._check_item(index, item, response)
 
     def _check_item(self, index: int, item: codec.BatchItem, response: bytes) -> None:
-        session, seq = item.session, item.seq
+        session = item.session
+        seq = item.seq
         error_code = _error_code(response) if response[1] == _ERROR_TAG else ""
         if error_code == "unauthenticated":
             return  # the access key was rejected before the session was consulted

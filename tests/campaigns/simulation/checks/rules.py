@@ -112,7 +112,8 @@ class Checks:
             self._detach(monitor)
         raft: Any = machine.node.raft
         assert isinstance(raft, RaftNode)
-        name, node_id = raft.config.name, raft.node_id
+        name = raft.config.name
+        node_id = raft.node_id
         disk = self._disks.get(node_id)
         if disk is None:
             disk = DurableLog(machine.files, f"{raft._data_dir}/wal", name, node_id, self._check_disk_entry)
@@ -246,7 +247,8 @@ class Checks:
 
     def _detach(self, monitor: ProcessMonitor) -> None:
         monitor.alive = False
-        disk, wal = monitor.disk, monitor.wal
+        disk = monitor.disk
+        wal = monitor.wal
         try:
             disk.refresh()
         except InvariantViolation as violation:

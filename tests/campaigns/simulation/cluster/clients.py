@@ -133,7 +133,8 @@ class Worker:
         await self.client.close()
 
     async def _run(self, client: Client) -> None:
-        world, rng = self.world, self._rng
+        world = self.world
+        rng = self._rng
         worker = self.number * 1000 + self._incarnation
         while not world.is_over:
             workload = rng.choice(self._workloads)

@@ -44,7 +44,8 @@ T = TypeVar("T")
 # 25 times the 0.02 % by which real clocks drift.
 DRIFT_MAX = 0.005
 # Range of the round-trip latency to a worker thread, as measured with a busy event loop.
-THREAD_LATENCY_MIN_S, THREAD_LATENCY_MAX_S = 0.0002, 0.010
+THREAD_LATENCY_MIN_S = 0.0002
+THREAD_LATENCY_MAX_S = 0.010
 DATA_DIR = "/data"
 STATE_DIR = f"{DATA_DIR}/state"
 # Error codes with which a node may stop, or fail to start, while its disk is failing or full.
@@ -77,7 +78,9 @@ class MachineClock:
 
     def set_stalls(self, readings: int, probability: float, seconds: float) -> None:
         """Freeze the process for `seconds`, with the given probability, at each of the next `readings` clock reads."""
-        self._stall_readings, self._stall_probability, self._stall_s = readings, probability, seconds
+        self._stall_readings = readings
+        self._stall_probability = probability
+        self._stall_s = seconds
         self._has_stalled = False
 
     @property
@@ -181,7 +184,8 @@ class Process:
         return handle
 
     def _dispatch(self, handle: _Handle) -> None:
-        machine, callback = self.machine, handle.callback
+        machine = self.machine
+        callback = handle.callback
         if callback is None or not self.is_alive:
             return
         if machine.ready_at_s > self._time.now_s:
@@ -370,7 +374,8 @@ class _Storage(FileStorage):
 
     def flush(self) -> None:
         """Flush, first completing any flush in another thread (such as a scrub's), because RocksDB serialises them."""
-        files, previous_flush = self._files, self._last_flush
+        files = self._files
+        previous_flush = self._last_flush
         if previous_flush is not None and previous_flush is not files._work:
             files.commit(previous_flush)
         self._last_flush = files._work
@@ -431,7 +436,8 @@ class Machine:
         # Whether a fault has damaged the state since the node last opened it. The node must repair it.
         self.has_damaged_state = False
         # The segment last damaged by `log rot`, and whether the state makes the damaged bytes redundant.
-        self.damaged_segment, self.is_damage_redundant = "", False
+        self.damaged_segment = ""
+        self.is_damage_redundant = False
         # Terms in which a leader may legitimately find that this node has lost entries.
         self.terms_with_losses: set[int] = set()
         # Whether the node was removed from the cluster. It may keep running for a while.
@@ -654,7 +660,9 @@ class Machine:
             self._on_startup_error(error)
             self.world.nemesis.on_boot_failed(self)
 
-        node._open_raft, node.on_recovered, node.on_fatal = open_raft_hook, on_recovered, on_fatal
+        node._open_raft = open_raft_hook
+        node.on_recovered = on_recovered
+        node.on_fatal = on_fatal
 
     def _mark_up(self, event: str) -> None:
         assert self.node is not None
@@ -675,7 +683,8 @@ class Machine:
     def wipe(self) -> None:
         assert self.process is None
         self.files = self._new_disk(Random(self.rng.getrandbits(64)))
-        self.broken_reason, self.has_damaged_state = "wiped", False
+        self.broken_reason = "wiped"
+        self.has_damaged_state = False
         self.is_initial_member = False  # it starts with the cluster id, so only its node id differs
 
     def _new_disk(self, rng: Random) -> _Disk:
@@ -716,7 +725,8 @@ class Machine:
 
     async def stop(self) -> None:
         """Stop the node gracefully, as with SIGTERM."""
-        node, process = self.node, self.process
+        node = self.node
+        process = self.process
         assert node is not None
         assert process is not None
         stopped: asyncio.Future[None] = asyncio.get_running_loop().create_future()

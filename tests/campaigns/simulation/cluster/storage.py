@@ -122,7 +122,8 @@ class FileStorage(BaseMemoryStorage):
             raise _io_error("flushing", error) from error
         self._next_part += 1
         if is_compaction:
-            obsolete, self._first_part = range(self._first_part, self._next_part - 1), self._next_part - 1
+            obsolete = range(self._first_part, self._next_part - 1)
+            self._first_part = self._next_part - 1
             self._remove([f"{number}.part" for number in obsolete])
 
     def checkpoint(self, path: str) -> None:
@@ -178,8 +179,10 @@ class FileStorage(BaseMemoryStorage):
         files.rename(temporary, f"{name}.part")
 
     def _load(self) -> None:
-        files, path = self._files, self._path
-        numbers, leftovers = [], []
+        files = self._files
+        path = self._path
+        numbers = []
+        leftovers = []
         for name in files.list_dir(path):
             match = _PART.fullmatch(name)
             if match is not None:

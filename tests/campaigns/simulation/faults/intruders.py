@@ -30,7 +30,8 @@ class Intruders:
     """Implements the `intruder` fault."""
 
     def __init__(self, world: World, rng: Random) -> None:
-        self._world, self._rng = world, rng
+        self._world = world
+        self._rng = rng
         self._stolen_credentials: dict[str, tuple[Any, NodeKey]] = {}  # node id -> (latest roster, key)
 
     def on_boot(self, machine: Machine) -> None:
@@ -94,7 +95,8 @@ class Intruders:
 
     def _send_forgeries(self, raft: Any, name: str) -> None:
         wal = raft._wal
-        term, entry = wal.term + 1000, bytes([EntryKind.NOOP]) + b"forged"
+        term = wal.term + 1000
+        entry = bytes([EntryKind.NOOP]) + b"forged"
         for message in (
             messages.AppendEntries(term, 0, wal.last_index, wal.last_term, ((term, entry),)),
             messages.RequestVote(term + 1, _HUGE_NUMBER, term, transfer=True),

@@ -115,11 +115,13 @@ AMBUSH_EVENTS = (
 # Messages saved per link for the `duplicate` fault.
 SAVED_MESSAGES_MAX = 12
 # A disk stays full until a write fails, or for at most `DISK_FULL_MAX_S`. Freed space is periodically refilled.
-DISK_FULL_MAX_S, REFILL_INTERVAL_S = 15.0, 0.5
+DISK_FULL_MAX_S = 15.0
+REFILL_INTERVAL_S = 0.5
 # Range of disk stall durations. It straddles the 10 s after which a node gives up on its disk.
 DISK_STALL_RANGE_S = (2.0, 14.0)
 # A gradual stall starts with slow syncs, so that the node moves them to a thread and its loop keeps running.
-ONSET_SYNC_S, ONSET_DURATION_S = 0.1, 1.0
+ONSET_SYNC_S = 0.1
+ONSET_DURATION_S = 1.0
 # How long a fault must last for the liveness check to detect that writes are failing.
 OUTAGE_DURATION_S = progress.WRITE_TIMEOUT_S + 2 * ONSET_DURATION_S
 # Probability of a quiet period after a lost log tail. Without one, the next election would mask a stuck follower.
@@ -128,32 +130,42 @@ QUIET_PROBABILITY = 0.3
 
 SAVED_REQUESTS_MAX = 16
 # Long enough for an election or two, with enough jitter to reorder messages across links.
-ECHO_DURATION_S, ECHO_JITTER_S = 3.0, 0.3
+ECHO_DURATION_S = 3.0
+ECHO_JITTER_S = 0.3
 # Just long enough for the other nodes to elect a new leader.
 LEADER_PARTITION_S = 1.3
 # A sync slow enough to be moved to a thread, and how long disks stay slow after the partition heals.
-SLOW_SYNC_S, SLOW_AFTER_HEAL_S = 0.2, 2.0
+SLOW_SYNC_S = 0.2
+SLOW_AFTER_HEAL_S = 2.0
 # Interval and limit for attempts to transfer leadership back to a deposed leader.
-REINSTATE_INTERVAL_S, REINSTATE_ATTEMPTS_MAX = 0.03, 120
+REINSTATE_INTERVAL_S = 0.03
+REINSTATE_ATTEMPTS_MAX = 120
 # Size and duration of a burst of reads. The clients keep writing throughout.
-BURST_READS, BURST_DURATION_S = 600, 1.0
+BURST_READS = 600
+BURST_DURATION_S = 1.0
 # How long `deposed and back` pauses the follower that was partitioned with the leader, while it replays old messages.
 COMPANION_PAUSE_S = 0.5
 # Recent messages saved per node.
 RECENT_MESSAGES_MAX = 40
 # Number of junk messages, and the period over which they are mixed with real traffic.
-JUNK_MESSAGE_COUNT, JUNK_DURATION_S = 12, 0.5
+JUNK_MESSAGE_COUNT = 12
+JUNK_DURATION_S = 0.5
 # Upper bounds on the file operations before an injected crash. An install takes 8, and a restart about 20.
-INSTALL_OPERATIONS, START_OPERATIONS = 10, 40
+INSTALL_OPERATIONS = 10
+START_OPERATIONS = 40
 # The same bound for a repair, which receives a snapshot's files and then quarantines the damaged ones.
 REPAIR_OPERATIONS = 30
 # The same bounds for swapping in a replacement state, and for rewriting a damaged log.
-SWAP_OPERATIONS, REWRITE_OPERATIONS = 20, 14
+SWAP_OPERATIONS = 20
+REWRITE_OPERATIONS = 14
 # Maximum delay of a power loss after a restart, and after the removal of a segment.
-POWER_LOSS_AFTER_BOOT_S, POWER_LOSS_AFTER_REMOVAL_S = 1.0, 0.01
+POWER_LOSS_AFTER_BOOT_S = 1.0
+POWER_LOSS_AFTER_REMOVAL_S = 0.01
 # Clock reads that the `stall` fault affects (a few busy seconds' worth), and each stall's probability and length. A
 # stall exceeds the 0.1 s that the engine spends on commands in one tick.
-STALL_CLOCK_READS, STALL_PROBABILITY, STALL_DURATION_S = 400, 0.02, 0.15
+STALL_CLOCK_READS = 400
+STALL_PROBABILITY = 0.02
+STALL_DURATION_S = 0.15
 # Enough attempts to hit a suitable byte, even if only record headers qualify.
 FLIP_ATTEMPTS = 64
 # Streams to interrupt per fault, because partial revisions are rare.
@@ -300,7 +312,8 @@ class Nemesis:
         await asyncio.sleep(max(machine.stall.until_s for machine in world.machines.values()) - world.time.now_s)
 
     async def _run(self) -> None:
-        world, rng = self.world, self.rng
+        world = self.world
+        rng = self.rng
         while True:
             # A run is extended when its clients were starved, so back off.
             is_overtime = world.time.now_s > world.options.duration_s
@@ -499,7 +512,8 @@ class Nemesis:
             self._intruders.on_boot(machine)
         if "duplicate" not in self.kinds or node is None:
             return
-        raft, receiver = node.raft, machine.name
+        raft = node.raft
+        receiver = machine.name
         received = raft.received
 
         def received_hook(sender: str, body: bytes) -> None:
@@ -641,7 +655,8 @@ class Nemesis:
         victim = self._pick_victim()
         if victim is not None:
             path = self.rng.choice([DATA_DIR, DATA_DIR, STATE_DIR])
-            duration_s, is_gradual = self.rng.uniform(*DISK_STALL_RANGE_S), self.rng.random() < 0.5
+            duration_s = self.rng.uniform(*DISK_STALL_RANGE_S)
+            is_gradual = self.rng.random() < 0.5
             self._stall_disk(victim, "stalled disk", duration_s, self._stalled_sync_s(), path, is_gradual=is_gradual)
         return False
 
@@ -681,7 +696,8 @@ class Nemesis:
         No other fault starts for a further `OUTAGE_DURATION_S`, so the remaining nodes form a healthy majority that
         must take over in time.
         """
-        world, recovery_s = self.world, progress.HEALTHY_PERIOD_S - progress.WRITE_TIMEOUT_S
+        world = self.world
+        recovery_s = progress.HEALTHY_PERIOD_S - progress.WRITE_TIMEOUT_S
 
         def inject_on_leader() -> None:
             if (leader := world.leader()) is not None:
@@ -704,7 +720,8 @@ class Nemesis:
         return True
 
     def _slow_disks_everywhere(self) -> bool:
-        duration_s, sync_s = self.rng.uniform(*DISK_STALL_RANGE_S), self.rng.choice([0.3, 1.2, 4.0])
+        duration_s = self.rng.uniform(*DISK_STALL_RANGE_S)
+        sync_s = self.rng.choice([0.3, 1.2, 4.0])
         for machine in self.world.machines.values():
             self._stall_disk(machine, "slow disks everywhere", duration_s, sync_s, is_gradual=self.rng.random() < 0.5)
         return False
@@ -832,7 +849,8 @@ class Nemesis:
 
         If the node restarts first, it may refuse to start, unless the bit is in the payload of a flushed entry.
         """
-        victim, rng = self._pick_victim(), self.rng
+        victim = self._pick_victim()
+        rng = self.rng
         if victim is None or "down" in victim.faults() or not victim.is_intact:
             return False
         monitor = self.world.checks.monitors[victim.name]
@@ -853,7 +871,8 @@ class Nemesis:
         if victim.files.read(path) == before:  # the next sync would overwrite this sector
             victim.files.flip(path, offset, bit)
             return False
-        victim.damaged_segment, victim.is_damage_redundant = path, is_redundant
+        victim.damaged_segment = path
+        victim.is_damage_redundant = is_redundant
         self._log("bit flipped in the log", name=victim.name, path=path, index=index, redundant=is_redundant)
         if rng.random() < 0.5:
             self.world.ambush("rewriting", lambda machine: self._arm_crash(machine, REWRITE_OPERATIONS, ""))
@@ -878,7 +897,8 @@ class Nemesis:
         victim = self._pick_victim()
         if victim is None or not victim.is_intact:
             return False
-        process, copy = victim.process, victim.files.copy()
+        process = victim.process
+        copy = victim.files.copy()
 
         def roll_back() -> None:
             if (
@@ -934,10 +954,12 @@ class Nemesis:
         victim = self._pick_victim()
         if victim is None or not victim.is_intact or not self._can_lose_disk(victim):
             return False
-        log, files = self.world.checks.monitors[victim.name].disk, victim.files
+        log = self.world.checks.monitors[victim.name].disk
+        files = victim.files
         paths = [f"{log.directory}/{name}" for name in sorted(files.list_dir(log.directory)) if name.endswith(".wal")]
         start = record_format.decode_segment_header(files.read(paths[-1]))[0].start_position
-        seed, kind = record_format.checksum_seed(log.node_id), record_format.RecordKind.MARK
+        seed = record_format.checksum_seed(log.node_id)
+        kind = record_format.RecordKind.MARK
         mark = record_format.encode_record_header(seed, kind, start, start, record_format.CONTINUED, 0, b"")
         if len(paths) < 2 or paths[-1] not in files._durable or mark not in files.read(paths[-2]):
             return False
@@ -1071,7 +1093,8 @@ class Nemesis:
 
     def _echo(self) -> None:
         """Temporarily add jitter and duplicates to all peer links, and isolate the leader to force an election."""
-        world, until_s = self.world, self.world.time.now_s + ECHO_DURATION_S
+        world = self.world
+        until_s = self.world.time.now_s + ECHO_DURATION_S
         self._echo_until_s = until_s
         self._log("duplicating messages", until_s=f"{until_s:.2f}")
         names = list(world.machines)
@@ -1087,7 +1110,9 @@ class Nemesis:
     def _hook_messages(self, machine: Machine) -> None:
         assert machine.node is not None
         raft: Any = machine.node.raft
-        received, world, name = raft.received, self.world, machine.name
+        received = raft.received
+        world = self.world
+        name = machine.name
         recent = self._recent_messages[name] = deque(maxlen=RECENT_MESSAGES_MAX)
 
         def received_hook(sender: str, body: bytes) -> None:
@@ -1116,7 +1141,8 @@ class Nemesis:
         listener: Any = machine.node.listener
         if listener is None:
             return
-        handle, saved = listener.handle, self._saved_requests
+        handle = listener.handle
+        saved = self._saved_requests
 
         def handle_hook(frame: codec.ClientFrame, reply: Callable[[codec.ServerFrame], None], *rest: Any) -> None:
             def on_response(response: codec.ServerFrame) -> None:
@@ -1204,7 +1230,8 @@ class Nemesis:
 
     def _propose_many(self, leader: Machine, times: int) -> None:
         """Propose earlier requests again, one per entry, to exceed the batcher's limit on entries in flight."""
-        process, node = leader.process, leader.node
+        process = leader.process
+        node = leader.node
         if process is None or node is None:
             return
         raft: Any = node.raft
@@ -1222,12 +1249,14 @@ class Nemesis:
 
         The leader is partitioned together with one follower, which is paused during the replay.
         """
-        world, leader = self.world, self.world.leader()
+        world = self.world
+        leader = self.world.leader()
         if leader is None or leader.process is None or leader.node is None or len(world.machines) < 4:
             return False
         companions = self._partition_leader(leader, LEADER_PARTITION_S, 1)
         self._propose_many(leader, 4)
-        name, old_messages = leader.name, []
+        name = leader.name
+        old_messages = []
 
         def collect() -> None:
             old_messages.extend((sender, body) for sender, body in self._recent_messages.get(name, ()))
@@ -1257,7 +1286,8 @@ class Nemesis:
 
     def _mute_successor(self) -> bool:
         """Transfer leadership to a node whose outgoing messages are lost, so that only its term increases."""
-        world, leader = self.world, self.world.leader()
+        world = self.world
+        leader = self.world.leader()
         others = [machine for machine in world.machines.values() if machine.is_up and machine is not leader]
         if leader is None or leader.process is None or leader.node is None or not others:
             return False
@@ -1298,7 +1328,8 @@ class Nemesis:
     def _send_junk(self, sender: Machine, receiver: Machine) -> None:
         if sender.process is None or sender.node is None or receiver.node is None or self.world.is_over:
             return
-        sender_raft, receiver_raft = cast("Any", sender.node.raft), cast("Any", receiver.node.raft)
+        sender_raft = cast("Any", sender.node.raft)
+        receiver_raft = cast("Any", receiver.node.raft)
         if self.rng.random() < 0.5:
             body = self.rng.choice(MALFORMED_FRAMES)
         else:
@@ -1363,7 +1394,8 @@ class Nemesis:
         ]
         if not running:
             return
-        machine, min_revision = self.rng.choice(running), self._highest_read_revision
+        machine = self.rng.choice(running)
+        min_revision = self._highest_read_revision
         assert machine.process is not None
         assert machine.node is not None
 
@@ -1489,7 +1521,8 @@ class Nemesis:
     def _corrupt_received_snapshot(self, machine: Machine, transfer: Any) -> None:
         sizes = [info.size_bytes for info in transfer.offer.files]
         number = self.rng.choices(range(len(sizes)), sizes)[0]
-        path, offset = f"{transfer.path}/{transfer.offer.files[number].name}", self.rng.randrange(sizes[number])
+        path = f"{transfer.path}/{transfer.offer.files[number].name}"
+        offset = self.rng.randrange(sizes[number])
         self._log("bit flipped in a received snapshot", name=machine.name, path=path, offset=offset)
         file = machine.files.open(path)
         (byte,) = file.read_at(offset, 1)
@@ -1516,7 +1549,9 @@ class Nemesis:
         return True
 
     def _remove_live_member(self) -> None:
-        world, operator, machines = self.world, self.world.operator, list(self.world.machines.values())
+        world = self.world
+        operator = self.world.operator
+        machines = list(self.world.machines.values())
         live = [machine for machine in machines if machine.is_up and not machine.is_removed]
         if not live or operator.is_busy or world.is_over:
             return
@@ -1542,7 +1577,8 @@ class Nemesis:
         return True
 
     async def _add_and_remove_learners(self, names: list[str]) -> None:
-        client, world = self.world.operator.client, self.world
+        client = self.world.operator.client
+        world = self.world
         await asyncio.gather(
             *(
                 client.member_add(name, f"127.0.1.{number}:7410", f"127.0.1.{number}:7420", name, world.cluster_id)

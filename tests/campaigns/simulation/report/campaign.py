@@ -47,7 +47,8 @@ class Minimum(Struct):
 
     def record(self, value: float, seed: int) -> None:
         if value < self.value:
-            self.value, self.seed = value, seed
+            self.value = value
+            self.seed = seed
 
 
 class Floor(Struct, frozen=True):
@@ -80,7 +81,9 @@ class Summary(Struct, kw_only=True):
     is_interrupted: bool = False
 
     def record(self, outcome: Outcome) -> None:
-        counts, nodes, seed = outcome.counts, outcome.options.nodes, outcome.options.seed
+        counts = outcome.counts
+        nodes = outcome.options.nodes
+        seed = outcome.options.seed
         self.counts.setdefault(nodes, Counts()).add(counts)
         self.real_s[nodes] = self.real_s.get(nodes, 0.0) + outcome.real_s
         self.cpu_s[nodes] = self.cpu_s.get(nodes, 0.0) + outcome.cpu_s
@@ -119,7 +122,8 @@ class Summary(Struct, kw_only=True):
 
     def floors(self) -> list[Floor]:
         """Return each floor with its measured value. Totals are scaled to a thousand seeds."""
-        total, runs = self.total, max(1, self.runs)
+        total = self.total
+        runs = max(1, self.runs)
         floors = [
             Floor("virtual seconds per seed", self.virtual_s.value, SEED_VIRTUAL_S_MIN, self.virtual_s.seed),
             Floor("client operations per seed", self.operations.value, SEED_OPERATIONS_MIN, self.operations.seed),

@@ -33,7 +33,8 @@ from tests.campaigns.simulation.report.violations import replay_command
 
 SEEDS_MAX = 200
 PAGE = Path(__file__).parents[4] / "docs/develop/mutants.md"
-BEGIN, END = "<!-- mutation table: begin -->", "<!-- mutation table: end -->"
+BEGIN = "<!-- mutation table: begin -->"
+END = "<!-- mutation table: end -->"
 _TABLE_HEADER = "| mutant | seed | caught by |\n|---|---|---|\n"
 _ROW = re.compile(r"^\| `(\w+)` \|")
 _HARNESS_FAILURES = frozenset({WORKER_DIED, WORKER_HUNG, RUN_RAISED})
@@ -151,7 +152,8 @@ def run_trials(
 
 
 def format_row(trial: Trial, seeds: int) -> str:
-    name, caught = trial.mutant.name, trial.caught
+    name = trial.mutant.name
+    caught = trial.caught
     if caught is None:
         return f"| `{name}` | **not within {seeds}** | |\n"
     return f"| `{name}` | {caught.options.seed} | {caught.rule} |\n"
@@ -182,7 +184,8 @@ def update_table(page: str, trials: Sequence[Trial], seeds: int) -> str:
 def _summary(trials: Sequence[Trial]) -> str:
     caught = [trial.caught for trial in trials if trial.caught is not None]
     by_check = ", ".join(f"{rule} {count}" for rule, count in Counter(outcome.rule for outcome in caught).most_common())
-    stale, runs = sum(trial.is_stale for trial in trials), sum(len(trial.tried) for trial in trials)
+    stale = sum(trial.is_stale for trial in trials)
+    runs = sum(len(trial.tried) for trial in trials)
     return (
         f"by check: {by_check}\n{len(caught)} of {len(trials)} caught in {runs} runs; {stale} seeds were stale or "
         "missing"

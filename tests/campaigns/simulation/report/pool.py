@@ -26,7 +26,9 @@ from tests.campaigns.simulation.report.outcome import Counts, Options, Outcome
 Run = Callable[[Options], Outcome]
 
 # Values of `Outcome.rule` for failures of the simulation itself.
-RUN_RAISED, WORKER_DIED, WORKER_HUNG = "the simulation raised", "the process died", "the process hangs"
+RUN_RAISED = "the simulation raised"
+WORKER_DIED = "the process died"
+WORKER_HUNG = "the process hangs"
 # Fifty times the real time that a virtual second normally takes with three nodes, to allow for a busy machine.
 TIMEOUT_PER_VIRTUAL_S = 2.5
 TIMEOUT_MIN_S = 60.0

@@ -40,7 +40,8 @@ def shrink(run: Run, options: Options, jobs: int, console: Console) -> int:
             without = tuple(fault for fault in FAULTS if fault not in _fault_kinds(best) or fault == kind)
             smaller = _try_reduction(best, {"without": without}, run, jobs, console)
             if smaller is not None:
-                best, improved = smaller, True
+                best = smaller
+                improved = True
                 break
     while best.options.duration_s > DURATION_MIN_S:
         # A shorter run also reaches the final checks sooner.

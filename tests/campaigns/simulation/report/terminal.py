@@ -209,7 +209,8 @@ def highlight_line(line: str) -> Text:
     match = _LINE.match(line)
     if match is None:
         return Text(line)
-    source, message = match["source"], match["message"]
+    source = match["source"]
+    message = match["message"]
     return Text.assemble(
         (match["time"], "dim"),
         "  ",

@@ -23,7 +23,8 @@ EVENTS_PER_NODE = 10
 EVENTS_PER_CLIENT = 3
 EVENTS_MAX = 70
 # Log entries shown around the index of interest.
-ENTRIES_BEFORE, ENTRIES_AFTER = 2, 5
+ENTRIES_BEFORE = 2
+ENTRIES_AFTER = 5
 
 
 class NodeState(Struct, frozen=True, kw_only=True):
@@ -121,7 +122,8 @@ def active_faults(world: World) -> list[str]:
             if outbound or inbound:
                 faults.append(f"{host}{'-' if outbound and inbound else '>' if outbound else '<'}{peer} cut")
     for machine in world.machines.values():
-        name, files = machine.name, machine.files
+        name = machine.name
+        files = machine.files
         if machine.ready_at_s > world.time.now_s:
             faults.append(f"{name} is paused until {machine.ready_at_s:.4f}")
         if files.sync_duration_s is not None:

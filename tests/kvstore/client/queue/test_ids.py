@@ -63,7 +63,9 @@ async def test_job_can_be_replaced_or_cancelled_in_any_state(store: kvstore.Clie
 @pytest.mark.parametrize("action", ["replace", "cancel"])
 @pytest.mark.parametrize("error", [None, kvstore.Again("busy", after_s=0), kvstore.Park("broken", "")])
 async def test_superseded_handler_has_no_effect(store: kvstore.Client, error: Exception | None, action: str) -> None:
-    queue, started, resume = store.queue(b"q/", str), asyncio.Event(), asyncio.Event()
+    queue = store.queue(b"q/", str)
+    started = asyncio.Event()
+    resume = asyncio.Event()
     calls = []
 
     async def handler(txn: Transaction, job: TypedJob[str]) -> None:
@@ -124,7 +126,8 @@ async def test_replacing_running_jobs_does_not_block_others(
 
 
 async def test_unusual_ids_do_not_collide(store: kvstore.Client) -> None:
-    queue, ids = store.queue(b"q/", str), ["/", "a", "a/", "a\n", "\0", " ", "\U0010ffff" * 200]
+    queue = store.queue(b"q/", str)
+    ids = ["/", "a", "a/", "a\n", "\0", " ", "\U0010ffff" * 200]
     for id in ids:
         assert await queue.put_if_absent(id, "value")
     async with run_typed_worker(queue, record_value):

@@ -25,7 +25,8 @@ async def mark_sent(txn: Transaction, job: TypedJob[int]) -> None:
 
 
 async def test_queue_and_collection_with_same_name_do_not_collide(store: kvstore.Client) -> None:
-    queue, collection = store.queue("mails", int), store.collection("mails", int)
+    queue = store.queue("mails", int)
+    collection = store.collection("mails", int)
     await queue.put(1)
     await collection.put("ada", 2)
     assert [item.value async for item in collection.scan()] == [2]
@@ -41,7 +42,9 @@ async def test_queue_prefixes_never_nest(store: kvstore.Client) -> None:
 
 
 async def test_legacy_jobs_run_once_and_other_records_are_kept(store: kvstore.Client) -> None:
-    old, new, plain = store.queue(LEGACY_PREFIX, int), store.queue("mails", int), unstable.Queue(LEGACY_PREFIX)
+    old = store.queue(LEGACY_PREFIX, int)
+    new = store.queue("mails", int)
+    plain = unstable.Queue(LEGACY_PREFIX)
     await store.txn(success=[*map(old.put_op, range(300)), old.put_op(-1, delay_s=3600)])
     dead_job = unstable.Job("job", "f" * 32, 1, 1, value=msgspec.Raw(b"-2"))
     await store.put(plain.parked_key("job", dead_job.subject), encode(unstable.ParkedJob(dead_job, "internal", "", 1)))

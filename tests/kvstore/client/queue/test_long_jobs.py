@@ -121,7 +121,8 @@ async def test_stopping_worker_releases_idle_partitions_and_finishes_jobs(store:
 
 @pytest.mark.parametrize("stop_s", [0.0, PATIENCE_S])
 async def test_job_interrupted_by_shutdown_does_not_count_as_failed(store: kvstore.Client, stop_s: float) -> None:
-    queue, started = store.queue("jobs", int, attempts_max=1), list[int]()
+    queue = store.queue("jobs", int, attempts_max=1)
+    started = list[int]()
 
     async def hang(txn: Transaction, job: TypedJob[int]) -> None:
         started.append(job.attempt)
@@ -251,7 +252,8 @@ async def test_only_job_that_crashes_worker_is_dead_lettered(
 ) -> None:
     monkeypatch.setattr(QUEUE, "attempts_max", attempts_max)
     monkeypatch.setattr(QUEUE, "pause_max_s", 0.0)
-    supervisor, poison_subjects = Supervisor(store), [f"deadly {number}" for number in range(poison_jobs)]
+    supervisor = Supervisor(store)
+    poison_subjects = [f"deadly {number}" for number in range(poison_jobs)]
     await put(store, "kind", [*range(good_jobs), *poison_subjects])
     tasks = [asyncio.create_task(supervisor.run_forever()) for _ in range(workers)]
     try:
@@ -300,7 +302,9 @@ async def put_suspect(store: kvstore.Client, queue: unstable.Queue) -> None:
 
 
 async def test_suspect_is_isolated_from_other_queues_in_process(store: kvstore.Client) -> None:
-    other, gated_handler, events = unstable.Queue(b"other/", partitions=1), GatedHandler(), list[str]()
+    other = unstable.Queue(b"other/", partitions=1)
+    gated_handler = GatedHandler()
+    events = list[str]()
 
     async def suspect_handler(run: JobRun) -> None:
         events.append(f"begins after {await count_keys(store, DONE_PREFIX)}")
@@ -376,7 +380,8 @@ async def test_slow_handler_fails_on_repeated_conflicts_without_taking_intent(
         return acquire_intent(*arguments)
 
     monkeypatch.setattr(RetryState, "_acquire_intent", record_intent)
-    queue, attempts = store.queue("jobs", int, attempts_max=2, pause_min_s=0), list[int]()
+    queue = store.queue("jobs", int, attempts_max=2, pause_min_s=0)
+    attempts = list[int]()
 
     async def handler(txn: Transaction, job: TypedJob[int]) -> None:
         attempts.append(job.attempt)
@@ -448,7 +453,8 @@ async def test_worker_is_unhealthy_if_watches_fail_once_established(
     store: kvstore.Client, caplog: pytest.LogCaptureFixture
 ) -> None:
     client: Any = FailingClient(store)
-    client.failing, now_ms = ("events",), 1000
+    client.failing = ("events",)
+    now_ms = 1000
     worker = Worker(
         client, unstable.Queue(QUEUE.prefix, partitions=1, clock_ms=lambda: now_ms), {"kind": counting_handler}
     )

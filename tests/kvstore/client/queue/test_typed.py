@@ -82,7 +82,8 @@ async def test_jobs_are_enqueued_and_finished_transactionally(store: kvstore.Cli
 
 @pytest.mark.parametrize("lost", ["job/", "worker/owner/"])
 async def test_handler_writes_nothing_after_losing_job_or_partition(store: kvstore.Client, lost: str) -> None:
-    queue, calls = store.queue(b"q/", int), []
+    queue = store.queue(b"q/", int)
+    calls = []
 
     async def handler(txn: Transaction, job: TypedJob[int]) -> None:
         calls.append(job.value)
@@ -101,8 +102,10 @@ async def test_handler_writes_nothing_after_losing_job_or_partition(store: kvsto
 async def test_dead_letters_are_listed_retried_and_dropped(store: kvstore.Client) -> None:
     bills = store.queue("bills", Bill, attempts_max=2, pause_min_s=0)
     largest = Bill(Decimal(1), b"x" * ((VALUE_BYTES_MAX - 17 * 1024) * 3 // 4))
-    failing_id, mistyped_id = await bills.put(largest), await store.queue("bills", str).put("a bill")
-    attempts, is_fixed = [], False
+    failing_id = await bills.put(largest)
+    mistyped_id = await store.queue("bills", str).put("a bill")
+    attempts = []
+    is_fixed = False
 
     async def handler(txn: Transaction, job: TypedJob[Bill]) -> None:
         attempts.append((job.id, job.attempt))

@@ -119,7 +119,8 @@ async def test_worker_runs_over_a_thousand_jobs_concurrently(store: kvstore.Clie
 
 
 async def test_backlog_is_read_incrementally_without_blocking_other_kinds(store: kvstore.Client) -> None:
-    gated_handler, queue = GatedHandler(), unstable.Queue(b"queue/", partitions=1, clock_ms=lambda: 1000)
+    gated_handler = GatedHandler()
+    queue = unstable.Queue(b"queue/", partitions=1, clock_ms=lambda: 1000)
     await store.txn(success=[queue.put("slow", f"{number:03d}", once=True) for number in range(100)])
     await store.txn(success=[queue.put("quick", "behind the backlog")])
     requests = record_requests(store)
@@ -277,7 +278,10 @@ async def test_worker_limits_operations_in_flight(store: kvstore.Client, monkeyp
 async def test_jobs_written_while_watch_is_down_are_found(
     store: kvstore.Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    gated_handler, watch, watches, is_unavailable = GatedHandler(), type(store).watch, list[kvstore.Watch](), False
+    gated_handler = GatedHandler()
+    watch = type(store).watch
+    watches = list[kvstore.Watch]()
+    is_unavailable = False
 
     def flaky_watch(client: kvstore.Client, **options: Any) -> kvstore.Watch:
         if is_unavailable:
@@ -304,7 +308,9 @@ class FlakyClient:
     """A client proxy that delays requests and responses, and also drops some if `lossy` is set."""
 
     def __init__(self, store: kvstore.Client, rng: random.Random, *, lossy: bool) -> None:
-        self._store, self._rng, self._lossy = store, rng, lossy
+        self._store = store
+        self._rng = rng
+        self._lossy = lossy
 
     def __getattr__(self, name: str) -> Any:
         call = getattr(self._store, name)
@@ -337,7 +343,8 @@ class FlakyClient:
 
 @pytest.mark.parametrize("lossy", [False, True])
 async def test_effects_apply_once_despite_rebalancing_and_network_faults(store: kvstore.Client, lossy: bool) -> None:
-    rng, queue = random.Random(1), unstable.Queue(b"queue/", partitions=3)
+    rng = random.Random(1)
+    queue = unstable.Queue(b"queue/", partitions=3)
     attempts: Counter[tuple[str, int]] = Counter()
 
     async def handler(run: JobRun) -> None:
@@ -364,7 +371,8 @@ async def test_effects_apply_once_despite_rebalancing_and_network_faults(store: 
 async def test_page_returns_jobs_in_due_order(store: kvstore.Client) -> None:
     await store.txn(success=[QUEUE.put("kind", str(n % 2 and n), due_ms=n) for n in range(401)])
     for limit in (50, 1000):
-        times, after = list[int](), b""
+        times = list[int]()
+        after = b""
         while not times or after:
             records, after = await QUEUE.page(store, 399, limit, after)
             assert 0 < len(records) <= limit

@@ -11,7 +11,8 @@ from kvstore.client.transport.deadlines import SLOTS_PER_S, Deadlines
 
 class _Handle:
     def __init__(self, when: float, callback: Callable[[], None]) -> None:
-        self.when, self.callback = when, callback
+        self.when = when
+        self.callback = callback
         self.cancelled = False
 
     def cancel(self) -> None:

@@ -31,7 +31,8 @@ class FakeLeader:
     """Responds to every request immediately, and records when it arrived."""
 
     def __init__(self, world: World) -> None:
-        self.world, self.time = world, time_shares(world)
+        self.world = world
+        self.time = time_shares(world)
         self.write_times: list[float] = []
         self.read_times: list[float] = []
         self.keep_alive_times: list[float] = []

@@ -423,7 +423,8 @@ async def test_stale_configuration_does_not_remove_known_members(cluster: FakeCl
     """A node that has lost its disk reports the initial membership, which may be out of date."""
     async with kvstore.connect(cluster.nodes[0].address) as kv:
         await kv.put(b"a", b"1")
-        pool, status = kv._loop_state().pool, await kv.status()
+        pool = kv._loop_state().pool
+        status = await kv.status()
         await until(lambda: len(pool._links) == len(cluster.nodes) and pool._leader_term > 0)
         (link,) = [link for link in pool._links.values() if link.is_configured]
         known_addresses = set(pool._links)

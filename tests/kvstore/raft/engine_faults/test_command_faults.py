@@ -53,7 +53,8 @@ def test_fault_08_ours_stops_only_the_node_whose_command_raises() -> None:
     cluster.machine("a").should_raise = lambda _index, payload: payload == b"poison"
     fatal_errors: list[Any] = []
     leader.on_fatal = fatal_errors.append
-    poison, after = cluster.propose(leader, "poison"), cluster.propose(leader, "after")
+    poison = cluster.propose(leader, "poison")
+    after = cluster.propose(leader, "after")
     cluster.wait(poison, after)
     for response in (poison, after):
         assert isinstance(response.error, OutcomeUnknown)

@@ -26,7 +26,8 @@ def clock(monkeypatch: pytest.MonkeyPatch) -> ManualClock:
 
 
 def test_fault_12_stock_leader_is_deposed_by_rejoining_node(clock: ManualClock) -> None:
-    rejoining_node, leader = StockEngine("c", "ab"), StockEngine("a", "bc")
+    rejoining_node = StockEngine("c", "ab")
+    leader = StockEngine("a", "bc")
     leader.make_leader(1)
     leader.fill(20, 1)
     rejoining_node.connect()  # it is unaware that its messages are being dropped

@@ -173,7 +173,8 @@ def test_fault_03_stock_does_not_reply_to_deposed_leader() -> None:
 
 
 def test_fault_03_ours_makes_deposed_leader_step_down() -> None:
-    follower, leader = LoneNode("b"), LoneNode("a")
+    follower = LoneNode("b")
+    leader = LoneNode("a")
     leader.make_leader()
     follower.engine.adopt_term(9)
     (notice,) = follower.receive("a", append(1, (1, 0)))

@@ -63,7 +63,9 @@ def test_fault_07_stock_leader_cannot_leave() -> None:
 def test_fault_07_ours_leader_transfers_leadership_and_leaves() -> None:
     cluster, old_leader = cluster_led_by("a")
     cluster.time.advance(1.0)
-    rejected, transfer, removal = Outcome(), Outcome(), Outcome()
+    rejected = Outcome()
+    transfer = Outcome()
+    removal = Outcome()
     old_leader.remove("a", rejected)
     assert rejected.error is not None
     assert rejected.error.code == "cannot_remove_leader"
@@ -210,7 +212,8 @@ def test_fault_18_ours_promotes_learner_under_its_own_name() -> None:
     leader = cluster.elect()
     cluster.time.advance(1.0)
     (new_node,) = cluster.start("d", members=configuration("abc", "d"))
-    added, promoted = Outcome(), Outcome()
+    added = Outcome()
+    promoted = Outcome()
     leader.add_learner(Member("d", "d:1", "", new_node.node_id, False), added)
     cluster.wait(added)
     assert added.is_ok

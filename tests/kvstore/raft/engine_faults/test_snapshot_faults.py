@@ -228,12 +228,14 @@ def test_fault_20_ours_forwards_no_requests() -> None:
 def test_fault_20_stock_backtracks_one_entry_per_round_trip() -> None:
     follower = StockEngine("b", "ac")
     follower.fill(1001, 1)
-    previous, round_trips = 1001, 0
+    previous = 1001
+    round_trips = 0
     while previous > 990:
         follower.append("a", 3, (previous, 2))
         rejection = follower.sent_messages("next_node_idx")[-1]
         assert not rejection["success"]
-        previous, round_trips = rejection["next_node_idx"] - 1, round_trips + 1
+        previous = rejection["next_node_idx"] - 1
+        round_trips = round_trips + 1
     assert round_trips == 11
 
 
@@ -264,7 +266,8 @@ def test_fault_20_ours_limits_bytes_per_iteration_to_lagging_peer(monkeypatch: p
     for _ in range(50):
         cluster.wait(cluster.propose(leader, "x" * size))
     sizes_by_iteration: list[list[int]] = [[]]
-    transport_send, end_iteration = leader._transport.send, leader._outbox.end_iteration
+    transport_send = leader._transport.send
+    end_iteration = leader._outbox.end_iteration
 
     def recording_send(peer: str, body: bytes) -> bool:
         accepted = transport_send(peer, body)

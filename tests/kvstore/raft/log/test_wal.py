@@ -188,7 +188,8 @@ def test_reset_during_sync_clears_durable_index() -> None:
 
 def test_sync_costs_one_write_and_one_fsync(files: FaultyFiles) -> None:
     wal = open_wal(files)
-    syncs, operations = files.sync_count, files.operation_count
+    syncs = files.sync_count
+    operations = files.operation_count
     append_entries(wal, 1, 50)
     wal.set_term(2, "n3")
     wal.sync()
@@ -212,7 +213,8 @@ def test_segment_rollover_needs_no_extra_sync(files: FaultyFiles) -> None:
         wal.sync()
         assert files.sync_count == syncs + 1
     assert len(segments(files)) >= 4
-    entries, position = list(wal.entries), wal.position
+    entries = list(wal.entries)
+    position = wal.position
     wal = reopen(files, segment_bytes=600)
     assert (wal.entries, wal.position, wal.voted_for) == (entries, position, "n1")
     append_entries(wal, 41, 60)

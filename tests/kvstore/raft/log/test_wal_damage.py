@@ -321,7 +321,8 @@ def test_missing_newest_segment_is_rejected() -> None:
 def disk_with_damaged_payload(index: int) -> FaultyFiles:
     files = FaultyFiles()
     write_log(files).close()
-    image, payload = files.image(), entry(index, 1)[0]
+    image = files.image()
+    payload = entry(index, 1)[0]
     return FaultyFiles.from_image({path: data.replace(payload, payload.upper()) for path, data in image.items()})
 
 

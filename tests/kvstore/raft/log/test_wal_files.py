@@ -286,7 +286,8 @@ def test_fake_disk_can_stop_at_any_operation() -> None:
 
 
 def test_nothing_is_on_disk_before_sync(tmp_path: Path) -> None:
-    files, disk = PowerLossFiles(), SystemFiles()
+    files = PowerLossFiles()
+    disk = SystemFiles()
     root = str(tmp_path)
     file = files.open(f"{root}/a", create=True)
     file.allocate(1000)
@@ -314,7 +315,8 @@ def test_nothing_is_on_disk_before_sync(tmp_path: Path) -> None:
 
 
 def test_without_sync_nothing_ever_reaches_disk(tmp_path: Path) -> None:
-    files, disk = PowerLossFiles(sync_does_nothing=True), SystemFiles()
+    files = PowerLossFiles(sync_does_nothing=True)
+    disk = SystemFiles()
     root = str(tmp_path)
     files.replace(f"{root}/a", b"one")
     file = files.open(f"{root}/b", create=True)

@@ -34,7 +34,8 @@ class Attacker(NullPeerHandler):
     """Connects to `victim` from the host `evil`, signs with `key`, and records everything that it receives."""
 
     def __init__(self, cluster: Cluster, victim: str, identity: Identity, key: proofs.NodeKey) -> None:
-        self.cluster, self.victim = cluster, victim
+        self.cluster = cluster
+        self.victim = victim
         self.inbox: list[bytes] = []
         identity = replace(identity, peer_address="evil:1", key=key.public)
         self.transport = Transport(cluster.environment("evil"), identity, "evil:1", self, LibraryLog())
@@ -45,7 +46,9 @@ class Attacker(NullPeerHandler):
     def attack(self, *extra_messages: Message) -> None:
         """Send an append that matches the victim's log, a vote request, a read probe and `extra_messages`."""
         wal = self.cluster.wal(self.victim)
-        term, index, last_term = wal.term + 7, wal.last_index, wal.last_term
+        term = wal.term + 7
+        index = wal.last_index
+        last_term = wal.last_term
         append = AppendEntries(term, index + 1, index, last_term, ((term, data("forged")),))
         for message in (
             append,

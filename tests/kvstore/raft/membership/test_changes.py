@@ -176,7 +176,8 @@ def test_removing_leader_checks_quorum_first(harness: Harness) -> None:
     harness.leader.connected = set("ab")
     harness.changes.step(5.0)
     harness.changes.step(6.0)
-    response, forced = Outcome(), Outcome()
+    response = Outcome()
+    forced = Outcome()
     harness.changes.remove("a", response)
     assert error_code(response) == "would_lose_quorum"
     harness.set_members(configuration("a"))
@@ -272,7 +273,9 @@ def test_node_with_older_version_is_neither_added_nor_promoted(harness: Harness)
     """It would stop at the next entry, which could cost the enlarged cluster its quorum."""
     harness.leader.connected = set("abcd")
     harness.leader.matched["d"] = 2
-    added, promoted, early = Outcome(), Outcome(), Outcome()
+    added = Outcome()
+    promoted = Outcome()
+    early = Outcome()
     harness.changes.add_learner(NEW_MEMBER, added, 3)
     assert error_code(added) == "data_format_newer"
     harness.set_members(configuration("abc", "d"))

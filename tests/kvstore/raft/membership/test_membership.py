@@ -17,7 +17,8 @@ def start_cluster() -> tuple[Cluster, RaftNode]:
 
 
 def add_learner(cluster: Cluster, leader: RaftNode, host: str) -> None:
-    node, outcome = cluster.nodes[host], Outcome()
+    node = cluster.nodes[host]
+    outcome = Outcome()
     leader.add_learner(Member(node.config.name, f"{host}:1", "", node.node_id, False), outcome)
     cluster.wait(outcome)
     assert outcome.error is None
@@ -76,7 +77,8 @@ def test_replaced_node_cannot_vote_over_its_old_connections() -> None:
     If c counted its vote as the successor's, c could be elected while a still has a quorum with the successor.
     """
     cluster, leader = start_cluster()
-    follower, old_node = cluster.nodes["c"], cluster.nodes["b"]
+    follower = cluster.nodes["c"]
+    old_node = cluster.nodes["b"]
     (successor,) = cluster.start("b2", members=configuration("ac"), member_name="b")
     for host, other_host in (("b2", "b"), ("b2", "c"), ("a", "b")):
         cluster.network.cut(host, other_host)
@@ -102,7 +104,8 @@ def test_new_leader_counts_only_responsive_members_as_alive() -> None:
     """b is unresponsive but its connections stay open, so removing a would lose the quorum."""
     cluster, leader = start_cluster()
     cluster.isolate("b")
-    transfer, removal = Outcome(), Outcome()
+    transfer = Outcome()
+    removal = Outcome()
     leader.transfer("c", transfer)
     cluster.wait(transfer)
     successor = cluster.nodes["c"]

@@ -25,7 +25,8 @@ def cluster_with_lagging_node() -> tuple[Cluster, RaftNode, RaftNode]:
 def test_rejected_snapshot_is_not_retried_on_every_heartbeat(monkeypatch: pytest.MonkeyPatch) -> None:
     """Each snapshot costs the leader a flush and a checkpoint."""
     cluster, leader, node = cluster_with_lagging_node()
-    term, checkpoint_paths = leader.term, []
+    term = leader.term
+    checkpoint_paths = []
     checkpoint = leader.machine.checkpoint
 
     def recording_checkpoint(path: str) -> Checkpoint:
@@ -98,7 +99,8 @@ def cluster_with_slow_link(monkeypatch: pytest.MonkeyPatch, write_ratio: float) 
     cluster.commit("x" * 200_000)
     cluster.crash_and_compact_others("c")
     cluster.machine("a").flush_every = 2
-    on_sent, snapshots = leader._replicas._on_snapshot_sent, []
+    on_sent = leader._replicas._on_snapshot_sent
+    snapshots = []
 
     def delayed_on_sent(peer: str, error: KvError | None, checkpoint: Checkpoint | None) -> None:
         assert checkpoint is not None
@@ -114,7 +116,8 @@ def cluster_with_slow_link(monkeypatch: pytest.MonkeyPatch, write_ratio: float) 
 def test_one_snapshot_suffices_if_link_is_faster_than_writes(monkeypatch: pytest.MonkeyPatch) -> None:
     """The retained log may grow in proportion to the snapshot, but only on disk, and it shrinks afterwards."""
     cluster, snapshots = cluster_with_slow_link(monkeypatch, 0.9)
-    leader, wal = cluster.nodes["a"], cluster.wal("a")
+    leader = cluster.nodes["a"]
+    wal = cluster.wal("a")
     send = leader._snapshots.send
     # Keep the snapshot in flight for at least one heartbeat.
     monkeypatch.setattr(
@@ -135,11 +138,13 @@ def test_disk_reads_per_iteration_are_bounded(monkeypatch: pytest.MonkeyPatch) -
     monkeypatch.setattr("kvstore.raft.log.wal.LOAD_BATCH_MAX", 4)
     cluster = Cluster()
     cluster.start("a", "b")
-    leader, wal = cluster.make_leader("a"), cluster.wal("a")
+    leader = cluster.make_leader("a")
+    wal = cluster.wal("a")
     for number in range(30):
         cluster.commit(str(number))
     wal.unload_before(leader.machine.applied_index)
-    read_counts, end_iteration = [0], leader._outbox.end_iteration
+    read_counts = [0]
+    end_iteration = leader._outbox.end_iteration
 
     def counting_decode(seed: int, record: bytes, position: int) -> bytes | None:
         read_counts[-1] += 1

@@ -99,7 +99,8 @@ def test_snapshot_excludes_writes_after_checkpoint(world: World, pair: tuple[Nod
 
 def test_snapshot_transfer_does_not_delay_messages() -> None:
     world = World("n1", "n2", bytes_per_s=MIB)
-    sender, receiver = world.nodes["n1"], world.nodes["n2"]
+    sender = world.nodes["n1"]
+    receiver = world.nodes["n2"]
     sender.send("n2")
     send_times: list[float] = []
     while "n2" not in sender.results:
@@ -115,7 +116,8 @@ def test_snapshot_transfer_does_not_delay_messages() -> None:
 
 def test_snapshot_progress_is_reported() -> None:
     world = World("n1", "n2", bytes_per_s=MIB)
-    sender, receiver = world.nodes["n1"], world.nodes["n2"]
+    sender = world.nodes["n1"]
+    receiver = world.nodes["n2"]
     assert receiver.snapshots.receiving_bytes == (0, 0)
     sender.send("n2")
     samples = []
@@ -361,7 +363,8 @@ def test_abandoned_partial_snapshot_is_removed(world: World, pair: tuple[Node, N
 def test_newer_snapshot_replaces_partial_one() -> None:
     world = World("n1", "n2", "n3", bytes_per_s=MIB)
     first, receiver, second = (world.nodes[name] for name in ("n1", "n2", "n3"))
-    second.machine.state, second.machine.applied_index = {"newer": b"newer"}, 200
+    second.machine.state = {"newer": b"newer"}
+    second.machine.applied_index = 200
     first.send("n2")
     world.time.advance(1)
     second.send("n2")
@@ -377,14 +380,16 @@ def test_newer_snapshot_replaces_partial_one() -> None:
 def test_another_snapshot_waits_while_one_is_being_installed() -> None:
     world = World("n1", "n2", "n3")
     first, receiver, second = (world.nodes[name] for name in ("n1", "n2", "n3"))
-    second.machine.state, second.machine.applied_index = {"newer": b"newer"}, 200
+    second.machine.state = {"newer": b"newer"}
+    second.machine.applied_index = 200
     receiver.deferred_installs = []
     first.send("n2")
     world.time.run_until(lambda: receiver.deferred_installs)
     second.send("n2")
     world.time.advance(1)
     assert not second.results
-    install, receiver.deferred_installs = receiver.deferred_installs[0], None
+    install = receiver.deferred_installs[0]
+    receiver.deferred_installs = None
     install()
     assert world.run_until_sent("n2") is None
     world.time.run_until(lambda: "n2" in second.results)
@@ -410,7 +415,8 @@ def test_install_is_not_repeated_if_response_is_lost(world: World, pair: tuple[N
 def test_transfer_can_be_cancelled_at_any_point(after_s: float) -> None:
     world = World("n1", "n2", bytes_per_s=200 * MIB)
     world.time.thread_s = 0.0007
-    sender, receiver = world.nodes["n1"], world.nodes["n2"]
+    sender = world.nodes["n1"]
+    receiver = world.nodes["n2"]
     sender.send("n2")
     world.time.advance(after_s)
     was_sending = "n2" in sender.snapshots._recipients
@@ -473,7 +479,9 @@ def test_received_data_is_synced_as_it_arrives(
         sender.machine.state[f"{number:06}.sst"] = rng.randbytes(file_bytes)
     unsynced: dict[str, int] = {}
     peak_bytes = 0
-    write_at, sync, verify = FaultyFile.write_at, FaultyFile.sync, SnapshotReceiver._verify
+    write_at = FaultyFile.write_at
+    sync = FaultyFile.sync
+    verify = SnapshotReceiver._verify
     is_verifying = False
 
     def tracking_write(file: FaultyFile, offset: int, buffers: list[bytes]) -> None:

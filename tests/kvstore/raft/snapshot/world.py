@@ -148,7 +148,8 @@ class World:
         self.network = FakeNetwork(self.time)
         self.nodes = {name: Node(self, name, {"old": b"old"}, index=7, bytes_per_s=bytes_per_s) for name in names}
         sender = self.nodes["n1"].machine
-        sender.state, sender.applied_index = sample_files(size_bytes), 100
+        sender.state = sample_files(size_bytes)
+        sender.applied_index = 100
         for node in self.nodes.values():
             node.transport.set_peers({name: f"{name}:1" for name in names if name != node.name})
         self.time.run_until(

@@ -70,7 +70,8 @@ def test_engine_append_is_converted_to_wire_format(wire: FakeWire) -> None:
 
 
 def test_append_with_entries_supersedes_heartbeat() -> None:
-    full, empty = engine_append(7, data("x")), engine_append(8)
+    full = engine_append(7, data("x"))
+    empty = engine_append(8)
     for first, second in [(full, empty), (empty, full)]:
         wire = FakeWire()
         wire.outbox.add_append("a", first, 0)

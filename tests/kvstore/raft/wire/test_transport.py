@@ -530,7 +530,8 @@ class StreamEnd:
 
 def test_stream_lifecycle_and_flow_control(world: World, pair: tuple[Node, Node]) -> None:
     first, second = pair
-    ours, theirs = StreamEnd(), StreamEnd()
+    ours = StreamEnd()
+    theirs = StreamEnd()
     first.transport.open_stream("n2", Purpose.SNAPSHOT, ours)
     world.time.run_until(lambda: ours.error)
     assert ours.error is not None

@@ -147,7 +147,8 @@ def test_tls_can_be_enabled_with_rolling_restarts(pki: Pki) -> None:
 
 def test_plaintext_peer_is_rejected_if_tls_is_required(pki: Pki) -> None:
     cluster = Cluster("n1", "n2")
-    plain, strict = cluster.start("n1", None), cluster.start("n2", pki.tls("n2"))
+    plain = cluster.start("n1", None)
+    strict = cluster.start("n2", pki.tls("n2"))
     cluster.time.advance(STARTUP_GRACE_S + 5)
     assert plain.connected_peers == strict.connected_peers == set()
     assert set(strict.transport.refused) == {"tls_required", "tls_not_offered"}

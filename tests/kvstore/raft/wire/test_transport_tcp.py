@@ -52,7 +52,8 @@ async def env() -> AsyncIterator[Environment]:
 
 @pytest.fixture
 async def pair(env: Environment) -> AsyncIterator[tuple[Node, Node]]:
-    first, second = Node(env, "n1"), Node(env, "n2")
+    first = Node(env, "n1")
+    second = Node(env, "n2")
     await first.transport.start()
     await second.transport.start()
     first.transport.set_peers({"n2": second.transport.address})
@@ -77,7 +78,8 @@ async def test_bodies_of_all_sizes_arrive_in_order(pair: tuple[Node, Node]) -> N
 
 async def test_full_queue_rejects_messages_until_drained(pair: tuple[Node, Node]) -> None:
     first, second = pair
-    body, accepted = b"x" * 1_000_000, 0
+    body = b"x" * 1_000_000
+    accepted = 0
     while first.transport.send("n2", body):
         accepted += 1
         assert accepted <= 16
@@ -103,7 +105,8 @@ async def test_peer_restarted_on_same_port_is_reconnected(env: Environment, pair
 
 async def test_peers_connect_despite_slow_dns(env: Environment) -> None:
     """Both lookups outlast the handshake grace period and finish together. A third name never resolves."""
-    loop, unblock = asyncio.get_running_loop(), threading.Event()
+    loop = asyncio.get_running_loop()
+    unblock = threading.Event()
     looked_up: list[str] = []
 
     def look_up(host: str, port: int) -> Sequence[AddressInfo]:

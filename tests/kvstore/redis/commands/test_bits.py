@@ -37,7 +37,8 @@ def test_random_commands_match_redis(tmp_path: Path) -> None:
 
 
 def test_bit_beyond_maximum_string_size_can_be_read_but_not_set() -> None:
-    store, end = Store(), 8 * STRING_BYTES_MAX
+    store = Store()
+    end = 8 * STRING_BYTES_MAX
     (reply,) = store.run((b"BITFIELD a SET u1 0 1 SET u1 %d 1" % end).split())
     assert reply.startswith(b"-ERR string exceeds maximum allowed size")
     assert not store.view.records

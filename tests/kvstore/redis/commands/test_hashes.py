@@ -57,7 +57,8 @@ def test_hscan_returns_each_field_of_a_large_hash_once() -> None:
     store = Store()
     store.run([b"HSET", b"h", *MANY_FIELDS])
     items: list[bytes] = []
-    cursor, pages = b"0", 0
+    cursor = b"0"
+    pages = 0
     while cursor != b"0" or not pages:
         (reply,) = store.run([b"HSCAN", b"h", cursor, b"COUNT", b"40"])
         _, _, cursor, _, *parts = reply.split(b"\r\n")

@@ -53,7 +53,8 @@ async def gateway_and_client(path: Path) -> AsyncIterator[tuple[Gateway, Any]]:
 async def send_and_close(server: Gateway, data: bytes, *, send_rst: bool = False) -> None:
     """Send `data` and close before the gateway accepts, then wait until it has released the connection."""
     connections = server.connections
-    count, accepted = len(connections.by_id), connections.accepted_count
+    count = len(connections.by_id)
+    accepted = connections.accepted_count
     with socket.create_connection(split_address(server.address)) as sock:
         sock.sendall(data)
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", send_rst, 0))
@@ -141,7 +142,8 @@ async def test_nothing_runs_after_quit_even_in_the_same_loop_iteration(tmp_path:
 
 async def test_closed_connections_hold_slots_until_their_commands_finish(tmp_path: Path) -> None:
     async with secured_gateway(tmp_path) as (server, _):
-        connections, other = server.connections, await log_in(server, "second")
+        connections = server.connections
+        other = await log_in(server, "second")
         conns = [FakeConnection(server) for _ in range(3)]
         for conn in conns:
             conn.send(b"AUTH first %b\r\n" % SECRET.encode() + INCR * 100)

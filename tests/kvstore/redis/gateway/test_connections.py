@@ -81,7 +81,8 @@ async def test_idle_tls_handshakes_do_not_exhaust_file_descriptors(pki: Pki) -> 
 async def test_client_can_send_a_large_pipeline_before_reading(
     tmp_path: Path, count: int, key_bytes: int, value_bytes: int
 ) -> None:
-    key, value = b"k" * key_bytes, b"v" * value_bytes
+    key = b"k" * key_bytes
+    value = b"v" * value_bytes
 
     def send_and_read(port: int) -> list[object]:
         with Redis.from_url(f"redis://127.0.0.1:{port}", socket_timeout=PATIENCE_S) as redis:

@@ -47,7 +47,8 @@ async def test_clients_without_permissions_run_only_harmless_commands(tmp_path: 
     }
     assert harmless == set(HARMLESS_COMMANDS.split())
     async with secured_gateway(tmp_path) as (gateway, _):
-        anonymous, conn = FakeConnection(gateway), await log_in(gateway, "none")
+        anonymous = FakeConnection(gateway)
+        conn = await log_in(gateway, "none")
         for args, permission in declared_permissions():
             if permission is not Permission.NONE:
                 assert (await anonymous.run(*args)).startswith("NOAUTH"), args
@@ -76,7 +77,8 @@ async def test_undeclared_subcommand_is_rejected(tmp_path: Path, monkeypatch: py
 
 async def test_pubsub_requires_message_permission_even_in_a_transaction(tmp_path: Path) -> None:
     async with secured_gateway(tmp_path) as (gateway, ops):
-        subscriber, conn = await log_in(gateway, "first"), await log_in(gateway, "second")
+        subscriber = await log_in(gateway, "first")
+        conn = await log_in(gateway, "second")
         await subscriber.run("SUBSCRIBE", "secret")
         assert await conn.run("PUBSUB", "CHANNELS") == [b"secret"]
         await conn.run("MULTI")
@@ -88,7 +90,8 @@ async def test_pubsub_requires_message_permission_even_in_a_transaction(tmp_path
 
 async def test_config_set_is_private_to_each_access_key(tmp_path: Path) -> None:
     async with secured_gateway(tmp_path) as (gateway, _):
-        first, second = await log_in(gateway, "first"), await log_in(gateway, "second")
+        first = await log_in(gateway, "first")
+        second = await log_in(gateway, "second")
         assert await first.run("CONFIG", "SET", "lua-time-limit", "7") == b"OK"
         assert [await conn.run("CONFIG", "GET", "lua-*") for conn in (first, second)] == [[b"lua-time-limit", b"7"], []]
         assert "limited to 64" in await first.run("CONFIG", "SET", "lua-time-limit", "7" * 65)
@@ -97,7 +100,8 @@ async def test_config_set_is_private_to_each_access_key(tmp_path: Path) -> None:
 async def test_key_named_default_is_isolated_from_passwordless_clients(tmp_path: Path) -> None:
     async with secured_gateway(tmp_path) as (gateway, ops):
         await ops.access_add("default", secret=SECRET)
-        local, conn = FakeConnection(gateway), await log_in(gateway, "default")
+        local = FakeConnection(gateway)
+        conn = await log_in(gateway, "default")
         local._connection.admit(gateway.backend.default_store, "default")
         await local.run("SET", "a", "1")
         assert await conn.run("CLIENT", "KILL", "USER", "default") == 0

@@ -298,7 +298,8 @@ async def test_client_sees_only_connections_with_its_own_access_key(tmp_path: Pa
         shop: dict[str, Any] = {"username": "shop", "password": "s" * 32}
         async with gateway(store) as server, client(server) as local, client(server, **shop) as redis:
             await local.ping()
-            own_id, other_id = await redis.client_id(), await local.client_id()
+            own_id = await redis.client_id()
+            other_id = await local.client_id()
             assert [info["id"] for info in await redis.client_list()] == [str(own_id)]
             assert await redis.execute_command("CLIENT", "KILL", "ID", other_id) == 0
             assert {info["id"] for info in await local.client_list()} == {str(own_id), str(other_id)}

@@ -16,7 +16,8 @@ DENIED = block_replies.REFUSED + b"NOPERM"
 @pytest.fixture
 def node() -> Node:
     """Return a node whose clients own database 1 and the key `own`, and may read the key `lock`."""
-    node, prefixes = Node(), (b"redis/1/", b"redis/0/own")
+    node = Node()
+    prefixes = (b"redis/1/", b"redis/0/own")
     node.run(block("SET own 1", "SET lock 1 EX 100", "HSET other field " + "secret" * 500))
     node.restrict_access(read=(*prefixes, b"redis/0/lock"), write=prefixes)
     return node
@@ -44,7 +45,8 @@ def test_native_counter_cannot_be_written_as_a_redis_key(node: Node) -> None:
 
 
 def test_custom_root_does_not_allow_writes_outside_the_prefix() -> None:
-    node, prefixes = Node(), (b"tenant/7/", b"cart/")
+    node = Node()
+    prefixes = (b"tenant/7/", b"cart/")
     node.restrict_access(read=prefixes, write=prefixes)
     commands = block("SELECT 7", "SADD a " + "b" * 3000, "EXPIRE a 9")
     for root in (b"tenant/", b"cart/"):

@@ -105,7 +105,8 @@ async def test_demoted_key_loses_admin_status_at_login(tmp_path: Path) -> None:
 async def test_connection_is_closed_when_its_key_is_demoted(tmp_path: Path) -> None:
     async with gateway(tmp_path) as (server, ops):
         await ops.access_add("deputy", admin=True, secret=SECRET)
-        demoted, other = await log_in(server, "deputy"), await log_in(server, "ops")
+        demoted = await log_in(server, "deputy")
+        other = await log_in(server, "ops")
         await ops.access_change("deputy", admin=False)
         await until(lambda: demoted.is_closed)
         assert await other.run("CONFIG", "RESETSTAT") == b"OK"

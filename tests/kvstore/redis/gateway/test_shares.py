@@ -155,7 +155,8 @@ async def test_number_of_replies_per_command_is_limited(tmp_path: Path) -> None:
 
 
 def test_command_with_many_large_arguments_is_rejected_early() -> None:
-    parser, argument = RequestParser(), b"$1000000\r\n" + bytes(1_000_000) + b"\r\n"
+    parser = RequestParser()
+    argument = b"$1000000\r\n" + bytes(1_000_000) + b"\r\n"
     data = b"*100\r\n" + argument * (BLOCK_BYTES_MAX // 1_000_000 + 1)
     for offset in range(0, len(data), 1000):
         parser.feed(data[offset : offset + 1000])
@@ -169,7 +170,8 @@ async def test_each_access_key_gets_a_share_of_memory(
 ) -> None:
     monkeypatch.setattr("kvstore.redis.gateway.connections.connection.MEMORY_BYTES_MAX", 1_000_000)
     async with secured_gateway(tmp_path) as (gateway, _):
-        first, second = await log_in(gateway, "first"), await log_in(gateway, "second")
+        first = await log_in(gateway, "first")
+        second = await log_in(gateway, "second")
         if command == "MULTI":
             await first.run("MULTI")
         for number in range(20):
@@ -213,7 +215,8 @@ async def test_pattern_matching_cost_is_bounded(tmp_path: Path, monkeypatch: pyt
     monkeypatch.setattr("kvstore.redis.gateway.cluster.channels.PATTERNS_WEIGHT_MAX", 3000)
     async with secured_gateway(tmp_path) as (gateway, _):
         first, second, other = [await log_in(gateway, name) for name in ("first", "second", "first")]
-        oversized_pattern, costly_pattern = b"*" + b"a" * 100_000 + b"b*", b"*" + b"a" * 1000 + b"b*"
+        oversized_pattern = b"*" + b"a" * 100_000 + b"b*"
+        costly_pattern = b"*" + b"a" * 1000 + b"b*"
         for command in ("PSUBSCRIBE", "PUBSUB CHANNELS", "CONFIG GET", "FUNCTION LIST LIBRARYNAME"):
             assert "limit of 1024 bytes" in await first.run(*command.split(), oversized_pattern)
         assert await first.run("PSUBSCRIBE", costly_pattern) == [b"psubscribe", costly_pattern, 1]

@@ -47,7 +47,8 @@ def scanned_counts(node: Node) -> Any:
 
 
 def test_counts_match_the_records_after_random_commands() -> None:
-    node, rng = Node(), Random(1)
+    node = Node()
+    rng = Random(1)
     node.execute(Put(b"shop/0/k", b"not a key of Redis"))
     for _ in range(150):
         node.now_ms += rng.randrange(10)
@@ -64,7 +65,8 @@ def test_counts_match_the_records_after_random_commands() -> None:
 
 
 def test_keys_are_scanned_only_if_the_state_lacks_counts() -> None:
-    node, decode = Node(), layout.decode_position
+    node = Node()
+    decode = layout.decode_position
     node.run(block("SET a 1", "SET b 1 EX 9"))
     with mock.patch.object(layout, "decode_position", lambda packed: replace(decode(packed), command_counts=None)):
         node.restart()

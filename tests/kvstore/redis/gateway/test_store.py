@@ -62,7 +62,8 @@ async def test_command_is_not_sent_close_to_its_deadline() -> None:
         return task
 
     first, *_ = [await submit(b"%d" % number, 60) for number in range(IN_FLIGHT_MAX)]
-    late, in_time = await submit(b"late", 0.1), await submit(b"in time", 30)
+    late = await submit(b"late", 0.1)
+    in_time = await submit(b"in time", 30)
     assert len(client.sent) == IN_FLIGHT_MAX
     client.sent[0][2].set_result(CommandsResult(1, (b":1\r\n",)))
     assert await first == (b":1\r\n", 1)
@@ -83,7 +84,8 @@ async def test_command_is_not_sent_close_to_its_deadline() -> None:
 async def test_short_deadline_does_not_affect_other_commands() -> None:
     client = ManualClient()
     store = Store(cast(Client, cast(Any, client)), b"", Random(1))
-    now, replies = asyncio.get_running_loop().time(), []
+    now = asyncio.get_running_loop().time()
+    replies = []
     for seconds in (1.4, 60):
         store.run(
             block(b"n"), lambda reply, _: replies.append(reply), writes=False, size_bytes=1, deadline=now + seconds
@@ -171,7 +173,8 @@ def test_late_empty_pop_needs_no_undo(null: bytes) -> None:
 
 @pytest.mark.parametrize("arrives", [True, False])
 async def test_pop_with_unknown_outcome_neither_loses_nor_duplicates_job(tmp_path: Path, arrives: bool) -> None:
-    attempt, calls = Dispatcher.attempt, list[Call]()
+    attempt = Dispatcher.attempt
+    calls = list[Call]()
 
     def expire_first_pop(dispatcher: Dispatcher, call: Call) -> None:
         """Expire the first pop, after either delivering or dropping its request."""
@@ -203,7 +206,9 @@ async def test_pop_with_unknown_outcome_neither_loses_nor_duplicates_job(tmp_pat
 async def test_publish_does_not_overtake_earlier_subscriptions(tmp_path: Path) -> None:
     """Clients do not wait for SUBSCRIBE's reply, and during a leader change a read may be slower than a write."""
     async with embedded_store(tmp_path / "store") as store:
-        gateway, read, may_read = InProcessGateway(store, Random(1)), store.range, asyncio.Event()
+        gateway = InProcessGateway(store, Random(1))
+        read = store.range
+        may_read = asyncio.Event()
 
         async def slow_read(key: bytes) -> object:
             await may_read.wait()

@@ -104,7 +104,8 @@ async def test_revoking_permissions_ends_watches_and_connections(tmp_path: Path)
     async with running_cluster(tmp_path, admin_key=ADMIN_KEY) as cluster, cluster.client("ops") as ops:
         secret = await ops.access_add("shop", read=[b"order/", b"user/"], write=[b"order/"])
         async with cluster.client("shop", secret) as shop:
-            orders, users = shop.watch(prefix=b"order/"), shop.watch(prefix=b"user/")
+            orders = shop.watch(prefix=b"order/")
+            users = shop.watch(prefix=b"user/")
             await shop.put(b"order/1", b"")
             await ops.put(b"user/1", b"")
             assert [(await anext(watch)).key for watch in (orders, users)] == [b"order/1", b"user/1"]

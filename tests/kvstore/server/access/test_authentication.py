@@ -30,7 +30,8 @@ class Setup:
         def machine() -> Machine:
             return cast(Machine, SimpleNamespace(access=self.access))
 
-        env, raft = virtual_environment(self.world), cast(RaftNode, self.raft)
+        env = virtual_environment(self.world)
+        raft = cast(RaftNode, self.raft)
         self.authenticator = Authenticator(env, raft, machine, needs_key=needs_key)
         self.connection = SimpleNamespace(credential_id=NOBODY, certificate=None)
         self.responses: list[KvError | None] = []

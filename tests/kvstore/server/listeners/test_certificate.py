@@ -176,7 +176,8 @@ async def test_certificate_allows_non_loopback_address(pki: Pki, serve: Serve) -
 
 
 def test_node_warns_daily_before_its_certificate_expires(pki: Pki) -> None:
-    world, log = World(), RecordingLog()
+    world = World()
+    log = RecordingLog()
     certificate = NodeCertificate("n1", pki.files("n1"), virtual_environment(world), log, accepts_plain=False)
     valid_until_s = certificate.tls.contexts.get().valid_until_s
     world.wall_offset_ms = int((valid_until_s - EXPIRY_WARNING_S - 3 * 86400) * 1000) - world.wall_ms()

@@ -159,7 +159,8 @@ def test_frames_may_arrive_byte_by_byte(setup: Setup) -> None:
     ],
 )
 def test_junk_closes_its_connection_and_no_other(setup: Setup, data: bytes, code: str) -> None:
-    good, bad = setup.connect(), setup.connect(send_hello=False)
+    good = setup.connect()
+    bad = setup.connect(send_hello=False)
     bad.transport.write(data)
     setup.world.advance(0.1)
     assert (bad.failure().id, bad.failure().code) == (0, code)
@@ -276,7 +277,8 @@ class ThrottledSetup(Setup):
 
 def test_connection_never_exceeds_its_rate_even_in_bursts() -> None:
     setup = ThrottledSetup(20)
-    caller, other = setup.connect(), setup.connect()
+    caller = setup.connect()
+    other = setup.connect()
     setup.serve(3.0)  # the bucket holds only one second of tokens
     caller.send(*(write(request_id) for request_id in range(1, 56)))
     setup.serve(1.9)
@@ -308,7 +310,8 @@ def test_requests_within_rate_are_not_delayed() -> None:
 
 def test_reconnecting_does_not_bypass_rate_limit() -> None:
     setup = ThrottledSetup(20)
-    started_at, connection_count = setup.world.now_s, 20
+    started_at = setup.world.now_s
+    connection_count = 20
     for _ in range(connection_count):
         caller = setup.connect()
         caller.send(*(write(request_id) for request_id in range(1, 301)))
@@ -459,7 +462,8 @@ def test_reading_pauses_at_in_flight_byte_limit(setup: Setup) -> None:
 
 
 def test_backpressure_pauses_all_connections(setup: Setup) -> None:
-    first, second = setup.connect(), setup.connect()
+    first = setup.connect()
+    second = setup.connect()
     setup.listener.set_backpressure(True)
     first.send(write(1))
     second.send(write(2))
@@ -574,7 +578,8 @@ def test_connections_without_hello_are_evicted_at_limit(monkeypatch: pytest.Monk
     idle = [setup.connect(send_hello=False) for _ in range(10)]
     setup.world.advance(0.1)
     assert [caller.is_closed for caller in idle] == [True] * 8 + [False] * 2
-    second, third = setup.connect(), setup.connect()
+    second = setup.connect()
+    third = setup.connect()
     setup.world.advance(0.1)
     assert all(caller.is_closed for caller in idle)
     assert not any(caller.is_closed for caller in (first, second, third))
@@ -582,7 +587,8 @@ def test_connections_without_hello_are_evicted_at_limit(monkeypatch: pytest.Monk
 
 
 def test_close_flushes_responses_before_disconnecting(setup: Setup) -> None:
-    caller, idle = setup.connect(), setup.connect()
+    caller = setup.connect()
+    idle = setup.connect()
     caller.send(write(1))
     setup.world.advance(0.1)
     setup.listener.stop_accepting()

@@ -319,7 +319,8 @@ def test_leader_rejects_relayed_write_with_revoked_certificate(pki: Pki) -> None
 def test_revocation_in_snapshot_takes_effect_immediately(pki: Pki) -> None:
     """The node must not wait for another log entry before it enforces the revocation."""
     with use_virtual_loop(Cluster(pki)) as cluster:
-        leader, isolated = cluster.nodes["n1"], cluster.nodes["n3"]
+        leader = cluster.nodes["n1"]
+        isolated = cluster.nodes["n3"]
         cluster.until(lambda: isolated.machine.applied_index == leader.raft.status().last_index)
         for other in ("n1", "n2"):
             cluster.network.cut(other, "n3")
@@ -362,7 +363,8 @@ def test_relay_backs_off_if_leader_does_not_support_it(cluster: Cluster) -> None
     """An older leader rejects the relay stream, and the client keeps retrying."""
     leader = cluster.nodes["n1"].raft.transport
     accept = leader._stream_acceptors.pop(Purpose.RELAY)
-    kv, node = cluster.client("n2"), cluster.nodes["n2"]
+    kv = cluster.client("n2")
+    node = cluster.nodes["n2"]
     with pytest.raises(Unavailable):
         cluster.run(kv.put(b"a", b"1", timeout=5.0))
     assert 0 < leader.refused["unknown_request"] <= 6
@@ -401,7 +403,8 @@ def test_unanswered_requests_are_bounded_and_idle_streams_close(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(relay_module, "IN_FLIGHT_MAX", 3)
-    kv, node = cluster.client("n2"), cluster.nodes["n2"]
+    kv = cluster.client("n2")
+    node = cluster.nodes["n2"]
     assert peak_relayed_writes(cluster, kv, node, b"") == 3
     assert node.listener is not None
     assert node.listener.responses["relayed", "overloaded"] > 0
@@ -416,5 +419,6 @@ def test_access_key_is_limited_to_its_share_of_stream(cluster: Cluster, monkeypa
     cluster.run(ops.access_add("ops", admin=True))
     cluster.run(ops.access_change(model.ANYBODY, write=[b""], admin=False))
     monkeypatch.setattr(relay_module, "IN_FLIGHT_BYTES_MAX", 16_500)
-    kv, node = cluster.client("n2"), cluster.nodes["n2"]
+    kv = cluster.client("n2")
+    node = cluster.nodes["n2"]
     assert peak_relayed_writes(cluster, kv, node, bytes(1000)) == 7

@@ -31,7 +31,8 @@ def pop_ready(throttle: Throttle, now: float) -> list[bytes]:
 @pytest.mark.parametrize("rate", [1, 3, 20, 1000])
 def test_rate_is_not_exceeded_in_any_interval(rate: int) -> None:
     rng = Random(rate)
-    throttle, now = Throttle(rate, 0.0), 0.0
+    throttle = Throttle(rate, 0.0)
+    now = 0.0
     others: list[float] = []
     keep_alives: list[float] = []
     for _ in range(3000):

@@ -28,7 +28,8 @@ class Leader:
 
 
 def test_compaction_waits_for_slowest_follower_up_to_limit() -> None:
-    leader, polls = Leader(), (ReadChanges(50, follower=1), ReadChanges(follower=1), ReadChanges(101, follower=2))
+    leader = Leader()
+    polls = (ReadChanges(50, follower=1), ReadChanges(follower=1), ReadChanges(101, follower=2))
     assert leader.compaction_delay_s(49, *polls) == leader.compaction_delay_s(101, *polls) == 0
     for revision in (50, 100):  # the limit applies to each compaction separately
         assert leader.compaction_delay_s(revision, *polls) == COMPACTION_WAIT_S
@@ -36,7 +37,8 @@ def test_compaction_waits_for_slowest_follower_up_to_limit() -> None:
 
 
 def test_abandoned_compaction_does_not_shorten_later_wait() -> None:
-    leader, poll = Leader(), ReadChanges(50)
+    leader = Leader()
+    poll = ReadChanges(50)
     leader.followers.record_poll(poll)
     assert leader.followers.should_delay_compaction(60)
     leader.now += 3600

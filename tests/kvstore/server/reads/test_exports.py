@@ -86,7 +86,8 @@ def test_only_last_page_can_be_read_again(harness: Harness) -> None:
 
 
 def test_idle_export_expires(harness: Harness) -> None:
-    idle, active = harness.read(), harness.read()
+    idle = harness.read()
+    active = harness.read()
     for page in (1, 2):
         harness.world.advance(IDLE_TIMEOUT_S * 0.8)
         active = harness.read(active.export, page)

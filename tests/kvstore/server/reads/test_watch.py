@@ -202,7 +202,8 @@ def test_paused_key_watch_resumes_without_reading_history(setup: Setup, monkeypa
 
 def test_watches_on_one_connection_share_its_buffer_limit(setup: Setup) -> None:
     """Each watch has room in its own window. Together they would leave 100 MiB unread."""
-    slow, other = SlowConnection(), FakeConnection()
+    slow = SlowConnection()
+    other = FakeConnection()
     numbers = range(1, 101)
     for number in numbers:
         setup.watch(number, b"k", None, connection=slow, window=model.WATCH_WINDOW_BYTES_MAX)
@@ -518,7 +519,8 @@ class HistorySpy:
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         self.slice_sizes: list[int] = []  # number of changes in each slice
         self.decode_count = 0
-        read_changes, decode = Machine.read_changes, layout.decode_batch_record
+        read_changes = Machine.read_changes
+        decode = layout.decode_batch_record
 
         def counting_read(machine: Machine, cursor: Cursor) -> Iterator[KeyChange]:
             self.slice_sizes.append(0)

@@ -48,7 +48,8 @@ class FakeConnection:
 
     def check_frames(self, watch_id: int) -> None:
         """Check that the frames deliver revisions in order and leave none incomplete."""
-        complete_revision, more = 0, False
+        complete_revision = 0
+        more = False
         for frame in self.sent:
             if isinstance(frame, codec.WatchEvents) and frame.id == watch_id:
                 revisions = [event.revision for event in frame.events]
@@ -84,7 +85,8 @@ class SlowConnection(FakeConnection):
         self.congested = self.unread_bytes > native.CONGESTION_THRESHOLD_BYTES
 
     def read_all(self) -> None:
-        self.unread_bytes, self.congested = 0, False
+        self.unread_bytes = 0
+        self.congested = False
         while self.postponed and not self.congested:
             self.postponed.pop(0)()
 

@@ -28,7 +28,8 @@ LARGE_VALUE = bytes(500_000)
 
 def send(cluster: SingleNodeCluster, name: str, request: Any, session: int = 0, seq: int = 0) -> asyncio.Future[Any]:
     """Submit a write as the access key `name`. Return a future for its result or `Failure`."""
-    connection, future = FakeConnection(), asyncio.get_running_loop().create_future()
+    connection = FakeConnection()
+    future = asyncio.get_running_loop().create_future()
     connection.credential_id = cluster.node.machine.access.by_name[name].number
 
     def reply(response: codec.ServerFrame) -> None:
@@ -108,7 +109,8 @@ async def test_revocation_after_admission_applies_equally_on_all_replicas(
         assert cluster.node.queue_lengths()["writes"] == 1, "the write should have passed admission control"
         assert isinstance(await change_result, model.DoneResult)
         assert error_code(await add_result) == code
-        leader, follower = cluster.node.machine, StateNode().machine
+        leader = cluster.node.machine
+        follower = StateNode().machine
         for entry, index, term in cluster.node.raft._wal.entries[: leader.applied_index]:
             follower.apply(index, term, entry[0], entry[1:])
         assert follower.digest() == leader.digest()

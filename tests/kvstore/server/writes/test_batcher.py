@@ -123,7 +123,8 @@ def test_entry_size_is_bounded_and_oversized_request_gets_own_entry(setup: Setup
 
 def test_one_access_key_cannot_starve_others() -> None:
     """Regression test: one key's expensive requests deferred all others indefinitely, even the key's removal."""
-    setup, large = Setup(), b"x" * (batcher_module.ENTRY_BYTES_MAX // 2)
+    setup = Setup()
+    large = b"x" * (batcher_module.ENTRY_BYTES_MAX // 2)
     for request_id in range(1, 10):
         setup.batcher.submit(*put(request_id, value=large), setup.responses, cpu_account=7)
     setup.world.run_pending()
@@ -136,7 +137,8 @@ def test_one_access_key_cannot_starve_others() -> None:
 
 
 def test_access_key_is_limited_to_one_entry_in_flight_after_slow_entry() -> None:
-    setup, large = Setup(), b"x" * (batcher_module.ENTRY_BYTES_MAX // 2)
+    setup = Setup()
+    large = b"x" * (batcher_module.ENTRY_BYTES_MAX // 2)
     for request_id in range(1, 10):
         setup.batcher.submit(*put(request_id, value=large), setup.responses, cpu_account=7)
     setup.world.run_pending()

@@ -17,7 +17,8 @@ from kvstore.protocol.model import REQUEST_BYTES_MAX, Block, RunCommands
 from kvstore.redis.protocol.block_replies import DEFERRED
 from tests.kvstore.server.listeners.test_relay import NAMES, SECRET, Cluster, use_virtual_loop
 
-A, B = b"bank/a", b"bank/b"
+A = b"bank/a"
+B = b"bank/b"
 
 
 @pytest.fixture
@@ -163,7 +164,8 @@ def test_transactions_survive_leader_change(cluster: Cluster) -> None:
 def test_intent_without_write_permission_does_not_delay_writes(cluster: Cluster) -> None:
     async def scenario() -> None:
         await cluster.client(*NAMES).access_add("admin", admin=True, secret=SECRET)
-        admin, reader = cluster.client(*NAMES, name="admin"), cluster.client(*NAMES, name="reader")
+        admin = cluster.client(*NAMES, name="admin")
+        reader = cluster.client(*NAMES, name="reader")
         await admin.access_add("reader", read=[""], write=["own/"], secret=SECRET)
         await reader._await_result(_send(reader, IntentBegin(1, 1, (A,), ((b"", b""),), (A,), 1000, 2000), 5))
         started_at = cluster.time.monotonic()
@@ -177,7 +179,8 @@ def test_intent_without_write_permission_does_not_delay_writes(cluster: Cluster)
 def test_unreleased_intents_do_not_delay_unrelated_transactions(cluster: Cluster) -> None:
     async def scenario() -> None:
         await cluster.client(*NAMES).access_add("admin", admin=True, secret=SECRET)
-        admin, eve = cluster.client(*NAMES, name="admin"), cluster.client(*NAMES, name="eve")
+        admin = cluster.client(*NAMES, name="admin")
+        eve = cluster.client(*NAMES, name="eve")
         await admin.access_add("eve", read=["eve"], write=["eve"], secret=SECRET)
 
         def request_intent(kv: Client, session: int, *keys: bytes) -> asyncio.Future[object]:
@@ -207,7 +210,8 @@ def test_intent_granted_early_sees_previous_holder_writes(cluster: Cluster) -> N
 
     async def scenario(kv: Client) -> None:
         await kv.run_commands(request(b"SET", b"n", b"0"), writes=True)
-        first, second = WriteIntent(kv, Random(1)), WriteIntent(kv, Random(2))
+        first = WriteIntent(kv, Random(1))
+        second = WriteIntent(kv, Random(2))
         await first.acquire([b"redis/0/n"], 5, 0)
         acquire_task = asyncio.ensure_future(second.acquire([b"redis/0/n"], 5, 0))
         commit = first.commit(request(b"INCR", b"n"), 5)

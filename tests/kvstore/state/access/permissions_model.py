@@ -44,7 +44,8 @@ from tests.support.fakes.storage import MemoryDisk
 LETTERS = (b"\x00", b"\x01", b"a", b"b", b"c", b"\xff")
 KEYSPACE = [b"", *LETTERS, *map(b"".join, product(LETTERS, LETTERS))]
 PREFIX_LETTERS = (b"\x00", b"a", b"b", b"\xff")
-CREDENTIAL_ID, ADMIN = 3, 5
+CREDENTIAL_ID = 3
+ADMIN = 5
 
 
 def is_allowed(access_key: AccessKey, request: Any) -> bool:
@@ -95,7 +96,8 @@ class RequestGenerator:
         return AccessKey("shop", 2, read, write, is_admin, (model.AccessSecret(CREDENTIAL_ID, bytes(32)),), append)
 
     def range(self) -> tuple[bytes, bytes | None]:
-        start, end = self.key(), self._rng.choice([None, b"", self.key(), self.key(), model.prefix_end(self.key())])
+        start = self.key()
+        end = self._rng.choice([None, b"", self.key(), self.key(), model.prefix_end(self.key())])
         if end is None:
             return start or b"a", None
         return (end, start) if end and end < start else (start, end)

@@ -169,7 +169,8 @@ def test_admin_key_can_read_and_write_everything(node: AccessNode) -> None:
 
 
 def test_transaction_requires_permissions_for_both_branches(node: AccessNode) -> None:
-    allowed, forbidden = Put(b"order/1", b""), Put(b"mail/1", b"")
+    allowed = Put(b"order/1", b"")
+    forbidden = Put(b"mail/1", b"")
     denial = node.send(Txn(success=(allowed,), failure=(allowed, allowed, Txn(failure=(forbidden,)))), node.shop)
     assert (denial.code, denial.operation) == ("access_denied", (2, 0))
     assert error_code(node.send(Txn(success=(allowed,)), node.shop)) == ""
@@ -184,7 +185,8 @@ def test_write_only_key_cannot_observe_existing_values(node: AccessNode) -> None
 
 def test_permission_change_applies_within_same_entry(node: AccessNode) -> None:
     put = Call(Put(b"order/1", b""), credential_id=node.shop)
-    revoke, grant = SetAccess("shop", False, write=()), SetAccess("shop", False, write=(b"o",))
+    revoke = SetAccess("shop", False, write=())
+    grant = SetAccess("shop", False, write=(b"o",))
     results = node.apply(put, Call(revoke, credential_id=node.ops), put, Call(grant, credential_id=node.ops), put)
     assert [error_code(result) for result in results] == ["", "", "access_denied", "", ""]
 
@@ -338,7 +340,8 @@ def test_revoking_lease_requires_write_access_to_its_keys(node: AccessNode) -> N
 
 def test_access_key_list_is_paginated(node: AccessNode, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(model, "RESULT_BYTES_MAX", 100)
-    names, more = [""], True
+    names = [""]
+    more = True
     while more:
         page = decode_results([node.machine.read(ListAccess(names[-1]))])[0]
         assert len(page.keys) == 1

@@ -34,9 +34,12 @@ from tests.kvstore.state.model import Call, error_code
 from tests.support.fakes.storage import MemoryDisk
 from tests.support.stores import embedded_store
 
-LOG, ENTRY, NEW_ENTRY = b"order/audit/", b"order/audit/1", b"order/audit/2"
+LOG = b"order/audit/"
+ENTRY = b"order/audit/1"
+NEW_ENTRY = b"order/audit/2"
 RETENTION_MS = 60_000
-LONG_LEASE, SHORT_LEASE = 1, 2
+LONG_LEASE = 1
+SHORT_LEASE = 2
 
 
 @pytest.fixture
@@ -69,7 +72,8 @@ def test_existing_entry_cannot_be_modified(node: AccessNode) -> None:
     ]
     nested = [(Txn((), (Put(b"order/1", b""), Txn((), (operation,)))), code) for operation, code in operations]
     others = [(request, "access_denied") for request in (RevokeLease(LONG_LEASE), KeepLease(LONG_LEASE), Compact(1))]
-    before, revision = entries(node), node.machine.revision
+    before = entries(node)
+    revision = node.machine.revision
     node.restart()
     for request, code in (*operations, *nested, *others, (GrantLease(1000, LONG_LEASE), "lease_exists")):
         assert error_code(node.send(request, node.shop)) == code, request
@@ -145,7 +149,8 @@ def test_unenforceable_append_only_settings_are_rejected(node: AccessNode) -> No
 
 
 def test_restore_preserves_append_only_settings() -> None:
-    key, disk = AccessKey("shop", 2, (), (b"",), False, (), (LOG,), RETENTION_MS), MemoryDisk()
+    key = AccessKey("shop", 2, (), (b"",), False, (), (LOG,), RETENTION_MS)
+    disk = MemoryDisk()
     builder = StateBuilder(storage := disk.open("state"))
     builder.add_access_keys((key,))
     builder.finish(1, 1, b"")

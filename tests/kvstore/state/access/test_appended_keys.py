@@ -43,7 +43,8 @@ def test_transaction_cannot_modify_record_it_appended(operation: Any) -> None:
 
 
 def test_append_never_overwrites() -> None:
-    store, next_key = StateNode(), append_key(b"log/", 2)
+    store = StateNode()
+    next_key = append_key(b"log/", 2)
     assert error_code(store.execute(Txn(success=(Put(FIRST_KEY, b""), APPEND)))) == "record_exists"
     store.execute(Put(next_key, b"mine"))
     assert (

@@ -33,14 +33,16 @@ from tests.support.fakes.storage import MemoryStorage
 @pytest.fixture
 def count_skipped(monkeypatch: pytest.MonkeyPatch) -> Callable[[], int]:
     """Return a function that counts the entries skipped by all iterators since its previous call."""
-    options, before = storage._options(storage._OPEN_FILES_MAX), 0
+    options = storage._options(storage._OPEN_FILES_MAX)
+    before = 0
     options.enable_statistics()
     monkeypatch.setattr(storage, "_options", lambda _open_files_max: options)
 
     def since_last_call() -> int:
         nonlocal before
         (total,) = map(int, re.findall(r"rocksdb.number.iter.skip COUNT : (\d+)", options.get_statistics() or ""))
-        count, before = total - before, total
+        count = total - before
+        before = total
         return count
 
     return since_last_call
@@ -90,7 +92,8 @@ def eventually(condition: Callable[[], bool]) -> None:
 def test_scans_of_busy_queues_skip_known_tombstones(
     rocks: RocksStorage, count_skipped: Callable[[], int], location: str, order: str, reverse: bool
 ) -> None:
-    rng, queues = random.Random(1), [b"a/", b"b/", b"c/"]
+    rng = random.Random(1)
+    queues = [b"a/", b"b/", b"c/"]
 
     def job(queue: bytes, number: int) -> bytes:
         position = {"ascending": number, "descending": 10**6 - number, "random": rng.randrange(10**12)}[order]
@@ -207,7 +210,8 @@ def test_first_scan_after_restart_skips_tombstones_incrementally(
         write(rocks, delete=set(jobs) - set(remaining))
         rocks.flush()
     with closing(RocksStorage(str(tmp_path))) as rocks:
-        slices, steps = Slices(), list[int]()
+        slices = Slices()
+        steps = list[int]()
         keys = slices.start(lambda: scan_keys(rocks, b"q/", reverse))
         while slices.is_paused:
             if writes:
@@ -295,7 +299,8 @@ def test_disk_usage_shrinks_after_history_is_compacted(tmp_path: Path, monkeypat
 @pytest.mark.parametrize("reverse", [False, True])
 def test_range_at_recent_revision_does_not_read_all_history(monkeypatch: pytest.MonkeyPatch, reverse: bool) -> None:
     """Transactions and paginated scans rely on such reads."""
-    node, jobs = StateNode(), [b"q/%04d" % number for number in range(600)]
+    node = StateNode()
+    jobs = [b"q/%04d" % number for number in range(600)]
     node.apply(*[Put(job, b"old") for job in jobs])
     pending_jobs = jobs[::100]
     node.apply(*[Delete(job) for job in jobs if job not in pending_jobs], Put(pending_jobs[1], b"first"))
@@ -304,7 +309,8 @@ def test_range_at_recent_revision_does_not_read_all_history(monkeypatch: pytest.
     expected = node.read(Range(b"q/", b"q0", revision=revision, reverse=reverse)).records
     assert [record.value for record in expected if record.value != b"old"] == [b"first"] * 2
     node.apply(Delete(pending_jobs[0]), Put(pending_jobs[3], b"new"), Put(jobs[350], b"new"), Delete(pending_jobs[-1]))
-    scanned, scan = [], MemoryStorage.scan
+    scanned = []
+    scan = MemoryStorage.scan
 
     def recording_scan(*arguments: Any, **options: Any) -> Iterator[tuple[bytes, bytes]]:
         for pair in scan(*arguments, **options):

@@ -29,7 +29,9 @@ def test_partial_batch_is_invisible_and_rolled_back_after_crash(
 ) -> None:
     for name, value in (("UNSTAGED_KEYS_MAX", 10), ("_STEP_KEYS", 40), ("_STEP_US_PER_KEY", SLICE_US)):
         monkeypatch.setattr(module, name, value)
-    rng, state, crashed_path = Random(seed), dict[bytes, bytes](), str(tmp_path / "crashed")
+    rng = Random(seed)
+    state = dict[bytes, bytes]()
+    crashed_path = str(tmp_path / "crashed")
     with closing(RocksStorage(str(tmp_path / "state"))) as storage:
         for iteration in range(3):
             before, batch = dict(state), storage.batch()
@@ -42,7 +44,8 @@ def test_partial_batch_is_invisible_and_rolled_back_after_crash(
                     state.pop(key, None)
                 else:
                     batch.put(key, state.setdefault(key, b"%d" % iteration))
-            slices, scans = Slices(), []
+            slices = Slices()
+            scans = []
             slices.start(lambda: storage.stage_large_batch(batch))  # noqa: B023  # finishes within this iteration
             while slices.is_paused:
                 _assert_contents(storage, before)

@@ -52,7 +52,9 @@ def generate_entry(seed: int, index: int) -> bytes:
 
 
 def main() -> None:
-    path, seed, entry_count = sys.argv[1], int(sys.argv[2]), int(sys.argv[3])
+    path = sys.argv[1]
+    seed = int(sys.argv[2])
+    entry_count = int(sys.argv[3])
     machine = open_machine(RocksStorage, path)
     print(machine.applied_index, flush=True)
     flush_thread = Thread(target=lambda: None)

@@ -62,7 +62,8 @@ def test_mismatched_key_is_rejected(n1_files: CertificateFiles, pki: Pki) -> Non
 
 def test_certificate_with_a_weak_key_is_rejected(n1_files: CertificateFiles) -> None:
     key = rsa.generate_private_key(65537, 1024)
-    name, now = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, "n1")]), datetime.now(UTC)
+    name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, "n1")])
+    now = datetime.now(UTC)
     builder = x509.CertificateBuilder(name, name, key.public_key(), 1, now, now + timedelta(days=1))
     Path(n1_files.certificate).write_bytes(builder.sign(key, hashes.SHA256()).public_bytes(Encoding.PEM))
     Path(n1_files.key).write_bytes(key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption()))
@@ -130,7 +131,8 @@ def test_renewed_files_are_loaded_once_key_and_certificate_match(n1_files: Certi
 
 def test_file_is_reloaded_even_if_size_and_mtime_are_unchanged(tmp_path: Path) -> None:
     """All secrets have the same size, and `cp -p` preserves the mtime, which some packages always set to 0."""
-    path, now_s = tmp_path / "secret", 0.0
+    path = tmp_path / "secret"
+    now_s = 0.0
     path.write_text("old")
     os.utime(path, (0, 0))
     reloader = Reloader((str(path),), path.read_text, print, lambda: now_s)

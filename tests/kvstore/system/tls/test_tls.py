@@ -82,7 +82,8 @@ class World:
 
     def dial(self, tls: Tls | None) -> tuple[Endpoint, list[str]]:
         """Connect, and return the client's endpoint and a list that collects connection errors."""
-        end, errors = Endpoint(), list[str]()
+        end = Endpoint()
+        errors = list[str]()
 
         def fail(error: OSError | KvError) -> None:
             errors.append(error.code if isinstance(error, KvError) else str(error))
@@ -163,7 +164,8 @@ def test_close_and_abort_are_seen_by_both_ends(pki: Pki, method: str) -> None:
 
 def test_connection_can_be_handed_to_another_protocol(pki: Pki) -> None:
     world, client, first = connect_pair(pki)
-    stream, second = first.stream, Endpoint()
+    stream = first.stream
+    second = Endpoint()
     assert stream.get_protocol() is first
     assert stream.is_reading()
     assert not stream.can_write_eof()  # like asyncio's own TLS transport
@@ -193,7 +195,8 @@ def test_buffered_protocol_is_supported(pki: Pki) -> None:
         def buffer_updated(self, nbytes: int) -> None:
             self.received += self.buffer[:nbytes]
 
-    world, protocol = World(pki.tls("n1")), Buffered()
+    world = World(pki.tls("n1"))
+    protocol = Buffered()
     client, _ = world.dial(pki.tls("n2"))
     world.accepted[0].stream.set_protocol(protocol)
     data = random.Random(1).randbytes(50_500)
@@ -210,7 +213,8 @@ def test_protocol_that_pauses_on_connect_receives_no_data(pki: Pki) -> None:
             super().connection_made(transport)
             self.stream.pause_reading()
 
-    world, sent = World(pki.tls("n1")), list[bytes]()
+    world = World(pki.tls("n1"))
+    sent = list[bytes]()
 
     def hold_back(source: str, target: str, data: bytes) -> bytes:
         """Deliver the client's second packet together with its third."""
@@ -221,7 +225,8 @@ def test_protocol_that_pauses_on_connect_receives_no_data(pki: Pki) -> None:
             return data
         return b"" if len(sent) == 2 else b"".join(sent[1:])
 
-    world.endpoint_factory, world.network.corrupt = PausedEndpoint, hold_back
+    world.endpoint_factory = PausedEndpoint
+    world.network.corrupt = hold_back
     client, _ = world.dial(pki.tls("n2"))
     assert world.accepted == []
     client.stream.write(b"hello")
@@ -277,7 +282,8 @@ def test_expired_ca_is_distinguished_from_expired_certificate(pki: Pki) -> None:
     pki.write("old-ca", expired_ca)
     pki.write("n1-of-old-ca", issue(expired_ca, "n1", []))
     tls = pki.tls("n1-of-old-ca", "old-ca")
-    world, errors = World(tls), list[object]()
+    world = World(tls)
+    errors = list[object]()
     connect(world.env("client", tls), "server:1", Endpoint, errors.append, 1.0)
     world.time.advance(0.1)
     assert "renew it with `kvstore certs init`" in str(errors)
@@ -335,7 +341,8 @@ def test_stalled_handshakes_are_limited_in_number_and_duration(pki: Pki) -> None
 
 async def test_connection_can_be_evicted_before_its_transport_exists(pki: Pki) -> None:
     """This happens when many connections arrive in one loop iteration."""
-    loop, rejections = asyncio.get_running_loop(), list[str]()
+    loop = asyncio.get_running_loop()
+    rejections = list[str]()
     files = pki.files("n1")
     context = node_contexts(files, "n1").accepting
     acceptor = Acceptor(
@@ -347,7 +354,8 @@ async def test_connection_can_be_evicted_before_its_transport_exists(pki: Pki) -
         b"",
         lambda: 1,
     )
-    first, second = acceptor.accept(), acceptor.accept()
+    first = acceptor.accept()
+    second = acceptor.accept()
     network = FakeNetwork(VirtualTime())
     run(network.host("server").listen("server:1", lambda: first))
     caller = Endpoint()
@@ -393,7 +401,9 @@ def test_tampered_data_closes_the_connection(pki: Pki) -> None:
 
 async def test_tls_works_on_real_sockets(pki: Pki) -> None:
     loop = asyncio.get_running_loop()
-    accepted, rejections, errors = list[Endpoint](), list[str](), list[str]()
+    accepted = list[Endpoint]()
+    rejections = list[str]()
+    errors = list[str]()
 
     def env(tls: Tls | None) -> Environment:
         scheduler = cast(Any, loop)
@@ -416,7 +426,9 @@ async def test_tls_works_on_real_sockets(pki: Pki) -> None:
         PLAIN_RESPONSE,
         lambda: 9,
     )
-    client, plain, untrusted = dial(pki.tls("n2")), dial(None), dial(pki.tls("n1-stranger", "stranger"))
+    client = dial(pki.tls("n2"))
+    plain = dial(None)
+    untrusted = dial(pki.tls("n1-stranger", "stranger"))
     await until(lambda: client.stream and plain.stream)
     plain.stream.write(b"\0\0\0\x05hello")
     size = 5_000_000

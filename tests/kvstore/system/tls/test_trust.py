@@ -231,8 +231,10 @@ def test_revocations_are_monotonic_and_limited_in_number() -> None:
 
 
 def test_revoked_node_is_disconnected_in_both_directions(pki: Pki) -> None:
-    cluster, tls = peers.Cluster("n1", "n2"), pki.tls("n1")
-    first, second = cluster.start("n1", tls), cluster.start("n2", pki.tls("n2"))
+    cluster = peers.Cluster("n1", "n2")
+    tls = pki.tls("n1")
+    first = cluster.start("n1", tls)
+    second = cluster.start("n2", pki.tls("n2"))
     cluster.time.run_until(cluster.is_fully_connected)
     assert second.transport.send("n1", b"on its way")
     tls.trust.set_revoked({"n2": int(time.time()) + 1})
@@ -245,10 +247,8 @@ def test_revoked_node_is_disconnected_in_both_directions(pki: Pki) -> None:
 
 
 async def test_connection_closes_if_its_ca_is_removed_but_not_if_renewed(tmp_path: Path, fresh_pki: Pki) -> None:
-    ca, bundle = (
-        fresh_pki.path / "ca.pem",
-        fresh_pki.authority.certificate + (fresh_pki.path / "stranger.pem").read_bytes(),
-    )
+    ca = fresh_pki.path / "ca.pem"
+    bundle = fresh_pki.authority.certificate + (fresh_pki.path / "stranger.pem").read_bytes()
     ca.write_bytes(bundle)
     other_ca = CertificatePair(
         (fresh_pki.path / "stranger.pem").read_bytes(), (fresh_pki.path / "stranger.key").read_bytes()
@@ -297,7 +297,8 @@ async def test_connection_closes_when_its_certificate_or_ca_expires(
 def test_node_issues_no_session_tickets(pki: Pki) -> None:
     """A resumed session would not present a certificate."""
     contexts = node_contexts(pki.files("n1"), "n1")
-    to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
+    to_server = ssl.MemoryBIO()
+    to_client = ssl.MemoryBIO()
     dialler = client_context(pki.files("shop")).wrap_bio(to_client, to_server, server_hostname="n1")
     acceptor = contexts.accepting.wrap_bio(to_server, to_client, server_side=True)
     for step in (dialler.do_handshake, acceptor.do_handshake) * 2 + (dialler.read,):

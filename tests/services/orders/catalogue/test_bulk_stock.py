@@ -23,7 +23,8 @@ async def get_json(shop: Shop, path: str, person: Person | None = None) -> Any:
 
 
 async def test_stock_of_several_skus_is_read_in_one_request(shop: Shop) -> None:
-    staff, customer = await shop.staff(), await shop.customer()
+    staff = await shop.staff()
+    customer = await shop.customer()
     await shop.stock(staff, "cup", 5)
     await shop.stock(staff, "pot", 0)
     archived = {"name": "Old", "price": 1, "currency": "EUR", "is_active": False}

@@ -76,7 +76,8 @@ async def test_invalid_product_is_rejected(shop: Shop, change: dict[str, Any], p
 
 
 async def test_only_staff_can_see_an_archived_product(shop: Shop) -> None:
-    staff, ada = await shop.staff(), await shop.customer()
+    staff = await shop.staff()
+    ada = await shop.customer()
     await shop.stock(staff, "cup", 5)
     await put_product(shop, staff, "cup", is_active=False)
     for path in ("/v1/products/cup", "/v1/products/cup/stock"):
@@ -91,7 +92,8 @@ async def test_only_staff_can_see_an_archived_product(shop: Shop) -> None:
 
 
 async def test_adjustments_are_listed_newest_first(shop: Shop) -> None:
-    staff, ada = await shop.staff(), await shop.customer()
+    staff = await shop.staff()
+    ada = await shop.customer()
     await put_product(shop, staff, "cup")
     path = "/v1/products/cup/stock/adjustments"
     empty = await (await shop.orders.get(path, headers=staff.headers)).json()

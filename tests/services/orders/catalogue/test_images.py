@@ -26,7 +26,9 @@ from services.shared.store.owners import Service
 from tests.support.shop.shop import Person, Shop, problem
 
 CUP_PATH = "/v1/products/cup"
-RED, BLUE, WHITE = (200, 30, 30), (30, 30, 200), (255, 255, 255)
+RED = (200, 30, 30)
+BLUE = (30, 30, 200)
+WHITE = (255, 255, 255)
 
 
 @pytest.fixture
@@ -77,7 +79,8 @@ async def product_path(shop: Shop, sku: str) -> str:
 async def upload(
     shop: Shop, person: Person, body: Any, sku: str = "cup", content_type: str = "image/png"
 ) -> ClientResponse:
-    data, path = io.BytesIO(body) if isinstance(body, bytes) else body, await product_path(shop, sku)
+    data = io.BytesIO(body) if isinstance(body, bytes) else body
+    path = await product_path(shop, sku)
     return await shop.orders.post(
         f"{path}/pictures", data=data, headers={**person.headers, "Content-Type": content_type}
     )
@@ -93,7 +96,8 @@ async def add_image(shop: Shop, person: Person, colour: tuple[int, ...], sku: st
 async def set_images(
     shop: Shop, person: Person, hashes: list[str], sku: str = "cup", **variant_fields: str
 ) -> ClientResponse:
-    variants, images = [{"sku": sku, "price": 1250, **variant_fields}], [{"hash": digest} for digest in hashes]
+    variants = [{"sku": sku, "price": 1250, **variant_fields}]
+    images = [{"hash": digest} for digest in hashes]
     body = {"name": f"A {sku}", "currency": "EUR", "variants": variants, "pictures": images}
     return await shop.orders.put(await product_path(shop, sku), json=body, headers=person.headers)
 
@@ -135,9 +139,11 @@ def test_colour_is_preserved_in_every_image_mode() -> None:
 
 @pytest.mark.parametrize("kind", ["JPEG", "PNG", "WEBP"])
 def test_photo_is_rotated_upright_and_stripped_of_metadata(kind: str) -> None:
-    photo, exif = solid_image(RED, (64, 32)), Image.Exif()
+    photo = solid_image(RED, (64, 32))
+    exif = Image.Exif()
     photo.paste(BLUE, (32, 0, 64, 32))
-    exif[Base.Orientation], exif[Base.Artist] = 6, "Ada Lovelace"
+    exif[Base.Orientation] = 6
+    exif[Base.Artist] = "Ada Lovelace"
     file = resize_upload(encode(photo, kind, exif=exif) + b"<script>").files["large"]
     assert decode(file).size == (32, 64)
     assert has_colour(decode(file), RED)
@@ -212,7 +218,8 @@ async def test_rejected_upload_changes_nothing(shop: Shop, staff: Person) -> Non
         yield bytes(IMAGE_BYTES_MAX)
         yield b"!"
 
-    valid_image, customer = encode(solid_image(BLUE)), await shop.customer()
+    valid_image = encode(solid_image(BLUE))
+    customer = await shop.customer()
     assert (await upload(shop, staff, valid_image, content_type="application/octet-stream")).status == 200
     assert (await upload(shop, staff, valid_image.ljust(IMAGE_BYTES_MAX), content_type="image/gif")).status == 200
     before = (await shop.store.range(PICTURES)).revision

@@ -61,7 +61,9 @@ def test_legacy_product_needs_confirmation_without_30_days_of_history() -> None:
 
 
 def test_bounded_history_never_overstates_the_prior_price() -> None:
-    rng, product, prices = Random(1), set_price(None, 0, 500), {0: 500}
+    rng = Random(1)
+    product = set_price(None, 0, 500)
+    prices = {0: 500}
     for day in range(1, 400):
         prices[day] = prices[day - 1] + rng.choice((0, 3, 5, 9, -20))
         product = set_price(product, day, prices[day])

@@ -66,7 +66,8 @@ async def start_search(store: kvstore.Client) -> AsyncIterator[ProductSearch]:
 
 async def result_initials(searcher: ProductSearch, *, is_staff: bool = False, **filters: Any) -> str:
     """Page through all results, and return the first letter of each product's name."""
-    letters, cursor = "", None
+    letters = ""
+    cursor = None
     while True:
         page = await searcher.page(ProductsQuery(limit=2, starting_after=cursor, **filters), is_staff=is_staff)
         letters += "".join(product.name[0] for product in page.data)
@@ -130,7 +131,8 @@ async def test_list_immediately_reflects_changes_by_another_process(store: kvsto
 
 
 async def test_index_catches_up_after_its_watch_fails(store: kvstore.Client, monkeypatch: pytest.MonkeyPatch) -> None:
-    catalogue, is_written = Catalogue(store), asyncio.Event()
+    catalogue = Catalogue(store)
+    is_written = asyncio.Event()
     await add_product(catalogue, "Cup", VariantInput(sku="c", price=500))
 
     async def failing_follow(_: ProductSearch) -> None:
@@ -154,7 +156,8 @@ async def test_index_catches_up_after_its_watch_fails(store: kvstore.Client, mon
 async def test_process_is_not_ready_until_listings_are_loaded(
     store: kvstore.Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    may_load, load_listings = asyncio.Event(), ProductSearch._load_listings
+    may_load = asyncio.Event()
+    load_listings = ProductSearch._load_listings
 
     async def blocked_load(searcher: ProductSearch) -> int:
         await may_load.wait()
@@ -173,8 +176,10 @@ async def test_process_is_not_ready_until_listings_are_loaded(
 async def test_lists_are_current_before_text_analysis_finishes(
     store: kvstore.Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    ids, catalogue = await seed_catalogue(store), Catalogue(store)
-    may_analyse, analyse = asyncio.Event(), ProductSearch._analyse
+    ids = await seed_catalogue(store)
+    catalogue = Catalogue(store)
+    may_analyse = asyncio.Event()
+    analyse = ProductSearch._analyse
 
     async def blocked_analyse(searcher: ProductSearch, revision: int) -> None:
         await may_analyse.wait()
@@ -244,7 +249,8 @@ async def test_partial_list_contains_the_products_loaded_so_far(
     store: kvstore.Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await seed_catalogue(store)
-    first_loaded, may_continue = asyncio.Event(), asyncio.Event()
+    first_loaded = asyncio.Event()
+    may_continue = asyncio.Event()
 
     async def blocked_yield(_: ProductSearch) -> None:
         first_loaded.set()

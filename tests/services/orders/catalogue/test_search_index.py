@@ -226,8 +226,10 @@ def test_sku_prefix_matches_do_not_crowd_out_words(monkeypatch: pytest.MonkeyPat
 def test_updated_index_matches_a_rebuilt_index(monkeypatch: pytest.MonkeyPatch, sorted_max: int) -> None:
     """Pagination must also resume from every position, under both sorting strategies."""
     monkeypatch.setattr(search_index, "_DIRECT_SORT_LIMIT", sorted_max)
-    rng, words = random.Random(1), ("cup", "cups", "cupboard", "blue", "茶杯", "t-shirt")
-    index, products = build_index(), dict[int, Product]()
+    rng = random.Random(1)
+    words = ("cup", "cups", "cupboard", "blue", "茶杯", "t-shirt")
+    index = build_index()
+    products = dict[int, Product]()
     for _ in range(200):
         number = rng.randint(1, 20)
         name, description = (" ".join(rng.sample(words, 2)) for _ in range(2))

@@ -29,7 +29,9 @@ async def test_only_anonymous_reads_survive_quorum_loss_for_one_second(
 ) -> None:
     stop_staleness_clock(monkeypatch)
     async with Shop(store, with_users=False) as shop:
-        staff, customer, get = await shop.staff(), await shop.customer(), shop.orders.get
+        staff = await shop.staff()
+        customer = await shop.customer()
+        get = shop.orders.get
         await shop.stock(staff, "cup", 5)
         handle = (await (await get("/v1/products")).json())["data"][0]["handle"]
         paths = ("/v1/products", "/v1/categories", "/v1/countries", "/v1/shop/home", f"/v1/catalogue/handles/{handle}")

@@ -29,7 +29,8 @@ async def sell(paid_shop: PaidShop, cups: int) -> str:
 
 async def race(request: Awaitable[ClientResponse], competing_action: Callable[[], Awaitable[object]]) -> ClientResponse:
     """Await a staff request, running `competing_action` between its first read and its write."""
-    staff_puts, pending_actions = AuditLog.staff_puts, [competing_action]
+    staff_puts = AuditLog.staff_puts
+    pending_actions = [competing_action]
 
     async def patched_staff_puts(*arguments: Any) -> Any:
         if pending_actions:
@@ -115,7 +116,8 @@ async def test_conditional_count_is_rejected_after_a_concurrent_delivery(paid_sh
 
 
 async def test_missing_units_are_not_sold_again_after_a_cancellation(paid_shop: PaidShop) -> None:
-    unpaid_order, order_path = await paid_shop.place_order({"cup": 1}), await sell(paid_shop, 4)
+    unpaid_order = await paid_shop.place_order({"cup": 1})
+    order_path = await sell(paid_shop, 4)
     assert (await post_counts(paid_shop, {"sku": "cup", "on_shelf": 1})).status == 200
     await paid_shop.post_ok(paid_shop.buyer, f"/v1/orders/{unpaid_order['id']}/cancel", {})
     await paid_shop.post_ok(paid_shop.staff, "/v1/products/cup/stock", {"delta": 1, "reason": "found"})

@@ -87,7 +87,9 @@ async def test_special_character_skus_differing_in_case_are_distinct(store: kvst
 
 async def test_order_remembers_whether_its_stock_was_tracked(store: kvstore.Client, tmp_path: Path) -> None:
     async with PaidShop(store, tmp_path) as paid_shop:
-        shop, staff, buyer = paid_shop.shop, paid_shop.staff, paid_shop.buyer
+        shop = paid_shop.shop
+        staff = paid_shop.staff
+        buyer = paid_shop.buyer
 
         async def put(**fields: Any) -> None:
             body = {"name": "A book", "price": 500, "currency": "EUR", **fields}
@@ -108,7 +110,8 @@ async def test_order_remembers_whether_its_stock_was_tracked(store: kvstore.Clie
         await paid_shop.post_ok(buyer, f"/v1/orders/{duplicate_order['id']}/cancel", {"reason": "twice"})
         await paid_shop.pay(order)
         await paid_shop.wait_for_order(order, state="confirmed")
-        path, one_book = f"/v1/orders/{order['id']}", [{"sku": "book", "quantity": 1}]
+        path = f"/v1/orders/{order['id']}"
+        one_book = [{"sku": "book", "quantity": 1}]
         await paid_shop.post_ok(staff, f"{path}/shipments", {"lines": one_book})
         await paid_shop.post_ok(staff, f"{path}/shipments/1/take-back", {"restocked": one_book, "reason": "moved"})
         await paid_shop.post_ok(staff, f"{path}/shipments", {"lines": one_book})
@@ -122,7 +125,8 @@ async def test_order_remembers_whether_its_stock_was_tracked(store: kvstore.Clie
 
 async def test_skus_and_handles_are_unique_across_products(store: kvstore.Client) -> None:
     async with Shop(store, with_users=False) as shop:
-        staff, buyer = await shop.staff(), await shop.customer()
+        staff = await shop.staff()
+        buyer = await shop.customer()
 
         async def create(body: dict[str, Any]) -> Any:
             return await shop.orders.post(PRODUCTS, json=body, headers=staff.command_headers())
@@ -154,7 +158,8 @@ async def test_skus_and_handles_are_unique_across_products(store: kvstore.Client
 
 
 async def test_largest_product_can_be_saved(store: kvstore.Client) -> None:
-    catalogue, skus = Catalogue(store), SKUS[:VARIANTS_MAX]
+    catalogue = Catalogue(store)
+    skus = SKUS[:VARIANTS_MAX]
     with pytest.raises(Problem, match=f"{SKU_BYTES_MAX} bytes"):
         await catalogue.save(msgspec.convert(hoodie(skus[0] + "x"), ProductInput), None, ACTOR)
     largest = msgspec.convert(hoodie(*skus, name="茶" * 255, description="茶" * 100_000), ProductInput)
@@ -196,7 +201,8 @@ async def test_concurrent_writers_keep_the_catalogue_consistent(store: kvstore.C
 
 async def test_categories_form_a_tree_and_allow_arbitrary_names(store: kvstore.Client) -> None:
     async with Shop(store, with_users=False) as shop:
-        staff, categories = await shop.staff(), Categories(store)
+        staff = await shop.staff()
+        categories = Categories(store)
         top, dvds = [await categories.ensure(("Home & Garden", "DVDs / 茶具")[:depth], None) for depth in (1, 2)]
         created = await shop.orders.post(
             PRODUCTS, json=hoodie("s", category_ids=[dvds]), headers=staff.command_headers()

@@ -45,7 +45,8 @@ async def paid_shop(store: kvstore.Client, tmp_path: Path) -> AsyncIterator[Paid
 
 
 async def set_budget(paid_shop: PaidShop, **fields: int) -> None:
-    body, admin = asdict(Budget(**fields)), await paid_shop.shop.admin()
+    body = asdict(Budget(**fields))
+    admin = await paid_shop.shop.admin()
     await paid_shop.put_ok(admin, "/v1/shop/unpaid-budget", body)
 
 
@@ -136,7 +137,8 @@ async def test_staff_action_that_loses_a_race_for_stock_changes_nothing(
 ) -> None:
     path = f"/v1/orders/{(await sold_out_order(paid_shop, payment))['id']}"
     before = await paid_shop.get(f"{path}/overview")
-    read, stale_reads = OrderStore._with_availability, [1]
+    read = OrderStore._with_availability
+    stale_reads = [1]
 
     async def stale_read(self: OrderStore, full_order: FullOrder) -> FullOrder:
         return full_order if stale_reads and stale_reads.pop() else await read(self, full_order)

@@ -90,7 +90,8 @@ async def count_carts(shop: Shop, person: Person) -> tuple[int, int, int]:
 
 
 async def test_cart_can_be_created_edited_emptied_and_deleted(shop: Shop) -> None:
-    staff, ada = await shop.staff(), await shop.customer()
+    staff = await shop.staff()
+    ada = await shop.customer()
     await shop.stock(staff, "cup", 5, price=1250)
     await shop.stock(staff, "pot", 1, price=4999)
     response = await shop.orders.post("/v1/carts", headers=ada.command_headers())
@@ -173,7 +174,9 @@ async def test_cart_id_collision_is_retried_with_a_new_id(shop: Shop, monkeypatc
 
 
 async def test_another_users_cart_is_not_found(shop: Shop) -> None:
-    staff, ada, bob = await shop.staff(), await shop.customer(), await shop.customer()
+    staff = await shop.staff()
+    ada = await shop.customer()
+    bob = await shop.customer()
     await shop.stock(staff, "cup", 5)
     path = await create_cart(shop, ada)
     cart = await fill_cart(shop, ada, path, cup=1)
@@ -197,7 +200,8 @@ async def test_another_users_cart_is_not_found(shop: Shop) -> None:
 
 @pytest.mark.parametrize("quantity", [0, -1, 1_000_001, "1", 1.5, None])
 async def test_invalid_quantity_is_rejected(shop: Shop, quantity: Any) -> None:
-    staff, ada = await shop.staff(), await shop.customer()
+    staff = await shop.staff()
+    ada = await shop.customer()
     await shop.stock(staff, "cup", 5)
     path = await create_cart(shop, ada)
     body = await problem(await put_line(shop, ada, path, "cup", quantity), 422, "invalid_body")
@@ -206,7 +210,8 @@ async def test_invalid_quantity_is_rejected(shop: Shop, quantity: Any) -> None:
 
 
 async def test_unknown_archived_or_other_currency_product_cannot_be_added(shop: Shop) -> None:
-    staff, ada = await shop.staff(), await shop.customer()
+    staff = await shop.staff()
+    ada = await shop.customer()
     await shop.stock(staff, "cup", 5)
     await shop.stock(staff, "dollar", 5, currency="USD")
     await shop.stock(staff, "old", 5)
@@ -224,7 +229,8 @@ async def test_unknown_archived_or_other_currency_product_cannot_be_added(shop: 
 
 
 async def test_lines_show_why_they_cannot_be_ordered(shop: Shop) -> None:
-    staff, ada = await shop.staff(), await shop.customer()
+    staff = await shop.staff()
+    ada = await shop.customer()
     for sku, price in (("cup", 100), ("few", 200), ("old", 300), ("dear", 400), ("dollar", 500)):
         await shop.stock(staff, sku, 5, price=price)
     path = await create_cart(shop, ada)
@@ -247,7 +253,8 @@ async def test_lines_show_why_they_cannot_be_ordered(shop: Shop) -> None:
 
 
 async def test_cart_with_an_overflowing_total_cannot_be_ordered(shop: Shop) -> None:
-    staff, ada = await shop.staff(), await shop.customer()
+    staff = await shop.staff()
+    ada = await shop.customer()
     for number in range(11):
         await shop.stock(staff, f"sun{number}", 1000, price=10**12)
     path = await create_cart(shop, ada)
@@ -259,7 +266,8 @@ async def test_cart_with_an_overflowing_total_cannot_be_ordered(shop: Shop) -> N
 
 
 async def test_lines_per_cart_are_limited(shop: Shop) -> None:
-    staff, ada = await shop.staff(), await shop.customer()
+    staff = await shop.staff()
+    ada = await shop.customer()
     await shop.stock(staff, "cup", 5)
     await shop.stock(staff, "one-more", 5)
     path = await create_cart(shop, ada, cup=1)
@@ -275,7 +283,8 @@ async def test_lines_per_cart_are_limited(shop: Shop) -> None:
 
 
 async def test_concurrent_cart_updates_are_not_lost(shop: Shop) -> None:
-    staff, ada = await shop.staff(), await shop.customer()
+    staff = await shop.staff()
+    ada = await shop.customer()
     skus = [f"s{number}" for number in range(6)]
     for sku in skus:
         await shop.stock(staff, sku, 9)
@@ -292,7 +301,8 @@ async def test_concurrent_cart_updates_are_not_lost(shop: Shop) -> None:
 
 
 async def test_cart_update_with_a_stale_etag_is_rejected(shop: Shop) -> None:
-    staff, ada = await shop.staff(), await shop.customer()
+    staff = await shop.staff()
+    ada = await shop.customer()
     await shop.stock(staff, "cup", 9)
     path = await create_cart(shop, ada)
     tag = (await shop.orders.get(path, headers=ada.headers)).headers["ETag"]
@@ -308,7 +318,8 @@ async def test_cart_update_with_a_stale_etag_is_rejected(shop: Shop) -> None:
 
 
 async def test_active_cart_limit_holds_under_concurrent_requests(shop: Shop) -> None:
-    ada, bob = await shop.customer(), await shop.customer()
+    ada = await shop.customer()
+    bob = await shop.customer()
     await shop.stock(await shop.staff(), "cup", 9)
     paths = [await create_cart(shop, ada) for _ in range(CARTS_MAX - 2)]
     responses = await asyncio.gather(*(shop.orders.post("/v1/carts", headers=ada.command_headers()) for _ in range(5)))
@@ -331,7 +342,9 @@ async def test_active_cart_limit_holds_under_concurrent_requests(shop: Shop) -> 
 
 
 async def test_own_carts_are_listed_newest_first(shop: Shop) -> None:
-    staff, ada, bob = await shop.staff(), await shop.customer(), await shop.customer()
+    staff = await shop.staff()
+    ada = await shop.customer()
+    bob = await shop.customer()
     await shop.stock(staff, "cup", 9)
     paths = [await create_cart(shop, ada) for _ in range(3)]
     await create_cart(shop, bob)
@@ -348,7 +361,8 @@ async def test_own_carts_are_listed_newest_first(shop: Shop) -> None:
 
 
 async def test_an_ordered_cart_cannot_be_changed(shop: Shop) -> None:
-    staff, ada = await shop.staff(), await shop.customer()
+    staff = await shop.staff()
+    ada = await shop.customer()
     await shop.stock(staff, "cup", 9)
     path = await create_cart(shop, ada, cup=2)
     order_id = await place_order(shop, ada, path)
@@ -366,7 +380,8 @@ async def test_an_ordered_cart_cannot_be_changed(shop: Shop) -> None:
 
 
 async def test_concurrent_checkouts_of_a_cart_create_one_order(shop: Shop) -> None:
-    staff, ada = await shop.staff(), await shop.customer()
+    staff = await shop.staff()
+    ada = await shop.customer()
     await shop.stock(staff, "cup", 9)
     path = await create_cart(shop, ada, cup=2)
     async with Shop(shop.store, with_users=False) as other_process:
@@ -377,7 +392,8 @@ async def test_concurrent_checkouts_of_a_cart_create_one_order(shop: Shop) -> No
 
 @pytest.mark.parametrize("first", ["order", "change"])
 async def test_order_matches_a_cart_that_is_edited_during_checkout(shop: Shop, first: str) -> None:
-    staff, ada = await shop.staff(), await shop.customer()
+    staff = await shop.staff()
+    ada = await shop.customer()
     await shop.stock(staff, "cup", 100)
     for _ in range(5):
         path = await create_cart(shop, ada, cup=1)
@@ -391,7 +407,9 @@ async def test_order_matches_a_cart_that_is_edited_during_checkout(shop: Shop, f
 
 
 async def test_cart_with_a_problem_cannot_be_ordered(shop: Shop) -> None:
-    staff, ada, bob = await shop.staff(), await shop.customer(), await shop.customer()
+    staff = await shop.staff()
+    ada = await shop.customer()
+    bob = await shop.customer()
     await shop.stock(staff, "cup", 1)
     await shop.stock(staff, "old", 5)
     path = await create_cart(shop, ada)
@@ -411,7 +429,8 @@ async def test_cart_with_a_problem_cannot_be_ordered(shop: Shop) -> None:
 
 async def test_cart_and_its_index_entries_expire_together(shop: Shop) -> None:
     """Deleting the lease's keys simulates its expiry, 30 days after the last change."""
-    staff, ada = await shop.staff(), await shop.customer()
+    staff = await shop.staff()
+    ada = await shop.customer()
     await shop.stock(staff, "cup", 9)
     path = await create_cart(shop, ada)
     async with Shop(shop.store, with_users=False) as other_process:
@@ -428,7 +447,8 @@ async def test_cart_and_its_index_entries_expire_together(shop: Shop) -> None:
 
 
 async def test_bulk_line_update_is_atomic_unless_skip_refused_is_set(shop: Shop) -> None:
-    staff, ada = await shop.staff(), await shop.customer()
+    staff = await shop.staff()
+    ada = await shop.customer()
     for sku, currency in (("cup", "EUR"), ("pot", "EUR"), ("vase", "JPY")):
         await shop.stock(staff, sku, 5, currency=currency)
     path = (await shop.orders.post("/v1/carts", headers=ada.command_headers())).headers["Location"]
@@ -446,7 +466,9 @@ async def test_bulk_line_update_is_atomic_unless_skip_refused_is_set(shop: Shop)
 
 
 async def test_newest_cart_is_the_callers_own_and_shows_current_prices(shop: Shop) -> None:
-    staff, ada, bob = await shop.staff(), await shop.customer(), await shop.customer()
+    staff = await shop.staff()
+    ada = await shop.customer()
+    bob = await shop.customer()
     await shop.stock(staff, "cup", 5)
     await create_cart(shop, ada)
     newest = await fill_cart(shop, ada, await create_cart(shop, ada), cup=2)

@@ -46,7 +46,8 @@ async def test_limit_raised_through_another_process_applies_immediately(
 
 async def test_order_and_customer_limits_are_enforced(store: kvstore.Client) -> None:
     async with Shop(store, with_users=False, orders_settings=Settings(limits=Limits(order_units=50))) as shop:
-        staff, ada = await shop.staff(), await shop.customer()
+        staff = await shop.staff()
+        ada = await shop.customer()
         await shop.stock(staff, "mug", 1000)
         error = await problem(await shop.order(ada, {"mug": 51}), 422, "too_many_pieces")
         assert (error["errors"][0]["pointer"], error["detail"]) == (
@@ -71,7 +72,8 @@ async def test_order_and_customer_limits_are_enforced(store: kvstore.Client) -> 
 
 
 async def test_free_products_are_limited_only_by_their_customer_limit(shop: Shop) -> None:
-    staff, ada = await shop.staff(), await shop.customer()
+    staff = await shop.staff()
+    ada = await shop.customer()
     await shop.stock(staff, "leaflet", 50, price=0)
     assert (await shop.order(ada, {"leaflet": 30})).status == 201
     sample = {"name": "A sample", "price": 0, "currency": "EUR", "customer_limit": 1}

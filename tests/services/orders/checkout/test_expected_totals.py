@@ -55,7 +55,8 @@ def checkout_fields(cart: dict[str, Any]) -> dict[str, Any]:
 async def test_order_is_rejected_if_a_product_in_the_cart_has_changed(
     shop: Shop, change: dict[str, Any], status: int, code: str
 ) -> None:
-    staff, ada = await shop.staff(), await shop.customer()
+    staff = await shop.staff()
+    ada = await shop.customer()
     await shop.stock(staff, "mug", 5)
     await put_product(shop, staff)
     cart = await create_cart(shop, ada)
@@ -74,7 +75,8 @@ async def test_order_is_rejected_if_a_product_in_the_cart_has_changed(
 
 
 async def test_order_is_rejected_if_the_sku_has_been_reassigned(shop: Shop) -> None:
-    staff, ada = await shop.staff(), await shop.customer()
+    staff = await shop.staff()
+    ada = await shop.customer()
     await shop.stock(staff, "mug", 5)
     await put_product(shop, staff)
     cart = await create_cart(shop, ada)
@@ -85,7 +87,8 @@ async def test_order_is_rejected_if_the_sku_has_been_reassigned(shop: Shop) -> N
 
 
 async def test_order_without_a_cart_must_match_the_expected_total(shop: Shop) -> None:
-    staff, ada = await shop.staff(), await shop.customer()
+    staff = await shop.staff()
+    ada = await shop.customer()
     await shop.stock(staff, "mug", 5)
     await put_product(shop, staff, currency="KWD")
     line = {"sku": "mug", "quantity": 1}
@@ -111,7 +114,8 @@ async def end_order(shop: Shop, buyer: Person, order: dict[str, Any], final_stat
 async def test_a_cart_can_be_ordered_again_if_its_order_was_never_paid(store: kvstore.Client, final_state: str) -> None:
     settings = Settings(pay_within_s=0.0 if final_state == "expired" else 600.0)
     async with Shop(store, with_users=False, orders_settings=settings) as shop:
-        staff, ada = await shop.staff(), await shop.customer()
+        staff = await shop.staff()
+        ada = await shop.customer()
         await shop.stock(staff, "mug", 5)
         await put_product(shop, staff)
         cart = await create_cart(shop, ada, 2)
@@ -141,7 +145,8 @@ async def test_a_cart_can_be_ordered_again_if_its_order_was_never_paid(store: kv
 
 
 async def test_reactivated_cart_is_editable_and_counts_towards_the_limit(shop: Shop) -> None:
-    staff, ada = await shop.staff(), await shop.customer()
+    staff = await shop.staff()
+    ada = await shop.customer()
     await shop.stock(staff, "mug", 5)
     cart = await create_cart(shop, ada)
     order = await (await submit_order(shop, ada, cart_id=cart["id"])).json()

@@ -27,7 +27,8 @@ from tests.support.shop.shop import Person, problem
 CONTACT = {"email": "ada@example.com", "language": "zh"}
 OFFICE = {**ADDRESS, "name": "Engines Ltd"}
 CUPS = {"lines": [{"sku": "cup", "quantity": 1}], "ship_to": ADDRESS}
-HOME_IP, OTHER_IP = "192.0.2.1", "192.0.2.2"
+HOME_IP = "192.0.2.1"
+OTHER_IP = "192.0.2.2"
 
 
 @pytest.fixture
@@ -56,7 +57,8 @@ async def order_as_guest(
 async def test_guest_token_grants_customer_access_to_one_order_only(
     paid_shop: PaidShop, store: kvstore.Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    key, get = uuid.uuid4().hex, paid_shop.shop.orders.get
+    key = uuid.uuid4().hex
+    get = paid_shop.shop.orders.get
     (ada, path), (neighbour, other_path) = await order_as_guest(paid_shop, key=key), await order_as_guest(paid_shop)
     assert await order_as_guest(paid_shop, OTHER_IP, key) == (ada, path)  # a phone retries after switching networks
     assert ada.id == neighbour.id

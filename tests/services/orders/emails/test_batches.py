@@ -85,7 +85,8 @@ async def test_batching_delay_grows_only_under_load(store: kvstore.Client) -> No
 
 
 async def test_instant_card_payment_sends_one_email_through_a_batch_job(store: kvstore.Client, tmp_path: Path) -> None:
-    outbox, kinds = Outbox(), []
+    outbox = Outbox()
+    kinds = []
     async with PaidShop(store, tmp_path, mailer=outbox) as paid_shop, store.watch(prefix=QUEUE.jobs_prefix) as changes:
         await paid_shop.shop.stock(paid_shop.staff, "cup", 1)
         await place_guest_order(paid_shop, payment=CARD)
@@ -234,7 +235,8 @@ async def test_small_batches_keep_all_connections_busy(store: kvstore.Client, or
 async def test_full_store_rejecting_a_retry_job_causes_no_duplicates(
     store: kvstore.Client, order_id: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    finish, errors = unstable.JobRun.finish, [kvstore.QuotaExceeded("full")]
+    finish = unstable.JobRun.finish
+    errors = [kvstore.QuotaExceeded("full")]
 
     async def finish_failing_once(run: unstable.JobRun, success: list[kvstore.Operation]) -> bool:
         if success and errors:

@@ -174,7 +174,8 @@ async def test_an_unverified_mailbox_gets_few_emails_and_no_cash_on_delivery(
     paid_shop: PaidShop, outbox: Outbox, store: kvstore.Client
 ) -> None:
     spam = await place_guest_order(paid_shop, payment=TRANSFER)
-    guest, path = Person(0, "", spam["token"]), f"/v1/orders/{spam['order']['id']}"
+    guest = Person(0, "", spam["token"])
+    path = f"/v1/orders/{spam['order']['id']}"
     message = await outbox.next("order-payment-due")
     assert ("IBAN" in message.text, "Jackpot" in message.text, "not reserved" in message.text) == (True, False, False)
     await problem(await paid_shop.post(guest, f"{path}/confirm-email", {"code": "0" * 32}), 422, "unusable_value")

@@ -153,7 +153,8 @@ def iter_changes() -> Iterator[tuple[str, str, FullOrder | None, FullOrder]]:
 
 
 def test_every_change_notifies_someone_or_is_listed_as_silent() -> None:
-    unlisted_events, used_entries = [], set()
+    unlisted_events = []
+    used_entries = set()
     for event, source, before, after in iter_changes():
         if not (new_customer_notices(before, after) or new_shop_notices(before, after)):
             matching_entries = {event, f"{event} after {source}"} & SILENT_EVENTS.keys()
@@ -213,7 +214,8 @@ def test_owner_is_notified_once_per_dispute() -> None:
 
 
 def test_open_grant_appears_once_in_the_owners_summary() -> None:
-    owing, unsent = example_order("grant", GrantState.OPEN), PendingDigest()
+    owing = example_order("grant", GrantState.OPEN)
+    unsent = PendingDigest()
     assert owing is not None
     notices = new_shop_notices(PAID_ORDER, with_fields(owing, needs_attention="refund_failed"))
     collect(unsent, list(OwnerMailKind), [(order_id, name) for order_id in range(12) for name in notices])
@@ -221,7 +223,8 @@ def test_open_grant_appears_once_in_the_owners_summary() -> None:
 
 
 def test_a_failed_refund_promises_only_money_that_is_owed() -> None:
-    failed, notice = example_order("refund", RefundState.FAILED), Notice(OrderEmail.REFUND_FAILED, 1)
+    failed = example_order("refund", RefundState.FAILED)
+    notice = Notice(OrderEmail.REFUND_FAILED, 1)
     assert failed is not None
     address = PostalAddress("Ada", "1 Street", "", "1", "Town", "", "DE", "")
     for owed in (0, 5):
@@ -245,7 +248,9 @@ def test_abandoned_checkout_notifies_nobody() -> None:
 
 
 def test_emails_render_and_show_the_address_only_if_paid_or_verified() -> None:
-    templates, address, kinds = Templates(), PostalAddress("Jackpot", "1 Street", "", "1", "Town", "", "DE", ""), set()
+    templates = Templates()
+    address = PostalAddress("Jackpot", "1 Street", "", "1", "Town", "", "DE", "")
+    kinds = set()
     for _, _, before, after in iter_changes():
         for notice in new_customer_notices(before, after):
             kinds.add(notice.kind)

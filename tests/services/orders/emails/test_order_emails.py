@@ -33,7 +33,8 @@ _PROGRESS_READS = (kvstore.Range(UNSENT_KEY), EVENT_LOG.newest, prefix_range(QUE
 async def place_guest_order(
     paid_shop: PaidShop, email: str = "ada@example.com", language: str = "en", **fields: Any
 ) -> Any:
-    contact, ship_to = {"email": email, "language": language}, {**ADDRESS, "name": "Jackpot"}
+    contact = {"email": email, "language": language}
+    ship_to = {**ADDRESS, "name": "Jackpot"}
     body = {"lines": [{"sku": "cup", "quantity": 1}], "ship_to": ship_to, "contact": contact, **fields}
     headers = {"Idempotency-Key": secrets.token_hex(16)}
     response = await paid_shop.shop.orders.post("/v1/guest-orders", json=body, headers=headers)
@@ -66,7 +67,8 @@ async def test_pickup_emails_give_the_location_instead_of_delivery_details(
     outbox = Outbox()
     async with PaidShop(store, tmp_path, mailer=outbox, all_methods=True) as paid_shop:
         await paid_shop.shop.stock(paid_shop.staff, "cup", 100)
-        home, lines = ADDRESS["country"], [{"sku": "cup", "quantity": 1}]
+        home = ADDRESS["country"]
+        lines = [{"sku": "cup", "quantity": 1}]
         rate = {
             "countries": [home],
             "currency": "EUR",

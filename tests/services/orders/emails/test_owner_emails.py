@@ -37,7 +37,8 @@ async def test_owner_is_notified_of_orders_returns_and_holds(
     store: kvstore.Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(follower, "POLL_INTERVAL_S", 0.02)
-    outbox, settings = Outbox(), {"email": "owner@example.com"}
+    outbox = Outbox()
+    settings = {"email": "owner@example.com"}
     async with PaidShop(store, tmp_path, mailer=outbox) as paid_shop:
         put = paid_shop.shop.orders.put
         await problem(
@@ -46,7 +47,8 @@ async def test_owner_is_notified_of_orders_returns_and_holds(
         await put("/v1/shop/owner-mails", json=settings, headers=(await paid_shop.shop.admin()).headers)
         await paid_shop.shop.stock(paid_shop.staff, "cup", 1)
         order = (await place_guest_order(paid_shop, payment=CARD))["order"]
-        path, summary = f"/v1/orders/{order['id']}", await outbox.next("owner-summary")
+        path = f"/v1/orders/{order['id']}"
+        summary = await outbox.next("owner-summary")
         assert (summary.to, summary.subject) == ("owner@example.com", "kvstore shop · Orders to ship: 1")
         assert f"/staff/orders/{order['id']}\n" in summary.text
         for command, body, heading in (

@@ -35,7 +35,8 @@ async def place_paid_order(paid_shop: PaidShop, buyer: Person) -> dict[str, Any]
 
 
 async def guest_order(paid_shop: PaidShop, email: str) -> dict[str, Any]:
-    body, headers = SALE | {"contact": {"email": email}}, {"Idempotency-Key": uuid.uuid4().hex}
+    body = SALE | {"contact": {"email": email}}
+    headers = {"Idempotency-Key": uuid.uuid4().hex}
     response = await paid_shop.shop.orders.post("/v1/guest-orders?wait=10", json=body, headers=headers)
     assert response.status == 201, await response.text()
     return dict(await response.json())
@@ -63,7 +64,8 @@ async def assert_held(paid_shop: PaidShop, order: dict[str, Any], reason: str) -
 async def test_address_change_puts_a_released_order_back_on_hold(paid_shop: PaidShop, is_from_2_0_0: bool) -> None:
     # An order from 2.0.0 may already be at the warehouse.
     editor = paid_shop.staff if is_from_2_0_0 else paid_shop.buyer
-    order, store = await place_paid_order(paid_shop, paid_shop.buyer), paid_shop.shop.store
+    order = await place_paid_order(paid_shop, paid_shop.buyer)
+    store = paid_shop.shop.store
     path = f"/v1/orders/{order['id']}"
     await paid_shop.post_ok(paid_shop.buyer, f"{path}/ship-to", ADDRESS | {"name": "Bob"})
     assert await paid_shop.attention_codes(order) == []
@@ -95,7 +97,8 @@ async def test_new_card_puts_a_released_order_back_on_hold(paid_shop: PaidShop) 
 
 async def test_hold_ends_only_when_released_by_staff_other_than_the_buyer(paid_shop: PaidShop) -> None:
     clerk = await paid_shop.shop.staff()
-    order, other = await place_paid_order(paid_shop, clerk), await place_paid_order(paid_shop, paid_shop.buyer)
+    order = await place_paid_order(paid_shop, clerk)
+    other = await place_paid_order(paid_shop, paid_shop.buyer)
     path = f"/v1/orders/{order['id']}"
     old_version = (await paid_shop.get(f"{path}/overview", paid_shop.staff))["version"]
     await paid_shop.post_ok(paid_shop.staff, f"{path}/hold")

@@ -168,7 +168,8 @@ def test_withdrawal_that_exceeds_a_limit_holds_the_order(
 def test_withdrawn_goods_returned_to_sender_are_not_reshipped(
     items: tuple[LineItem, ...], holds: tuple[str, ...]
 ) -> None:
-    sale, parcel = cup_sale(), (LineItem("cup", 2),)
+    sale = cup_sale()
+    parcel = (LineItem("cup", 2),)
     sale.apply(fulfilment_rules.ship, parcel, "Post", "P")
     declare(sale, items)
     for number in sale.full_order.returns:
@@ -205,7 +206,8 @@ def test_partial_withdrawal_limit_does_not_block_a_full_withdrawal() -> None:
 
 
 def test_unconfirmed_withdrawals_block_neither_shipping_nor_the_customer() -> None:
-    sale, record = cup_sale(), withdrawal_rules.record_unconfirmed
+    sale = cup_sale()
+    record = withdrawal_rules.record_unconfirmed
     for source, limit in ((WithdrawalSource.NUMBER, 1), (WithdrawalSource.NUMBER_AND_EMAIL, 3)):
         assert sum(sale.accepts(record, source, 1, f"{source} {n}", "e@example.com", "") for n in range(5)) == limit
     assert exportable_lines(sale.full_order, now_ms(), Restore()) == [LineItem("cup", 3)]
@@ -246,7 +248,8 @@ async def test_withdrawal_without_the_order_link_is_recorded_but_not_applied(
     await problem(await submit_withdrawal(paid_shop, "1"), 404, "not_found")
     await configure_eu_shop(paid_shop)
     placed = await place_guest_order(paid_shop, language="de", payment=CARD)
-    order, guest = placed["order"], Person(placed["order"]["user_id"], "", placed["token"])
+    order = placed["order"]
+    guest = Person(placed["order"]["user_id"], "", placed["token"])
     path = f"/v1/orders/{order['id']}"
     await outbox.next("order-paid")
 

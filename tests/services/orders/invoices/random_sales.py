@@ -31,7 +31,8 @@ def _random_order(rng: Random) -> Order:
     count = rng.choice((1, 2, 3, 12))
     items = [Item(rng.randint(10, 30_000), rng.randint(1, 7), rng.choice(_RATES)) for _ in range(count)]
     discount = rng.choice((Discount(), Discount("TEN", percent=10), Discount("FEW", amount=3)))
-    shipping, is_export = rng.choice((0, 495)), rng.random() < 0.2
+    shipping = rng.choice((0, 495))
+    is_export = rng.random() < 0.2
     priced = calculate(
         items, rng.choice(list(PriceMode)), discount, lambda _: shipping, "CH" if is_export else "DE", is_export
     )
@@ -49,7 +50,8 @@ def random_sale(rng: Random) -> tuple[Order, list[DocumentBody]]:
     The order is paid in full, in instalments, or after one unit has been cancelled. One unit may then be refunded, and
     that grant may be withdrawn.
     """
-    order, settings = _random_order(rng), Invoicing(rng.choice(SELLERS), True, "Europe/Berlin", 10)
+    order = _random_order(rng)
+    settings = Invoicing(rng.choice(SELLERS), True, "Europe/Berlin", 10)
     country = rng.choice(("DE", "CH", "XK", ""))
     buyer = PostalAddress("Ada", "1 Street", "Flat 2", "", "Town", "North", country, "") if country else None
     documents: list[DocumentBody] = []
@@ -70,7 +72,8 @@ def random_sale(rng: Random) -> tuple[Order, list[DocumentBody]]:
         document = build_document(cause, Counter(len(documents) + 1, _NOW_MS), settings, order, refund, earlier)
         documents.append(DocumentBody(**asdict(document), buyer=buyer))
 
-    roll, line = rng.random(), order.lines[-1]
+    roll = rng.random()
+    line = order.lines[-1]
     if roll < 0.2 and len(order.lines) > 1:
         cancelled_units = (1, *[0] * (len(order.lines) - 1))
         issue(

@@ -56,8 +56,10 @@ class InvoicedRules(OrderRules):
             self.patcher.stop()
 
     def issue(self, draft: Draft, stored: bytes) -> None:
-        cause, earlier = decode_cause(stored), [document.summary for document in self.documents]
-        invoicing, refund = Invoicing(SELLERS[0], True, "UTC", 10), draft.grants.get(cause.refund)
+        cause = decode_cause(stored)
+        earlier = [document.summary for document in self.documents]
+        invoicing = Invoicing(SELLERS[0], True, "UTC", 10)
+        refund = draft.grants.get(cause.refund)
         self.documents.append(build_document(cause, Counter(cause.place, 0), invoicing, draft.order, refund, earlier))
 
     def place(self, quantities: list[int], prices: list[int]) -> None:

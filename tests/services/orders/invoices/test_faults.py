@@ -45,8 +45,10 @@ async def retry_failed_documents(store: kvstore.Client) -> None:
 async def test_invoice_can_be_reissued_with_a_corrected_name(
     paid_shop: PaidShop, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    store, order_id = paid_shop.shop.store, await record_sale(paid_shop)
-    path, new_address = f"/v1/orders/{order_id}", {**ADDRESS, "name": "Adah"}
+    store = paid_shop.shop.store
+    order_id = await record_sale(paid_shop)
+    path = f"/v1/orders/{order_id}"
+    new_address = {**ADDRESS, "name": "Adah"}
     await record_refund(paid_shop, order_id, 1190)
     await problem(await paid_shop.post(paid_shop.buyer, f"{path}/reissue-invoice", new_address), 403, "forbidden")
     await paid_shop.post_ok(paid_shop.staff, f"{path}/reissue-invoice", new_address)

@@ -97,7 +97,8 @@ def test_overpayment_can_be_invoiced() -> None:
 
 
 async def test_invoice_delivery_date_is_that_of_the_first_shipment(paid_shop: PaidShop) -> None:
-    unshipped, shipped = await record_sale(paid_shop), await record_sale(paid_shop, "ch_2")
+    unshipped = await record_sale(paid_shop)
+    shipped = await record_sale(paid_shop, "ch_2")
     parcel = Shipment(shipped, 1, next(iter(ShipmentState)), (), "dhl", "", 10**12, 10**12)
     await paid_shop.shop.store.put(part_key("shipment", shipped, 1), encode(parcel))
     assert await issuing.issue_all(paid_shop.shop.store)
@@ -109,7 +110,8 @@ async def test_invoice_delivery_date_is_that_of_the_first_shipment(paid_shop: Pa
 
 
 async def test_staff_can_find_an_order_by_invoice_number(paid_shop: PaidShop) -> None:
-    _, second = await record_sale(paid_shop), await record_sale(paid_shop, "ch_2")
+    _ = await record_sale(paid_shop)
+    second = await record_sale(paid_shop, "ch_2")
     assert await issuing.issue_all(paid_shop.shop.store)
     page = await paid_shop.get("/v1/staff-orders?q=000002", paid_shop.staff)
     assert [row["order"]["id"] for row in page["data"]] == [second]
@@ -214,7 +216,8 @@ async def test_numbers_are_not_reused_after_a_restore(
 async def test_reversed_refund_and_chargeback_after_refund_get_documents(
     paid_shop: PaidShop, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    order_id, orders = await record_sale(paid_shop, "=cmd()"), OrderStore(paid_shop.shop.store)
+    order_id = await record_sale(paid_shop, "=cmd()")
+    orders = OrderStore(paid_shop.shop.store)
 
     async def reconcile_charge(refunded: int, charged_back: int) -> None:
         charge = Charge("=cmd()", "EUR", 2870, 2870, refunded, charged_back=charged_back)
@@ -242,7 +245,8 @@ async def test_reversed_refund_and_chargeback_after_refund_get_documents(
 async def test_final_invoice_replaces_partial_ones_when_two_issuers_race(
     paid_shop: PaidShop, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    store, order_id = paid_shop.shop.store, (await paid_shop.place_order(ship_to=ADDRESS))["id"]
+    store = paid_shop.shop.store
+    order_id = (await paid_shop.place_order(ship_to=ADDRESS))["id"]
 
     def pay_partially(draft: Draft) -> None:
         payment_rules.pay(draft, CARD, "tok_ok", CaptureMode.AUTOMATIC)
@@ -370,7 +374,8 @@ async def test_guest_invoice_keeps_the_billing_address_after_erasure(paid_shop: 
     )
     assert response.status == 201, await response.text()
     placed = await response.json()
-    path, guest = f"/v1/orders/{placed['order']['id']}", {"Authorization": f"Bearer {placed['token']}"}
+    path = f"/v1/orders/{placed['order']['id']}"
+    guest = {"Authorization": f"Bearer {placed['token']}"}
 
     async def has_state(state: str) -> bool:
         return bool((await paid_shop.get(path, paid_shop.staff))["state"] == state)

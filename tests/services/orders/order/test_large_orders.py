@@ -34,7 +34,8 @@ async def _delivered_order(shop: Shop, staff: Person, buyer: Person) -> tuple[st
 
 async def test_open_returns_per_order_are_limited(store: kvstore.Client) -> None:
     async with Shop(store, with_users=False) as shop:
-        staff, buyer = await shop.staff(), await shop.customer()
+        staff = await shop.staff()
+        buyer = await shop.customer()
         path, lines = await _delivered_order(shop, staff, buyer)
         body = {"lines": lines, "reason": "😀" * 500}
         for _ in range(fulfilment_rules.OPEN_RETURNS_MAX):
@@ -53,7 +54,8 @@ async def test_open_returns_per_order_are_limited(store: kvstore.Client) -> None
 async def test_order_over_the_result_size_limit_can_be_read_and_updated(store: kvstore.Client) -> None:
     """Earlier versions had looser limits, and may have stored such orders."""
     async with Shop(store, with_users=False) as shop:
-        staff, buyer = await shop.staff(), await shop.customer()
+        staff = await shop.staff()
+        buyer = await shop.customer()
         path, lines = await _delivered_order(shop, staff, buyer)
         for _ in range(RETURN_COUNT):
             response = await shop.orders.post(
@@ -78,7 +80,8 @@ async def test_order_over_the_result_size_limit_can_be_read_and_updated(store: k
 
 async def test_large_events_are_all_listed_and_streamed(store: kvstore.Client) -> None:
     async with Shop(store, with_users=False) as shop:
-        staff, buyer = await shop.staff(), await shop.customer()
+        staff = await shop.staff()
+        buyer = await shop.customer()
         await shop.stock(staff, "cup", 1)
         order = await (await shop.order(buyer, {"cup": 1})).json()
         last_seq = 8

@@ -61,7 +61,9 @@ async def test_largest_order_completes_with_maximum_shipments_and_returns(
 ) -> None:
     await stock_all(store, description="😀" * 2000)
     async with PaidShop(store, tmp_path) as paid_shop:
-        staff, buyer, client = paid_shop.staff, paid_shop.buyer, paid_shop.shop.orders
+        staff = paid_shop.staff
+        buyer = paid_shop.buyer
+        client = paid_shop.shop.orders
         too_large = await paid_shop.post(
             buyer, "/v1/orders", {"lines": [*lines_for_all_skus(1), {"sku": "cup", "quantity": 1}]}
         )

@@ -20,7 +20,8 @@ async def test_retry_replays_the_original_response_after_the_order_changes(shop:
     await shop.stock(await shop.staff(), "cup", 100, price=price)
     headers = buyer.command_headers()
     first = await shop.orders.post("/v1/orders", json=CUPS, headers=headers)
-    path, key = first.headers["Location"], order_key((await first.json())["id"])
+    path = first.headers["Location"]
+    key = order_key((await first.json())["id"])
     assert await (await shop.orders.get(path, headers=buyer.headers)).read() == await first.read()
     assert (
         await shop.orders.post(f"{path}/cancel", json={"reason": "no"}, headers=buyer.command_headers())

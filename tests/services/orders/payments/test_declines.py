@@ -64,7 +64,8 @@ def test_decline_counts_once_even_before_the_watch_delivers_it() -> None:
 
 
 def test_alternating_valid_and_stolen_cards_only_doubles_the_limit() -> None:
-    declines, declined_count = DeclineCounter(10, lambda: 0.0), 0
+    declines = DeclineCounter(10, lambda: 0.0)
+    declined_count = 0
     for result in (FAILED_PAYMENT, CAPTURED_PAYMENT) * 100:
         if declines.wait_s(7, 0):
             break

@@ -336,7 +336,8 @@ async def test_failed_lookup_is_retried_unless_it_is_periodic(paid_shop: PaidSho
     """Periodic checks recur anyway, so a provider outage must not leave a retry job for every order."""
     order = await _paid_order(paid_shop)
     await paid_shop.stop_workers()
-    store, subject = paid_shop.shop.store, f"{order['id']}-1"
+    store = paid_shop.shop.store
+    subject = f"{order['id']}-1"
     await store.delete_prefix(QUEUE.jobs_prefix)
     job_write = jobs.put(Service.ORDERS, "payment", subject, once=True, is_regular=is_regular)
     await store.txn(success=[job_write])

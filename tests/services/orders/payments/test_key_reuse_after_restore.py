@@ -29,7 +29,8 @@ async def test_refund_lost_in_restore_is_neither_misattributed_nor_repeated(
     async with fake_stripe() as fake, PaidShop(store, tmp_path, extra_providers=[fake.provider]) as paid_shop:
         await paid_shop.shop.stock(paid_shop.staff, "cup", 10, price=1000)
         order = await paid_shop.place_order()
-        path, provider = f"/v1/orders/{order['id']}", fake.provider() if name == "stripe" else paid_shop.books
+        path = f"/v1/orders/{order['id']}"
+        provider = fake.provider() if name == "stripe" else paid_shop.books
         if name == "stripe":
             await paid_shop.post_ok(paid_shop.buyer, f"{path}/payments", {"provider": name, "return_url": RETURN_URL})
             await fake.pay((await paid_shop.wait_for_payment(order, "requires_action"))["action_url"])

@@ -128,7 +128,8 @@ async def test_reopened_order_of_blocked_account_is_held_regardless_of_contact(p
 
 async def test_late_transfer_is_accepted_even_if_cart_was_reordered(paid_shop: PaidShop) -> None:
     cart = await paid_shop.post_ok(paid_shop.buyer, "/v1/carts")
-    line, headers = f"/v1/carts/{cart['id']}/lines/cup", paid_shop.buyer.headers
+    line = f"/v1/carts/{cart['id']}/lines/cup"
+    headers = paid_shop.buyer.headers
     assert (await paid_shop.shop.orders.put(line, json={"quantity": 2}, headers=headers)).ok
     order = await ended_order(paid_shop, cart_id=cart["id"])
     assert (await paid_shop.shop.orders.put(line, json={"quantity": 1}, headers=headers)).ok

@@ -200,7 +200,8 @@ async def test_charge_request_arriving_after_cancellation_has_no_effect(paid_sho
     assert cancelled["state"] == "cancelling"
     paid_shop.start_workers(1)
     await paid_shop.wait_for_order(order, state="cancelled")
-    key, reference = f"{order['id']}:1:authorise", f"Order {order['number']}"
+    key = f"{order['id']}:1:authorise"
+    reference = f"Order {order['number']}"
     await paid_shop.books.authorise(
         Authorise(key=key, amount=2500, currency="EUR", token="tok_ok", reference=reference, capture=True)
     )
@@ -259,7 +260,8 @@ async def test_late_webhook_recovers_request_lost_in_a_restore(paid_shop: PaidSh
 async def test_placed_order_returns_201_even_if_store_fails_during_wait(paid_shop: PaidShop) -> None:
     """A 503 would imply that nothing had changed, so the customer would order and pay again."""
     await paid_shop.stop_workers()
-    headers, error = paid_shop.buyer.command_headers(), kvstore.Refused("not now", code="too_many_sessions")
+    headers = paid_shop.buyer.command_headers()
+    error = kvstore.Refused("not now", code="too_many_sessions")
     with patch.object(long_polling.PaymentResults, "wait", side_effect=error):
         for _ in ("the request", "its copy"):
             response = await paid_shop.shop.orders.post("/v1/orders?wait=1", json=sale(), headers=headers)
@@ -269,7 +271,8 @@ async def test_placed_order_returns_201_even_if_store_fails_during_wait(paid_sho
 async def test_waiting_requests_are_limited_per_user_and_end_on_shutdown(paid_shop: PaidShop) -> None:
     await paid_shop.stop_workers()
     order = await paid_shop.post_ok(paid_shop.buyer, "/v1/orders", sale())
-    app, path = paid_shop.shop.orders.app, f"/v1/orders/{order['id']}/payments/1?wait={long_polling.WAIT_MAX_S}"
+    app = paid_shop.shop.orders.app
+    path = f"/v1/orders/{order['id']}/payments/1?wait={long_polling.WAIT_MAX_S}"
     assert app is not None
     eve = await paid_shop.shop.customer()
     watch_patch = patch.object(

@@ -204,7 +204,8 @@ async def test_only_staff_can_choose_manual_capture(paid_shop: PaidShop) -> None
 async def test_payment_and_refund_stay_pending_while_api_key_is_invalid(paid_shop: PaidShop, status: int) -> None:
     order = await paid_shop.place_paid_order()
     await paid_shop.stop_workers()
-    original_provider, request_count = paid_shop.provider, 0
+    original_provider = paid_shop.provider
+    request_count = 0
 
     async def reject(request: web.Request) -> web.Response:
         nonlocal request_count
@@ -341,7 +342,8 @@ async def test_cancellation_completes_once_staff_settle_the_failed_refund(paid_s
 
 async def test_failed_refund_is_retried_rather_than_granted_again(paid_shop: PaidShop) -> None:
     order = await paid_shop.place_paid_order(token="tok_refund_fails")
-    path, goodwill = f"/v1/orders/{order['id']}", {"reason": "goodwill", "amount": 1000}
+    path = f"/v1/orders/{order['id']}"
+    goodwill = {"reason": "goodwill", "amount": 1000}
 
     async def is_open() -> bool:
         return bool((await paid_shop.get(f"{path}/grants/1"))["state"] == "open")
@@ -580,7 +582,8 @@ async def test_order_with_rejected_capture_is_flagged_and_can_be_cancelled(paid_
     path = f"/v1/orders/{order['id']}"
     (charge,) = await paid_shop.charges()
     # Use up the shop's idempotency key, so that the provider rejects its capture but keeps the hold.
-    key, amount = request_key(order["id"], 1, Operation.CAPTURE), 2501
+    key = request_key(order["id"], 1, Operation.CAPTURE)
+    amount = 2501
     with pytest.raises(ProviderRefused):
         await paid_shop.provider.capture(Capture(key=key, amount=amount, currency="EUR", charge=charge.id))
     await paid_shop.post_ok(paid_shop.staff, f"{path}/payments/1/capture", {})
@@ -600,7 +603,8 @@ async def test_order_with_rejected_capture_is_flagged_and_can_be_cancelled(paid_
 async def test_payment_partially_captured_by_1_0_0_can_continue(paid_shop: PaidShop, has_queued_capture: bool) -> None:
     """With `has_queued_capture`, version 1.0.0 also left a job for a second partial capture."""
     order = await authorised_order(paid_shop)
-    orders, path = OrderStore(paid_shop.shop.store), f"/v1/orders/{order['id']}"
+    orders = OrderStore(paid_shop.shop.store)
+    path = f"/v1/orders/{order['id']}"
 
     async def capture_partially() -> None:
         await orders.apply(order["id"], lambda draft: draft.put(payment_rules.capture(draft, 1), capture_amount=1000))

@@ -160,7 +160,8 @@ async def test_credit_requests_and_responses_are_authenticated(paid_shop: PaidSh
 async def test_refund_to_credit_pays_for_next_order_despite_lost_responses(
     paid_shop: PaidShop, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    send, seen = StoreCredit._send, set()
+    send = StoreCredit._send
+    seen = set()
 
     async def drop_first_response(self: StoreCredit, request: CreditRequest, traceparent: str | None) -> CreditResult:
         response = await send(self, request, traceparent)
@@ -177,7 +178,8 @@ async def test_refund_to_credit_pays_for_next_order_despite_lost_responses(
     )
     await paid_shop.wait_for_order(first, refunded=2500)
 
-    second, third = await paid_shop.place_order({"cup": 2}), await paid_shop.place_order({"cup": 1})
+    second = await paid_shop.place_order({"cup": 2})
+    third = await paid_shop.place_order({"cup": 1})
     staff_response = await paid_shop.post(
         paid_shop.staff, f"/v1/orders/{second['id']}/payments", {"provider": "store_credit"}
     )
@@ -228,7 +230,9 @@ async def test_refund_over_daily_credit_limit_fails_but_remains_owed(paid_shop: 
 
 
 async def test_credit_is_reconciled_after_either_store_is_restored(paid_shop: PaidShop, tmp_path: Path) -> None:
-    orders_store, users_store, user_id = paid_shop.shop.store, paid_shop.shop.accounts_store, paid_shop.buyer.id
+    orders_store = paid_shop.shop.store
+    users_store = paid_shop.shop.accounts_store
+    user_id = paid_shop.buyer.id
 
     async def reconciled_balance(orders_store: kvstore.Client, users_store: kvstore.Client) -> tuple[int, int]:
         assert (await audit(orders_store, users_store=users_store)).counts
@@ -281,7 +285,8 @@ async def test_revoking_credit_already_spent_leaves_a_negative_balance(paid_shop
 async def test_refund_to_credit_is_rejected_if_credit_is_disabled(store: kvstore.Client, tmp_path: Path) -> None:
     async with PaidShop(store, tmp_path) as paid_shop:
         await paid_shop.shop.stock(paid_shop.staff, "cup", 2)
-        path, staff = f"/v1/orders/{(await paid_shop.place_paid_order())['id']}", paid_shop.staff
+        path = f"/v1/orders/{(await paid_shop.place_paid_order())['id']}"
+        staff = paid_shop.staff
         await paid_shop.post_ok(staff, f"{path}/shipments", {})
         await paid_shop.post_ok(staff, f"{path}/returns", {"lines": [{"sku": "cup", "quantity": 1}], "reason": "x"})
         await paid_shop.post_ok(staff, f"{path}/returns/1/approve", {"note": "x"})

@@ -28,12 +28,15 @@ def largest_remainder(amount: int, weights: list[int]) -> list[int]:
 
 def quote(inputs: Json) -> Json:
     is_gross = inputs["prices"] == "gross"
-    amounts, rates = [], []
+    amounts = []
+    rates = []
     for line in inputs["lines"]:  # rules 1 and 5
-        price, rate = line["price"], line["rate"]
+        price = line["price"]
+        rate = line["rate"]
         if inputs.get("tax_free"):
             home_rate = Fraction(rate) / 100
-            price, rate = price - half_up(price * home_rate / (1 + home_rate)) if is_gross else price, "0"
+            price = price - half_up(price * home_rate / (1 + home_rate)) if is_gross else price
+            rate = "0"
         amounts.append(price * line["quantity"])
         rates.append(rate)
 
@@ -57,7 +60,8 @@ def quote(inputs: Json) -> Json:
         return {"net": net, "tax": tax, "gross": net + tax}
 
     lines: list[Json] = [{"discount": discount} for discount in discounts]
-    shipping, by_rate = [], []
+    shipping = []
+    by_rate = []
     for rate, share in zip(groups, shares, strict=True):  # rule 4
         members = [index for index, line_rate in enumerate(rates) if line_rate == rate]
         parts = [discounted[index] for index in members] + [share]

@@ -39,7 +39,8 @@ def run_calculation(inputs: Json) -> tuple[PriceResult, list[OrderLine]]:
         Item(line["price"], line["quantity"], int(Fraction(line["rate"]) * PERCENT), line.get("needs_shipping", True))
         for line in inputs["lines"]
     ]
-    discount, is_export = Discount(**inputs.get("coupon", {})), inputs.get("tax_free", False)
+    discount = Discount(**inputs.get("coupon", {}))
+    is_export = inputs.get("tax_free", False)
     priced = calculate(items, PriceMode(inputs["prices"]), discount, lambda _: inputs.get("shipping", 0), "", is_export)
     return priced, [
         OrderLine("", "", item.quantity, **asdict(line)) for item, line in zip(items, priced.lines, strict=True)

@@ -49,7 +49,8 @@ def lines(**quantities: int) -> list[dict[str, Any]]:
 
 class Seller:
     def __init__(self, shop: Shop, staff: Person) -> None:
-        self.shop, self.staff = shop, staff
+        self.shop = shop
+        self.staff = staff
 
     async def put(self, path: str, **body: Any) -> ClientResponse:
         return await self.shop.orders.put(f"/v1/{path}", json=body, headers=self.staff.headers)
@@ -87,7 +88,8 @@ async def seller(shop: Shop) -> Seller:
 
 
 async def test_quote_cart_and_order_agree_and_order_amounts_are_frozen(seller: Seller) -> None:
-    shop, ada = seller.shop, await seller.shop.customer()
+    shop = seller.shop
+    ada = await seller.shop.customer()
     await seller.set("coupons/Odd", amount=101, currency="EUR")  # the two lines tie for the odd cent
     goods = lines(tea=1, cup=1)
     quote = await seller.quote(lines=goods, coupon="odd")
@@ -164,13 +166,15 @@ async def test_quote_and_order_report_the_same_problem(seller: Seller) -> None:
         ("coupon_not_applicable", {"coupon": "YEN"}),
     ]
     for code, body in cases:
-        quote, total = await seller.quote(**body), 1790 if "coupon" in body else None
+        quote = await seller.quote(**body)
+        total = 1790 if "coupon" in body else None
         assert (quote["problem"], quote["can_be_ordered"], quote["total"]) == (code, False, total)
         await problem(await seller.order(ada, **body), 422 if code == "coupon_unknown" else 409, code)
 
 
 async def test_digital_goods_incur_no_shipping_or_shipping_tax(seller: Seller) -> None:
-    ada, shipping = await seller.shop.customer(), [TABLES["shipping_rates"][0] | {"countries": ["DE"]}]
+    ada = await seller.shop.customer()
+    shipping = [TABLES["shipping_rates"][0] | {"countries": ["DE"]}]
     await seller.set("price-tables", **TABLES | {"shipping_rates": shipping})
     book = {"name": "E-book", "price": 1070, "currency": "EUR", "tax_class": "reduced", "weight_g": 9000}
     await seller.set("products/book", **book, is_counted=False, needs_shipping=False)
@@ -223,7 +227,9 @@ def test_current_tax_rate_and_cheapest_eligible_shipping_apply() -> None:
 
 
 async def test_cancellation_or_expiry_releases_a_coupon_exactly_once(seller: Seller) -> None:
-    shop, ada, bob = seller.shop, await seller.shop.customer(), await seller.shop.customer()
+    shop = seller.shop
+    ada = await seller.shop.customer()
+    bob = await seller.shop.customer()
     await shop.store.txn(success=[UNLIMITED_BUDGET])
     await seller.set("coupons/ONCE", percent=10, limit=2, customer_limit=1)
     assert (await seller.quote(coupon="ONCE"))["problem"] == "coupon_needs_account"
@@ -256,7 +262,8 @@ async def test_500_concurrent_buyers_redeem_exactly_100_coupons(
     await seller.set("coupons/HUNDRED", percent=10, limit=100, customer_limit=1)
     buyers = [await seller.shop.customer() for _ in range(500)]
     await seller.quote(coupon="HUNDRED")  # warms the cache of price tables
-    store, conflicts = seller.shop.orders_store, []
+    store = seller.shop.orders_store
+    conflicts = []
     txn = store.txn
 
     async def recording_txn(*arguments: Any, **options: Any) -> kvstore.TxnResult:

@@ -136,7 +136,8 @@ async def test_bank_transfer_has_longer_deadline_and_is_settled_by_staff(paid_sh
     assert payment["instructions"] == "IBAN DE00 1234"
     assert (await paid_shop.get(path(order)))["expires_at"][:10] > order["expires_at"][:10]
     await problem(await paid_shop.post(paid_shop.staff, path(order, "/shipments"), PARCEL), 409, "order_state")
-    mark_paid, transfer = path(order, "/payments/1/mark-paid"), {"amount": TOTAL, "reference": "statement 7"}
+    mark_paid = path(order, "/payments/1/mark-paid")
+    transfer = {"amount": TOTAL, "reference": "statement 7"}
     await problem(await paid_shop.post(paid_shop.buyer, mark_paid, transfer), 403, "forbidden")
     for amount, advice in ((TOTAL - 1, "wait for the missing 0.01 EUR"), (TOTAL + 50, "send 0.50 EUR back")):
         error = await problem(
@@ -165,7 +166,8 @@ async def test_bank_transfer_has_longer_deadline_and_is_settled_by_staff(paid_sh
     await wait_for_attention(paid_shop, order)
 
     for number in (1, 2):  # the second transfer can bounce too
-        mark_failed, note = path(order, f"/refunds/{number}/mark-failed"), {"note": "the account is closed"}
+        mark_failed = path(order, f"/refunds/{number}/mark-failed")
+        note = {"note": "the account is closed"}
         await problem(await paid_shop.post(paid_shop.buyer, mark_failed, note), 403, "forbidden")
         await paid_shop.post_ok(paid_shop.staff, mark_failed, note)
         await problem(await paid_shop.post(paid_shop.staff, mark_failed, note), 409, "order_state")
@@ -279,7 +281,8 @@ async def test_erased_customer_address_is_kept_while_a_refund_is_owed(
     paid_shop: PaidShop, store: kvstore.Client
 ) -> None:
     pending, failed, forgotten = [await order_with_refund_due(paid_shop, is_completed=True) for _ in range(3)]
-    cancelled, note = await order_with_refund_due(paid_shop, is_completed=False), {"note": "x"}
+    cancelled = await order_with_refund_due(paid_shop, is_completed=False)
+    note = {"note": "x"}
     for order in (failed, cancelled):
         await paid_shop.post_ok(paid_shop.staff, path(order, "/grants/1/pay"), {"via": "outside"})
         await paid_shop.post_ok(paid_shop.staff, path(order, "/refunds/1/mark-failed"), note)
@@ -353,7 +356,8 @@ async def test_request_sent_by_crashed_worker_is_not_resent_after_key_expiry(
     paid_shop: PaidShop, store: kvstore.Client, monkeypatch: pytest.MonkeyPatch, operation: str
 ) -> None:
     """The store has no record of sending the request, and its idempotency key has expired at the provider."""
-    order, provider = await paid_shop.place_order(), paid_shop.books
+    order = await paid_shop.place_order()
+    provider = paid_shop.books
     if operation != "authorise":
         await paid_shop.pay(order, capture="automatic" if operation == "refund" else "manual")
         await paid_shop.wait_for_order(order, state="confirmed")
@@ -367,7 +371,8 @@ async def test_request_sent_by_crashed_worker_is_not_resent_after_key_expiry(
     await paid_shop.post_ok(paid_shop.staff, path(order, suffix), body)
     full_order = await OrderStore(store).read(order["id"])
     assert full_order is not None
-    key, charge = f"{order['id']}:1:{operation}", full_order.payments[1].charge
+    key = f"{order['id']}:1:{operation}"
+    charge = full_order.payments[1].charge
     request = {
         "authorise": Authorise(key=key, amount=TOTAL, currency="EUR", token="tok_ok", reference="x", capture=True),
         "capture": Capture(key=key, amount=TOTAL, currency="EUR", charge=charge),

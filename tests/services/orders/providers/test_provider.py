@@ -146,7 +146,8 @@ async def test_declined_payment_reports_its_decline_code(psp: Psp, token: str, c
 
 async def test_pending_payments_and_refunds_settle_later(tmp_path: Path) -> None:
     async with Psp(tmp_path, settle_ms=600_000) as psp:
-        good, bad = payment_request("tok_pending"), payment_request("tok_pending_declined")
+        good = payment_request("tok_pending")
+        bad = payment_request("tok_pending_declined")
         for payment in (good, bad):
             pending = await psp.provider.authorise(payment)
             assert isinstance(pending, Pending)

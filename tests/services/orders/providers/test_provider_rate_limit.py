@@ -14,13 +14,15 @@ from tests.support.shop.paid_shop import PaidShop
 
 @pytest.mark.idle_clock
 async def test_workers_share_one_rate_limit() -> None:
-    loop, times = asyncio.get_running_loop(), []
+    loop = asyncio.get_running_loop()
+    times = []
 
     async def call(limiter: RateLimiter) -> None:
         await limiter.acquire()
         times.append(loop.time())
 
-    small, large = RateLimiter(400, lambda: 0.25), RateLimiter(400, lambda: 0.75)
+    small = RateLimiter(400, lambda: 0.25)
+    large = RateLimiter(400, lambda: 0.75)
     await asyncio.gather(*(call(limiter) for limiter in [small] * 50 + [large] * 150))
     assert times[-1] - times[0] >= 200 / 400 - 0.2 - 0.02  # the initial burst covers 0.2 s
     assert not large.is_congested

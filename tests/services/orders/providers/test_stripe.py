@@ -70,7 +70,8 @@ async def test_adapter_satisfies_the_contract_and_sends_no_telemetry(fake: FakeS
 
 
 async def test_errors_are_classified_as_rejected_or_unknown_without_retrying(fake: FakeStripe) -> None:
-    lookup, provider = await complete_payment(fake), fake.provider()
+    lookup = await complete_payment(fake)
+    provider = fake.provider()
     for response, is_retryable in (
         (web.json_response(error_body("too much"), status=400), False),
         (web.json_response(error_body("slow down"), status=429), True),
@@ -105,7 +106,9 @@ async def test_authorisation_is_rejected_if_its_idempotency_key_is_unusable(fake
 
 
 async def test_concurrent_lookups_share_the_session_listing(fake: FakeStripe) -> None:
-    provider, requests, fake.page_size = fake.provider(), [payment_request() for _ in range(20)], 100
+    provider = fake.provider()
+    requests = [payment_request() for _ in range(20)]
+    fake.page_size = 100
     actions = [await provider.authorise(request) for request in requests[:10]]
     results = await asyncio.gather(*(provider.find(Lookup(request.key, now_ms())) for request in requests))
     assert results == actions + [None] * 10
@@ -131,7 +134,8 @@ async def test_void_releases_payment_that_was_just_authorised(fake: FakeStripe, 
 
 
 async def test_late_refund_failure_is_reported_and_reduces_refunded_total(fake: FakeStripe) -> None:
-    lookup, provider = await complete_payment(fake), fake.provider()
+    lookup = await complete_payment(fake)
+    provider = fake.provider()
     request = refund_request(lookup)
     result = await provider.refund(request)
     assert isinstance(result, Succeeded)
@@ -146,7 +150,9 @@ async def test_late_refund_failure_is_reported_and_reduces_refunded_total(fake: 
 
 async def test_forged_tampered_or_stale_webhook_is_rejected(fake: FakeStripe) -> None:
     await complete_payment(fake)
-    event, now_s, provider = fake.events[-1], time.time(), fake.provider()
+    event = fake.events[-1]
+    now_s = time.time()
+    provider = fake.provider()
     headers, body = signed_webhook(event)
     for invalid in (
         signed_webhook(event, "whsec_other"),
@@ -204,7 +210,8 @@ def test_currencies_with_ambiguous_minor_units_are_unsupported() -> None:
 
 
 async def test_session_uses_dashboard_methods_and_supports_delayed_results(fake: FakeStripe) -> None:
-    provider, types = fake.provider(), SessionCreateParams.__annotations__
+    provider = fake.provider()
+    types = SessionCreateParams.__annotations__
     fake.failures = [web.json_response(error_body("Invalid email address: ada@example.com"), status=400)]
     with pytest.raises(ProviderRefused, match=r"address: \(email\)"):
         await provider.authorise(replace(payment_request(), email="ada@example.com"))
@@ -330,7 +337,8 @@ async def test_shop_sells_refunds_and_detects_chargebacks_without_webhooks(
 )
 async def test_lost_dispute_excludes_any_reinstated_amount(fake: FakeStripe, movements: list[int], lost: int) -> None:
     """In the second case, the shop's Stripe balance is in another currency."""
-    provider, key = fake.provider(), "1:1:authorise"
+    provider = fake.provider()
+    key = "1:1:authorise"
     action = await provider.authorise(
         Authorise(
             key=key,

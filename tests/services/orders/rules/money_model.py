@@ -188,7 +188,8 @@ class Model:
         self.payouts.append(Transfer(debt, self.owed(debt), via, "settled_outside" if via == "outside" else "pending"))
 
     def withdraw(self, debt: Debt) -> None:
-        repaid, debt.is_withdrawn = debt.amount - self.owed(debt), True
+        repaid = debt.amount - self.owed(debt)
+        debt.is_withdrawn = True
         repaid_debt = Debt(repaid, Counter(), Counter(), debt.set_off, is_manual=debt.is_manual)
         for name in self.prices:
             repaid_debt.itemised[name] = min(debt.itemised[name], repaid - repaid_debt.itemised.total())
@@ -205,7 +206,8 @@ class Model:
             debt.set_off += max(0, min(self.unassigned, self.owed(debt)))
         for debt in reversed(self.valid_debts):
             if reversal := max(0, min(-self.unassigned, debt.set_off)):
-                debt.set_off, debt.needs_staff = debt.set_off - reversal, True
+                debt.set_off = debt.set_off - reversal
+                debt.needs_staff = True
 
     def pay_automatically(self) -> None:
         self.set_off()
@@ -245,7 +247,8 @@ class RefundStateMachine(RuleBasedStateMachine):
             for sku, *price_and_quantity in zip(RATES, prices, ordered, strict=True)
         }
         self.sale = Sale(items, shipping, percent, mode, by_transfer=by_transfer)
-        order, units = self.sale.full_order.order, Counter(dict(zip(RATES, ordered, strict=True)))
+        order = self.sale.full_order.order
+        units = Counter(dict(zip(RATES, ordered, strict=True)))
         totals = {line.sku: line.total for line in order.lines}
         totals[SHIPPING] = order.total - sum(totals.values())
         self.model = Model(totals, units, units & Counter(dict(zip(RATES, delivered, strict=True))), by_transfer)
@@ -256,9 +259,11 @@ class RefundStateMachine(RuleBasedStateMachine):
     def teardown(self) -> None:
         if hasattr(self, "model") and sys.exception() is None:
             self.sale.audit()
-            model, sale = self.model, self.sale
+            model = self.model
+            sale = self.sale
             provisional = max(0, model.unassigned - model.lost)
-            granted, pending = model.paid - model.ungranted + provisional, model.payout_total("pending")
+            granted = model.paid - model.ungranted + provisional
+            pending = model.payout_total("pending")
             owed = sum(map(model.owed, model.debts))
             paid_out = model.payout_total("succeeded", "settled_outside") + sum(
                 debt.set_off for debt in model.valid_debts
@@ -317,7 +322,8 @@ class RefundStateMachine(RuleBasedStateMachine):
     @precondition(lambda self: self.model.delivered)
     @rule(sku=skus, count=counts, credit=st.booleans())
     def refund_units(self, sku: str, count: int, credit: bool) -> None:
-        model, before = self.model, self.model.refunded_units(sku)
+        model = self.model
+        before = self.model.refunded_units(sku)
         price = model.price(sku, sum(debt.units[sku] for debt in model.valid_debts if debt.is_manual), count)
         is_allowed = before + count <= model.delivered[sku] and min(price, model.ungranted) > 0
         if self.refund(is_allowed, None, RefundLine(sku, count, 0), credit=credit):
@@ -352,9 +358,11 @@ class RefundStateMachine(RuleBasedStateMachine):
     @precondition(lambda self: self.model.delivered - self.model.returned)
     @rule(pick=picks, count=counts, agreed=st.none() | st.just(0) | amounts, credit=st.booleans())
     def receive_return(self, pick: int, count: int, agreed: int | None, credit: bool) -> None:
-        model, kept = self.model, self.model.delivered - self.model.returned
+        model = self.model
+        kept = self.model.delivered - self.model.returned
         sku = list(kept)[pick % len(kept)]
-        count, error = min(count, kept[sku]), "amount_too_large" if (agreed or 0) > model.ungranted else None
+        count = min(count, kept[sku])
+        error = "amount_too_large" if (agreed or 0) > model.ungranted else None
         was_refunded = any(debt.is_manual and debt.itemised[sku] for debt in model.valid_debts)
         if agreed is None and was_refunded and model.refundable(sku) and model.ungranted:
             error = "refund_amount_required"
@@ -428,7 +436,9 @@ class RefundStateMachine(RuleBasedStateMachine):
     @precondition(lambda self: not self.model.is_shipping_ambiguous(1))
     @rule(is_dispatched=st.booleans())
     def withdraw_after_handover(self, is_dispatched: bool) -> None:
-        model, sale, packed = self.model, self.sale, lines_to_pack(self.sale.full_order, 1, Restore())[0]
+        model = self.model
+        sale = self.sale
+        packed = lines_to_pack(self.sale.full_order, 1, Restore())[0]
         sale.apply(fulfilment_rules.hand_over)
         sale.apply(withdrawal_rules.declare, "Ada", (LineItem(packed.sku, 1),), needs_staff=False)
         self.compare_money()
@@ -494,7 +504,8 @@ class RefundStateMachine(RuleBasedStateMachine):
             self.sale.apply(refund_rules.mark_failed, number, "the account is closed")
         else:
             self.sale.fail(number)
-        payout.state, payout.debt.needs_staff = "failed", True
+        payout.state = "failed"
+        payout.debt.needs_staff = True
 
     # --- changes made at the provider ---------------------------------------------------------------------------------
 
@@ -511,7 +522,8 @@ class RefundStateMachine(RuleBasedStateMachine):
     @precondition(lambda self: self.model.disputed)
     @rule(lost=st.sampled_from([0, 0, 10**6]) | amounts)
     def resolve_dispute(self, lost: int) -> None:
-        self.model.lost, self.model.disputed = self.model.lost + min(lost, self.model.disputed), 0
+        self.model.lost = self.model.lost + min(lost, self.model.disputed)
+        self.model.disputed = 0
         self.notify_shop()
 
     @precondition(lambda self: not self.model.by_transfer and self.model.unrefunded)
@@ -537,7 +549,8 @@ class RefundStateMachine(RuleBasedStateMachine):
         self.compare_documents()
 
     def compare_money(self) -> None:
-        model, full_order = self.model, self.sale.full_order
+        model = self.model
+        full_order = self.sale.full_order
         grants = [grant for grant in full_order.grants.values() if grant.origin != "provider"]
         needs_staff = [bool(debt.needs_staff and model.owed(debt)) for debt in model.debts]
         assert [(grant.amount, grant.outstanding) for grant in grants] == [
@@ -558,7 +571,8 @@ class RefundStateMachine(RuleBasedStateMachine):
             assert full_order.order.state == "cancelled"
 
     def compare_documents(self) -> None:
-        model, sale = self.model, self.sale
+        model = self.model
+        sale = self.sale
         summaries = [document.summary for document in sale.documents]
         for debt in model.debts:
             number = self.grant_number(debt)
@@ -570,7 +584,9 @@ class RefundStateMachine(RuleBasedStateMachine):
         assert sum(summary.kind.sign * summary.total for summary in summaries) == model.retained - sum(
             map(model.owed, model.debts)
         )
-        gross, tax, provisional = sale.books("gross"), sale.books("tax"), max(0, model.unassigned - model.lost)
+        gross = sale.books("gross")
+        tax = sale.books("tax")
+        provisional = max(0, model.unassigned - model.lost)
         assert sum(gross.values()) == model.ungranted - provisional
         for rate, amount in gross.items():
             assert 0 <= tax[rate] <= amount

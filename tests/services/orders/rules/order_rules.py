@@ -640,7 +640,8 @@ class OrderRules(RuleBasedStateMachine):
     def apply_stale_response(self, attempt: int, number: int, index: int) -> None:
         """Check that the rules reject a stale response, even though job fencing already prevents one."""
         full_order = self.full_order()
-        payment, refund = full_order.payments.get(attempt), full_order.refunds.get(number)
+        payment = full_order.payments.get(attempt)
+        refund = full_order.refunds.get(number)
         charge = self.bank.charge(Account("ch-x", "authorised", 9, 9))
         hold = self.bank.charge(Account("ch-x", "authorised", 9))
         response, valid_states = [

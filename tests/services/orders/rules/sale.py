@@ -64,11 +64,13 @@ class Sale:
 
     def apply(self, rule: Callable[..., object], *arguments: Any, **options: Any) -> None:
         """Apply a rule, store the change and issue its documents. Raise `Problem` if the rule rejects it."""
-        draft, writes = Draft(self.full_order, self._rules.now_ms), []
+        draft = Draft(self.full_order, self._rules.now_ms)
+        writes = []
         rule(draft, *arguments, **options)
         for operation in draft.operations():
             if isinstance(operation, kvstore.Append) and operation.prefix == PENDING_DOCUMENTS:
-                cause, earlier = decode_cause(operation.value), [document.summary for document in self.documents]
+                cause = decode_cause(operation.value)
+                earlier = [document.summary for document in self.documents]
                 number, grant = Counter(cause.place, 0), draft.grants.get(cause.refund)
                 self.documents.append(build_document(cause, number, _INVOICING, draft.order, grant, earlier))
             elif not isinstance(operation, kvstore.Append):
@@ -131,6 +133,7 @@ class Sale:
         return totals
 
     def audit(self) -> None:
-        findings, case = Findings(), self._rules.audit_case()
+        findings = Findings()
+        case = self._rules.audit_case()
         ORDER_CHECKS.run(case, findings)
         assert [*findings.violations, *check_documents(case, self.documents, [])] == []

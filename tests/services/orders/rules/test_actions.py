@@ -31,7 +31,8 @@ async def test_overview_lists_the_actions_available_to_the_caller(store: kvstore
         await paid_shop.pay(order)
         await paid_shop.wait_for_order(order, payment_status="paid")
         assert set(await actions(paid_shop.buyer)) == {"cancel", "change_address"}
-        cups, leaflet = {"sku": "cup", "quantity": 2}, {"sku": "leaflet", "quantity": 1}
+        cups = {"sku": "cup", "quantity": 2}
+        leaflet = {"sku": "leaflet", "quantity": 1}
         staff_actions = await actions(paid_shop.staff)
         assert staff_actions["ship"] == {"lines": [cups, leaflet]}
         assert staff_actions["refund"] == {"lines": [{"sku": "cup", "quantity": 0}], "amount": 2500}

@@ -248,7 +248,8 @@ def test_lost_unit_is_not_refunded_twice_after_another_ships(sell: SaleFactory) 
 
 
 def test_hold_for_lost_unit_ends_when_nothing_is_left_to_ship(sell: SaleFactory) -> None:
-    recovered, cancelled = sell(2), sell(2)
+    recovered = sell(2)
+    cancelled = sell(2)
     recovered.deliver(lamp=1)
     lose_refunded_lamp(recovered).apply(fulfilment_rules.deliver, 2)
     lose_refunded_lamp(cancelled).apply(cancellation_rules.cancel, "lost")

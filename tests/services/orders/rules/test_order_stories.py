@@ -62,7 +62,8 @@ def customer_cancels(draft: Draft) -> None:
 
 
 async def test_authorisations(story: OrderStory) -> None:
-    do, work = story.do, story.work
+    do = story.do
+    work = story.work
     await story.begin("The customer completes the bank challenge, which clears the action URL")
     await do(pay, "visa", AUTOMATIC, "https://shop.example")
     await do(pay, "visa", AUTOMATIC)
@@ -116,7 +117,8 @@ async def test_authorisations(story: OrderStory) -> None:
 
 
 async def test_voids_and_expiry(story: OrderStory) -> None:
-    do, work = story.do, story.work
+    do = story.do
+    work = story.work
     await story.begin("Another card waits until the first one is voided", "paying")
     await work(PENDING)
     await do(pay, "amex", AUTOMATIC)
@@ -167,7 +169,8 @@ async def test_voids_and_expiry(story: OrderStory) -> None:
 
 
 async def test_captures(story: OrderStory) -> None:
-    do, work = story.do, story.work
+    do = story.do
+    work = story.work
     await story.begin("A partial capture is made at the provider", "authorised")
     await work(charged(TOTAL - 1))
     await do(refund, 1, "sorry")
@@ -199,7 +202,8 @@ async def test_captures(story: OrderStory) -> None:
 
 
 async def test_refunds(story: OrderStory) -> None:
-    do, work = story.do, story.work
+    do = story.do
+    work = story.work
     await story.begin("Refunds that fail", "captured")
     await do(refund, TOTAL + 1, "sorry")
     await do(refund, TOTAL - 1, "late")

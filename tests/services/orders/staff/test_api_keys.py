@@ -56,7 +56,8 @@ async def key_states(shop: Shop, admin: Person) -> dict[int, str]:
 
 
 async def test_each_scope_allows_only_its_documented_operations(shop: Shop) -> None:
-    admin, page = await shop.admin(), (ROOT / "docs/shop/programs.md").read_text(encoding="utf-8")
+    admin = await shop.admin()
+    page = (ROOT / "docs/shop/programs.md").read_text(encoding="utf-8")
     paths = (await (await shop.orders.get("/openapi.json")).json())["paths"]
     operations = [(method, path, spec) for path, methods in paths.items() for method, spec in methods.items()]
     await shop.stock(admin, "cup", 1)
@@ -97,7 +98,8 @@ async def test_a_new_key_alerts_the_owner(shop: Shop) -> None:
 
 
 async def test_key_creation_requires_an_admin_and_is_limited(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
-    admin, staff = await shop.admin(), await shop.staff()
+    admin = await shop.admin()
+    staff = await shop.staff()
     await problem(
         await shop.orders.post("/v1/api-keys", json=KEY_REQUEST, headers=staff.command_headers()), 403, "forbidden"
     )
@@ -121,8 +123,10 @@ async def test_revocation_stops_in_flight_requests_in_another_process(
 ) -> None:
     monkeypatch.setattr(ended_sessions, "POLL_EVERY_S", 0.02)
     monkeypatch.setattr(streams, "POLL_EVERY_S", 0.02)
-    admin, verify = await shop.admin(), ApiKeys.verify
-    key, should_revoke = await new_key(shop, admin), False
+    admin = await shop.admin()
+    verify = ApiKeys.verify
+    key = await new_key(shop, admin)
+    should_revoke = False
 
     async def verify_then_revoke(self: ApiKeys, secret: str) -> Caller:
         caller = await verify(self, secret)
@@ -164,7 +168,8 @@ async def publish_user_event(shop: Shop, type_: str, **data: Any) -> None:
 
 
 async def test_restoring_accounts_disables_keys_created_since_the_backup(shop: Shop) -> None:
-    admin, now = await shop.admin(), now_ms()
+    admin = await shop.admin()
+    now = now_ms()
     with patch.object(api_keys, "now_ms", side_effect=[now - 30, now - 15, now]):
         keys = [await new_key(shop, admin) for _ in range(3)]
     await publish_user_event(shop, events.ALL_SESSIONS_ENDED, known_until_ms=now - 20, ended_ms=now - 10)
@@ -177,8 +182,10 @@ async def test_restoring_accounts_disables_keys_created_since_the_backup(shop: S
 
 
 async def test_demoting_an_admin_permanently_disables_their_keys(shop: Shop) -> None:
-    admin, leaver = await shop.register(Role.ADMIN), await shop.register(Role.ADMIN)
-    admin_key, leaver_key = await new_key(shop, admin), await new_key(shop, leaver)
+    admin = await shop.register(Role.ADMIN)
+    leaver = await shop.register(Role.ADMIN)
+    admin_key = await new_key(shop, admin)
+    leaver_key = await new_key(shop, leaver)
     for role in ("staff", "admin"):
         assert (await set_role(shop, admin, leaver.id, role)).status == 200
         await shop.wait_for_user_events()
@@ -194,7 +201,8 @@ async def test_demoting_an_admin_permanently_disables_their_keys(shop: Shop) -> 
 
 async def test_erasing_an_admin_disables_their_keys_without_a_role_change(shop: Shop) -> None:
     leaver = await shop.admin()
-    admin_key, leaver_key = await new_key(shop, await shop.admin()), await new_key(shop, leaver)
+    admin_key = await new_key(shop, await shop.admin())
+    leaver_key = await new_key(shop, leaver)
     await publish_user_event(shop, events.ACCOUNT_ERASED, user_id=leaver.id, tokens_gone_ms=1, addresses_until_ms=1)
     assert await request_statuses(shop, admin_key, leaver_key) == [200, 401]
 
@@ -208,13 +216,15 @@ async def test_write_only_key_cannot_read_personal_data(paid_shop: PaidShop) -> 
     assert (await paid_shop.get(f"{path}/shipments/1", paid_shop.staff))["tracking"] == "Ada-1"
     response = await paid_shop.shop.orders.get("/v1/products/cup/stock/adjustments", headers=key.headers)
     await problem(response, 403, "forbidden")
-    key, metadata = await new_key(paid_shop.shop, admin, Scope.WRITE_METADATA), {"metadata": {"erp_id": "A-17"}}
+    key = await new_key(paid_shop.shop, admin, Scope.WRITE_METADATA)
+    metadata = {"metadata": {"erp_id": "A-17"}}
     assert await paid_shop.post_ok(key, f"{path}/metadata", metadata) == metadata
 
 
 async def test_damaged_key_is_reported_and_does_not_block_events(shop: Shop) -> None:
     admin = await shop.admin()
-    damaged_key, intact_key = await new_key(shop, admin), await new_key(shop, admin)
+    damaged_key = await new_key(shop, admin)
+    intact_key = await new_key(shop, admin)
     await shop.store.put(API_KEYS + b"%d" % damaged_key.id, b"{")
     assert str(damaged_key.id) in str((await audit(shop.store)).violations)
     assert await request_statuses(shop, damaged_key, intact_key) == [401, 200]

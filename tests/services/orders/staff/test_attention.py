@@ -90,7 +90,8 @@ async def flagged_order(shop: Shop, buyer: Person, *codes: str) -> int:
 
 
 async def test_staff_can_view_search_and_clear_attention_codes(shop: Shop) -> None:
-    staff, ada = await shop.staff(), await shop.customer()
+    staff = await shop.staff()
+    ada = await shop.customer()
     await shop.stock(staff, "cup", 9)
     two_codes = await flagged_order(shop, ada, "refund_failed", "void_refused")
     one_code = await flagged_order(shop, ada, "void_refused")
@@ -152,7 +153,8 @@ async def test_staff_can_view_search_and_clear_attention_codes(shop: Shop) -> No
 
 
 async def test_attention_filter_requires_staff_and_a_well_formed_code(shop: Shop) -> None:
-    ada, staff = await shop.customer(), await shop.staff()
+    ada = await shop.customer()
+    staff = await shop.staff()
     response = await shop.orders.get("/v1/orders?attention_code=refund_failed", headers=ada.headers)
     await problem(response, 403, "forbidden")
     for invalid_code in ("", "Refund", "refund%20failed", "_", "a" * 65):

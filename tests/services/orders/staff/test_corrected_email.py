@@ -23,7 +23,9 @@ CORRECT_CONTACT = {"email": "right@example.com"}
 
 
 async def test_the_old_address_loses_all_access(store: kvstore.Client, tmp_path: Path) -> None:
-    outbox, orders, key = Outbox(), OrderStore(store), uuid.uuid4().hex
+    outbox = Outbox()
+    orders = OrderStore(store)
+    key = uuid.uuid4().hex
     async with PaidShop(store, tmp_path, all_methods=True, mailer=outbox) as paid_shop:
         await paid_shop.shop.stock(paid_shop.staff, "cup", 10)
         old_guest, path = await order_as_guest(paid_shop, key=key, **MISTYPED_ORDER)

@@ -53,7 +53,8 @@ async def test_processes_share_the_work_and_recover_from_lost_events(
     store: kvstore.Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(index, "BLOCK_BYTES", 200)
-    first, second = OrderIndex(store), OrderIndex(store)
+    first = OrderIndex(store)
+    second = OrderIndex(store)
 
     async def check(count: int) -> None:
         for snapshot in await asyncio.gather(first.snapshot(), second.snapshot()):
@@ -160,7 +161,8 @@ async def test_erasure_clears_the_index_even_if_an_order_is_damaged(store: kvsto
 
 
 async def test_a_refunded_order_leaves_the_packing_list(paid_shop: PaidShop) -> None:
-    refunded, goodwill = await paid_shop.place_paid_order(), await paid_shop.place_paid_order()
+    refunded = await paid_shop.place_paid_order()
+    goodwill = await paid_shop.place_paid_order()
     await paid_shop.post_ok(paid_shop.staff, f"{order_path(refunded)}/refunds", {"reason": "sold out"})
     await paid_shop.post_ok(paid_shop.staff, f"{order_path(goodwill)}/refunds", {"reason": "late", "amount": 100})
     await problem(

@@ -21,14 +21,17 @@ TEXT = "Mrs Lovelace called.\nShe is in hospital until May."
 
 
 async def test_notes_are_visible_to_staff_but_not_to_the_customer(paid_shop: PaidShop) -> None:
-    order, colleague = await paid_shop.place_order(), await paid_shop.shop.staff()
-    path, orders = f"{order_path(order)}/notes", paid_shop.shop.orders
+    order = await paid_shop.place_order()
+    colleague = await paid_shop.shop.staff()
+    path = f"{order_path(order)}/notes"
+    orders = paid_shop.shop.orders
 
     async def customer_view() -> list[Any]:
         response = await orders.get(order_path(order), headers=paid_shop.buyer.headers)
         return [response.headers["ETag"], await response.json(), await paid_shop.event_types(order)]
 
-    before, headers = await customer_view(), paid_shop.staff.command_headers()
+    before = await customer_view()
+    headers = paid_shop.staff.command_headers()
     assert await paid_shop.get(path, paid_shop.staff) == []
     responses = [await orders.post(path, json={"text": TEXT}, headers=headers) for _ in range(2)]
     assert [response.status for response in responses] == [201, 201]
@@ -49,7 +52,8 @@ async def test_notes_are_visible_to_staff_but_not_to_the_customer(paid_shop: Pai
 
 
 async def test_audit_log_records_note_access_but_not_the_text(shop: Shop) -> None:
-    staff, ada = await shop.staff(), await shop.customer()
+    staff = await shop.staff()
+    ada = await shop.customer()
     await shop.stock(staff, "cup", 1)
     path = order_path(await (await shop.order(ada, {"cup": 1})).json()) + "/notes"
     assert (await shop.orders.get(path, headers=staff.headers)).status == 200  # no notes yet, so not audited
@@ -61,8 +65,10 @@ async def test_audit_log_records_note_access_but_not_the_text(shop: Shop) -> Non
 
 
 async def test_note_text_is_validated_and_note_count_is_limited(paid_shop: PaidShop) -> None:
-    order, store = await paid_shop.place_order(), paid_shop.shop.store
-    path, longest = f"{order_path(order)}/notes", "\U0001f600" * 2000
+    order = await paid_shop.place_order()
+    store = paid_shop.shop.store
+    path = f"{order_path(order)}/notes"
+    longest = "\U0001f600" * 2000
     for text in ("", " \n", "a\r\nb", "a\x00", "a\u202eb", longest + "a"):
         await problem(await paid_shop.post(paid_shop.staff, path, {"text": text}), 422, "invalid_body")
     for number in range(1, NOTES_MAX):
@@ -74,7 +80,8 @@ async def test_note_text_is_validated_and_note_count_is_limited(paid_shop: PaidS
 
 
 async def test_notes_are_erased_with_the_customers_account(paid_shop: PaidShop) -> None:
-    pending, cancelled = await paid_shop.place_order(), await paid_shop.place_order()
+    pending = await paid_shop.place_order()
+    cancelled = await paid_shop.place_order()
     await paid_shop.post_ok(paid_shop.buyer, f"{order_path(cancelled)}/cancel", {"reason": "no"})
     unrelated = await (await paid_shop.shop.order(await paid_shop.shop.customer(), {"cup": 1})).json()
     for order in (pending, pending, cancelled, unrelated):
@@ -92,7 +99,8 @@ async def test_notes_are_erased_with_the_customers_account(paid_shop: PaidShop) 
 async def test_note_is_rejected_if_the_customer_is_erased_concurrently(
     paid_shop: PaidShop, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    order, encode = await paid_shop.place_order(), PersonalData.encode
+    order = await paid_shop.place_order()
+    encode = PersonalData.encode
 
     async def erase_then_encode(self: PersonalData, record: Any, owner: int) -> bytes:
         await paid_shop.shop.store.put(erased_key(Service.ORDERS, paid_shop.buyer.id), b"{}")
@@ -108,7 +116,8 @@ async def test_note_is_rejected_if_the_customer_is_erased_concurrently(
 async def test_note_is_rejected_if_a_guests_contact_is_erased_concurrently(
     paid_shop: PaidShop, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    path, encode = await place_guest_order(paid_shop), PersonalData.encode
+    path = await place_guest_order(paid_shop)
+    encode = PersonalData.encode
     await paid_shop.post_ok(paid_shop.buyer, f"{path}/cancel", {})
 
     async def erase_then_encode(self: PersonalData, record: Any, owner: int) -> bytes:

@@ -52,11 +52,14 @@ class Search:
     """Run a search as `person` and follow all its pages. `pages` records the size of each page."""
 
     def __init__(self, shop: Shop, person: Person) -> None:
-        self._shop, self._person = shop, person
+        self._shop = shop
+        self._person = person
         self.pages: list[int] = []
 
     async def __call__(self, **query: Any) -> list[int]:
-        self.pages, ids, cursor = [], [], None
+        self.pages = []
+        ids = []
+        cursor = None
         while True:
             params = {**query, **({"starting_after": cursor} if cursor else {})}
             response = await self._shop.orders.get("/v1/orders", params=params, headers=self._person.headers)
@@ -121,7 +124,8 @@ async def test_period_includes_its_start_and_excludes_its_end(shop: Shop) -> Non
 async def test_search_uses_created_at_rather_than_the_time_in_the_id(shop: Shop, skew_ms: int) -> None:
     """The two differ if the process stalled in between, or if its clock was set back."""
     noon = to_ms(NOON)
-    order_id, state = first_id(noon + skew_ms), OrderState.CONFIRMED
+    order_id = first_id(noon + skew_ms)
+    state = OrderState.CONFIRMED
     order = Order(order_id, order_number(order_id), 7, state, "EUR", (), 5, noon)
     await shop.store.txn(success=order_writes(order))
     search = Search(shop, await shop.staff())
@@ -132,14 +136,17 @@ async def test_search_uses_created_at_rather_than_the_time_in_the_id(shop: Shop,
 
 
 async def test_customers_can_filter_their_orders_by_time_and_product(shop: Shop) -> None:
-    staff, ada, eve = await shop.staff(), await shop.customer(), await shop.customer()
+    staff = await shop.staff()
+    ada = await shop.customer()
+    eve = await shop.customer()
     await shop.stock(staff, "cup", 9)
     await shop.stock(staff, "pot", 9)
     placed = [await (await shop.order(person, lines)).json() for person, lines in (
         (ada, {"cup": 1}), (ada, {"cup": 1, "pot": 1}), (eve, {"pot": 1}), (ada, {"pot": 1}),
     )]  # fmt: skip
     search = Search(shop, ada)
-    start, end = placed[1]["created_at"], placed[3]["created_at"]
+    start = placed[1]["created_at"]
+    end = placed[3]["created_at"]
     own = [order for order in reversed(placed) if order["user_id"] == ada.id]
     assert await search(placed_from=start, placed_to=end) == [
         order["id"] for order in own if start <= order["created_at"] < end
@@ -236,7 +243,8 @@ async def test_invalid_sku_is_rejected(shop: Shop, sku: str) -> None:
 async def test_staff_can_filter_orders_by_customer(shop: Shop) -> None:
     staff = await shop.staff()
     await shop.stock(staff, "cup", 9)
-    ada, eve = await shop.customer(), await shop.customer()
+    ada = await shop.customer()
+    eve = await shop.customer()
     placed = [await (await shop.order(person, {"cup": 1})).json() for person in (ada, eve, ada)]
     search = Search(shop, staff)
     assert await search(user_id=ada.id, limit=1) == [placed[2]["id"], placed[0]["id"]]

@@ -32,7 +32,8 @@ async def place_order(paid_shop: PaidShop, buyer: Person, provider: str = "bank_
     """Place an order, and wait until its payment is captured or ready to be marked as paid."""
     payment = {"token": "tok_ok"} if provider == "sandbox" else {"provider": provider}
     body = {"lines": PARCEL["lines"], "ship_to": ADDRESS, "payment": payment, **fields}
-    order, paid_shop.buyer = await paid_shop.post_ok(buyer, "/v1/orders", body), buyer
+    order = await paid_shop.post_ok(buyer, "/v1/orders", body)
+    paid_shop.buyer = buyer
     states = {"sandbox": "captured", "bank_transfer": "requires_action", "cash_on_delivery": "authorised"}
     await paid_shop.wait_for_payment(order, states[provider])
     return order

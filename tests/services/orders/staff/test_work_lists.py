@@ -74,7 +74,8 @@ async def test_open_returns_are_listed_whichever_index_is_searched(paid_shop: Pa
 
 
 async def test_a_return_on_an_old_order_is_on_the_first_page(paid_shop: PaidShop) -> None:
-    older, newer = await order_with_return(paid_shop), await order_with_return(paid_shop)
+    older = await order_with_return(paid_shop)
+    newer = await order_with_return(paid_shop)
     await store_orders(paid_shop.shop.store, 7, [now_ms() + 1000 + number for number in range(CANDIDATES_MAX + 10)])
     search = Search(paid_shop.shop, paid_shop.staff)
     for limit, pages in ((5, [2]), (1, [1, 1])):

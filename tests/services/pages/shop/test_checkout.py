@@ -68,13 +68,15 @@ async def test_guest_order_is_placed_once_and_requires_its_link(pages: Pages) ->
     billing = {f"billing_{name}": value for name, value in ADDRESS.items()} | {"has_billing": "on"}
     await guest.submit("order", {**ADDRESS, **billing, "email": "zoe@example.com", "billing_postal_code": "1"}, 422)
     assert guest.invalid_fields() == ["billing_postal_code"]
-    fields, url = guest.fields("order", {"billing_postal_code": "EC1A 1BB"}), guest.url
+    fields = guest.fields("order", {"billing_postal_code": "EC1A 1BB"})
+    url = guest.url
     for click in ("first", "second"):  # the bodies differ, so only the idempotency key prevents a duplicate
         await guest.request("POST", url, data={**fields, "click": click})
     await guest.wait_for_text("Paid €25.00", "#sums")
     assert (len(await pages.paid_shop.charges()), guest.text(".count")) == (1, "")
     assert "EC1A 1BB United Kingdom Contact zoe@example.com" in guest.text("#ship-to")
-    order, link = guest.url.path, str(guest.page.select("#link a")[0]["href"])
+    order = guest.url.path
+    link = str(guest.page.select("#link a")[0]["href"])
 
     other_customer = await pages.customer()
     assert (await (await pages.guest()).open(order)).url.path == "/sign-in"

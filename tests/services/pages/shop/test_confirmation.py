@@ -31,7 +31,8 @@ async def test_confirmation_includes_address_seller_terms_and_invoice(store: kvs
         paid_shop = await stack.enter_async_context(
             PaidShop(store, tmp_path, with_users=True, mailer=SmtpMailer(server.url))
         )
-        pages, admin = Pages(store, paid_shop, stack), (await paid_shop.shop.admin()).headers
+        pages = Pages(store, paid_shop, stack)
+        admin = (await paid_shop.shop.admin()).headers
         await pages.serve()
         guest = await pages.guest()
         await paid_shop.shop.stock(paid_shop.staff, "cup", 1)

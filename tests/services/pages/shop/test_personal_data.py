@@ -50,7 +50,9 @@ def test_every_free_text_field_of_order_commands_is_encrypted(endpoints: dict[st
 
 
 async def test_free_text_is_encrypted_exported_and_erased(pages: Pages) -> None:
-    paid_shop, admin, sent_texts = pages.paid_shop, await pages.staff(Role.ADMIN), list[str]()
+    paid_shop = pages.paid_shop
+    admin = await pages.staff(Role.ADMIN)
+    sent_texts = list[str]()
     buyer = paid_shop.buyer = await paid_shop.shop.register()
 
     async def send(order: dict[str, Any], path: str, *text_fields: str, **body: Any) -> None:
@@ -125,7 +127,8 @@ async def test_free_text_is_encrypted_exported_and_erased(pages: Pages) -> None:
 
 async def test_admin_can_export_and_erase_a_guest(pages: Pages, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("services.orders.privacy.export._ADDRESSES_PER_SCAN", 1)
-    admin, paths = await pages.staff(Role.ADMIN), list[str]()
+    admin = await pages.staff(Role.ADMIN)
+    paths = list[str]()
     for email, is_cancelled in (("Ada@example.com", True), ("bob@example.com", True), ("ada@example.com", False)):
         guest = await pages.guest_with_paid_order(email)
         paths.append(guest.url.path)
@@ -162,7 +165,8 @@ async def test_damaged_address_does_not_block_requests_of_other_guests(pages: Pa
 async def test_proof_of_delivery_survives_erasure_and_shows_its_expiry(pages: Pages) -> None:
     admin = await pages.staff(Role.ADMIN)
     guest = await pages.guest_with_paid_order("ada@example.com")
-    path, paid_shop = guest.url.path, pages.paid_shop
+    path = guest.url.path
+    paid_shop = pages.paid_shop
     await paid_shop.post_ok(
         paid_shop.staff, f"/v1{path}/shipments", {"lines": CUP, "carrier": "Post", "tracking": MARKER}
     )
@@ -179,7 +183,8 @@ async def test_proof_of_delivery_survives_erasure_and_shows_its_expiry(pages: Pa
 
 
 async def test_guest_cannot_be_erased_until_manual_refund_is_sent(pages: Pages) -> None:
-    guest, staff = await (await pages.guest()).start_checkout("cup"), await pages.staff()
+    guest = await (await pages.guest()).start_checkout("cup")
+    staff = await pages.staff()
     await guest.submit("order", {**TYPED_ADDRESS, "email": "ada@example.com", "way": "bank_transfer"})
     path = guest.url.path
     await guest.wait_for_text("IBAN")
@@ -199,7 +204,8 @@ async def test_guest_cannot_be_erased_until_manual_refund_is_sent(pages: Pages) 
 
 @pytest.mark.parametrize("is_verified", [True, False])
 async def test_account_data_includes_guest_orders_only_if_email_is_verified(pages: Pages, is_verified: bool) -> None:
-    admin, email = await pages.staff(Role.ADMIN), "ada@example.com"
+    admin = await pages.staff(Role.ADMIN)
+    email = "ada@example.com"
     guest = await pages.guest_with_paid_order(email)
     await guest.submit("cancel", {"reason": MARKER})
     await guest.wait_for_text("Order cancelled")

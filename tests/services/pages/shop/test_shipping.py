@@ -23,7 +23,8 @@ def shipping_methods(visitor: Visitor) -> list[str]:
 @pytest.mark.slow
 async def test_guest_is_only_charged_the_shipping_price_shown(pages: Pages) -> None:
     await load_prices(pages.store)
-    staff, guest = await pages.staff(), await pages.guest(**{"Accept-Language": "de"})
+    staff = await pages.staff()
+    guest = await pages.guest(**{"Accept-Language": "de"})
     assert "Lieferzeit: 2–4 Werktage" in (await guest.open("/products/cup")).text("#delivery-time")
     await guest.follow_link("#price-note a")
     assert "Deutschland Versandart Lieferzeit Versand Standardversand 2–4 Werktage 4,90 €" in guest.text("#rates")
@@ -62,7 +63,8 @@ async def test_guest_is_only_charged_the_shipping_price_shown(pages: Pages) -> N
 
 async def test_carrier_export_contains_only_shippable_orders(pages: Pages, monkeypatch: pytest.MonkeyPatch) -> None:
     await load_prices(pages.store)
-    paid_shop, lines = pages.paid_shop, [{"sku": "cup", "quantity": 1}]
+    paid_shop = pages.paid_shop
+    lines = [{"sku": "cup", "quantity": 1}]
     options = (await paid_shop.post_ok(paid_shop.buyer, "/v1/quote", {"lines": lines}))["shipping_options"]
     _, express, pickup = (option["id"] for option in options)
 

@@ -54,7 +54,8 @@ async def test_checkout_rejects_changed_price_and_ignores_double_click(pages: Pa
     assert "review the new total" in customer.text("[role=alert]")
     assert await list_orders(pages) == []
 
-    fields, url = customer.fields("order"), customer.url
+    fields = customer.fields("order")
+    url = customer.url
     await asyncio.gather(*(customer.request("POST", url, data=fields) for _ in range(3)))
     await customer.request("POST", url, data={**fields, "late": "so that only the idempotency key protects"})
     await customer.wait_for_text("Paid €15.00", "#sums")
@@ -79,7 +80,8 @@ async def test_double_click_registers_once_and_adds_to_cart_once(pages: Pages) -
 
 async def test_form_can_be_resubmitted_after_service_outage(pages: Pages) -> None:
     customer = await (await pages.customer()).start_checkout("cup")
-    fields, healthy_url = customer.fields("order", ADDRESS), customer.url
+    fields = customer.fields("order", ADDRESS)
+    healthy_url = customer.url
     await pages.serve(orders_url="http://127.0.0.1:1")  # the cookie is valid on every instance
     await customer.request("POST", pages.server.make_url("/checkout"), data=fields)
     assert customer.status == 503
@@ -97,7 +99,8 @@ async def test_full_guest_cart_fits_in_cookies_and_merges_into_account(
     await (await pages.customer("ada@example.com")).add_to_cart("cup")
     guest = await (await pages.guest()).open("/sign-in")  # sets the main cookie
     await guest.open("/products/cup")
-    fields, jar = guest.fields("add", {"quantity": 1_000_000}), guest.session.cookie_jar
+    fields = guest.fields("add", {"quantity": 1_000_000})
+    jar = guest.session.cookie_jar
     lines = [f"{sku}:1000000" for sku in COOKIE_SKUS[:-1]] + ["../order:1"]  # guests can tamper with these cookies
     jar.update_cookies(
         {f"shop-cart-{start // 50}": "|".join(lines[start : start + 50]) for start in range(0, len(COOKIE_SKUS), 50)},

@@ -94,7 +94,8 @@ async def test_logo_and_brand_colour_appear_in_pages_and_emails(pages: Pages) ->
 def test_logo_is_visible_on_light_and_dark_backgrounds(
     foreground: str, canvas: str, on_light: str, on_dark: str
 ) -> None:
-    image, file = Image.new("RGBA", (9, 9), canvas), io.BytesIO()
+    image = Image.new("RGBA", (9, 9), canvas)
+    file = io.BytesIO()
     image.paste(foreground, (3, 3, 6, 6))
     image.save(file, "PNG")
     logo = resize_logo(file.getvalue())
@@ -157,7 +158,8 @@ async def test_error_summary_is_focused_and_links_to_invalid_fields(pages: Pages
 def test_logo_is_inverted_only_when_contrast_is_low(
     foreground: str, backdrop: str | None, inverted_on: str | None
 ) -> None:
-    image, file = Image.new("RGBA", (120, 40)), io.BytesIO()
+    image = Image.new("RGBA", (120, 40))
+    file = io.BytesIO()
     if backdrop:
         ImageDraw.Draw(image).rounded_rectangle((0, 0, 119, 39), 8, backdrop)
     ImageDraw.Draw(image).rectangle((30, 15, 90, 25), foreground)

@@ -19,7 +19,8 @@ async def visit_eu_shop(pages: Pages) -> Visitor:
 
 async def test_withdrawal_without_order_link_is_applied_by_staff(pages: Pages) -> None:
     assert (await (await pages.guest()).open("/withdraw")).status == 404
-    guest, staff = await visit_eu_shop(pages), await pages.staff()
+    guest = await visit_eu_shop(pages)
+    staff = await pages.staff()
     order = (await place_guest_order(pages.paid_shop, payment=CARD))["order"]
     values = {"name": "<b>Ada</b>", "order": "of Monday", "email": "ada@"}
     await (await guest.open("/withdraw")).submit("withdrawal", values, 422)

@@ -22,7 +22,8 @@ PARCEL = {"carrier": "Post", "tracking": "T-1"}
 
 
 async def test_staff_can_process_an_order_from_capture_to_return(pages: Pages) -> None:
-    paid_shop, staff = pages.paid_shop, await pages.staff()
+    paid_shop = pages.paid_shop
+    staff = await pages.staff()
     order = await paid_shop.place_order({"cup": 4, "pot": 1})
     await paid_shop.pay(order, capture="manual")
     await staff.wait_for_text(order["number"], "#list-capture")
@@ -61,7 +62,8 @@ async def test_staff_can_process_an_order_from_capture_to_return(pages: Pages) -
 
 
 async def test_form_is_rejected_if_order_changed_since_page_load(pages: Pages) -> None:
-    paid_shop, staff = pages.paid_shop, await pages.staff()
+    paid_shop = pages.paid_shop
+    staff = await pages.staff()
     order = await paid_shop.place_order()
     await paid_shop.pay(order)
     await paid_shop.wait_for_order(order, payment_status="paid")
@@ -107,8 +109,10 @@ async def test_failed_refund_is_flagged_and_staff_note_stays_private(pages: Page
 async def test_order_page_shows_pending_cancellation_or_processing(
     pages: Pages, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    paid_shop, staff = pages.paid_shop, await pages.staff()
-    refunded, stuck = await paid_shop.place_order(), await paid_shop.place_order()
+    paid_shop = pages.paid_shop
+    staff = await pages.staff()
+    refunded = await paid_shop.place_order()
+    stuck = await paid_shop.place_order()
     await paid_shop.pay(refunded)
     await paid_shop.wait_for_order(refunded, payment_status="paid")
     await (await staff.open(f"/staff/orders/{refunded['id']}")).submit(
@@ -125,7 +129,9 @@ async def test_order_page_shows_pending_cancellation_or_processing(
 
 
 async def test_only_admins_can_change_an_account(pages: Pages) -> None:
-    customer, staff, admin = await pages.customer("ada@example.com"), await pages.staff(), await pages.staff(Role.ADMIN)
+    customer = await pages.customer("ada@example.com")
+    staff = await pages.staff()
+    admin = await pages.staff(Role.ADMIN)
     await admin.open("/staff/customers?email=ada@example.com")
     await admin.follow_link("tbody a")
     assert (await staff.open(admin.url.path)).forms() == set()
@@ -188,7 +194,8 @@ async def test_audit_logs_of_both_services_are_merged(pages: Pages, monkeypatch:
 
 async def test_staff_can_record_and_refund_a_bank_transfer(pages: Pages) -> None:
     paid_shop = pages.paid_shop
-    order, staff = await paid_shop.place_order(), await pages.staff()
+    order = await paid_shop.place_order()
+    staff = await pages.staff()
     await paid_shop.post_ok(paid_shop.buyer, f"/v1/orders/{order['id']}/payments", {"provider": "bank_transfer"})
     await staff.open(f"/staff/orders/{order['id']}")
     await staff.wait_for_text("The bank transfer has not arrived yet", "#waits")
@@ -205,7 +212,8 @@ async def test_staff_can_record_and_refund_a_bank_transfer(pages: Pages) -> None
 
 
 async def test_refund_to_store_credit_pays_for_the_next_order(pages: Pages) -> None:
-    staff, customer = await pages.staff(), await pages.customer()
+    staff = await pages.staff()
+    customer = await pages.customer()
     await customer.buy({"pot": 1})
     await staff.open(f"/staff{customer.url.path}")
     await staff.wait_for_text("Refund to store credit")
@@ -221,7 +229,8 @@ async def test_refund_to_store_credit_pays_for_the_next_order(pages: Pages) -> N
 
 
 async def test_staff_can_write_off_cash_and_revoke_a_guest_link(pages: Pages) -> None:
-    paid_shop, staff = pages.paid_shop, await pages.staff()
+    paid_shop = pages.paid_shop
+    staff = await pages.staff()
     order = await paid_shop.place_order()
     await paid_shop.post_ok(paid_shop.buyer, f"/v1/orders/{order['id']}/payments", {"provider": "cash_on_delivery"})
     await paid_shop.wait_for_payment(order, "authorised")
@@ -232,7 +241,8 @@ async def test_staff_can_write_off_cash_and_revoke_a_guest_link(pages: Pages) ->
     await paid_shop.wait_for_order(order, state="cancelled", cancel_reason="never paid")
 
     guest = await pages.guest_with_paid_order("zoe@example.com")
-    path, link = guest.url.path, str(guest.page.select("#link a")[0]["href"])
+    path = guest.url.path
+    link = str(guest.page.select("#link a")[0]["href"])
     attacker = await pages.guest()
     assert "Bell Yard" in (await attacker.open(link)).html
     await (await staff.open(f"/staff{path}")).submit("withdraw-link")
@@ -241,7 +251,8 @@ async def test_staff_can_write_off_cash_and_revoke_a_guest_link(pages: Pages) ->
 
 
 async def test_staff_cannot_accept_late_transfer_for_their_own_order(pages: Pages) -> None:
-    buyer, colleague = await pages.staff(), await pages.staff()
+    buyer = await pages.staff()
+    colleague = await pages.staff()
     await buyer.add_to_cart("cup", 2)
     await (await buyer.open("/checkout")).submit("order", {**ADDRESS, "way": "bank_transfer"})
     await buyer.wait_for_text("IBAN")

@@ -68,7 +68,8 @@ async def upload(staff: Visitor, rows: list[str], header: str = "order,tracking"
 
 
 async def test_staff_choose_among_labels_and_a_file_never_ships_twice(pages: Pages) -> None:
-    paid_shop, staff = pages.paid_shop, await pages.staff()
+    paid_shop = pages.paid_shop
+    staff = await pages.staff()
     order = await paid_shop.place_paid_order(ship_to=ADDRESS)
     path = f"/v1/orders/{order['id']}"
     rows = [f"{order['number']},{tracking}" for tracking in ("VOID", "USED")]
@@ -104,7 +105,8 @@ async def test_staff_choose_unrecognised_columns(pages: Pages) -> None:
 
 @pytest.mark.slow
 async def test_bad_rows_are_reported_and_nothing_ships_twice(pages: Pages, monkeypatch: pytest.MonkeyPatch) -> None:
-    paid_shop, staff = pages.paid_shop, await pages.staff()
+    paid_shop = pages.paid_shop
+    staff = await pages.staff()
     late, held, partial, overlong, racing = [
         await paid_shop.place_paid_order({"cup": 2}, ship_to=ADDRESS) for _ in range(5)
     ]

@@ -15,7 +15,8 @@ from tests.services.pages.staff.test_refunds import open_paid_order
 
 async def test_staff_can_record_transfer_count_stock_and_send_replacement(pages: Pages) -> None:
     placement = await place_guest_order(pages.paid_shop, payment={"provider": "bank_transfer"})
-    path, on_hand = f"/staff/orders/{placement['order']['id']}", pages.paid_shop.shop.on_hand
+    path = f"/staff/orders/{placement['order']['id']}"
+    on_hand = pages.paid_shop.shop.on_hand
     staff = await (await pages.staff()).open(path)
     await staff.wait_for_text("Mark as paid", "#actions > :first-child")
     await staff.submit("email", {"email": "right@example.com"})

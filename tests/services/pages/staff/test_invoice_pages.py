@@ -6,7 +6,8 @@ from tests.services.pages.visitor import ADDRESS
 
 
 async def test_small_business_invoice_has_no_tax_columns(pages: Pages) -> None:
-    staff, customer = await pages.staff(Role.ADMIN), await pages.customer()
+    staff = await pages.staff(Role.ADMIN)
+    customer = await pages.customer()
     seller = {**ADDRESS, "tax_number": "12/345", "exemption": "No VAT under § 19 UStG", "keep_years": 8}
     await (await staff.open("/staff/invoices")).submit("save", seller)
     await customer.buy({"cup": 2})
@@ -18,7 +19,8 @@ async def test_small_business_invoice_has_no_tax_columns(pages: Pages) -> None:
 
 
 async def test_invoices_can_be_enabled_viewed_reissued_and_exported(pages: Pages) -> None:
-    staff, customer = await pages.staff(Role.ADMIN), await pages.customer()
+    staff = await pages.staff(Role.ADMIN)
+    customer = await pages.customer()
     assert "save" not in (await (await pages.staff()).open("/staff/invoices")).forms()
     assert "Invoicing is off" in (await staff.open("/staff/invoices")).text()
     await staff.submit("save", {**ADDRESS, "name": "Shop Ltd"}, 422)

@@ -23,7 +23,8 @@ from tests.support.shop.paid_shop import ADDRESS
 
 
 async def test_staff_can_ship_from_packing_list_and_correct_tracking_number(pages: Pages) -> None:
-    paid_shop, staff = pages.paid_shop, await pages.staff()
+    paid_shop = pages.paid_shop
+    staff = await pages.staff()
     old, new = [await paid_shop.place_paid_order(ship_to={**ADDRESS, "name": name}) for name in ("Zoë Quill", "张伟")]
     unpaid = await paid_shop.place_order()
     await paid_shop.post_ok(paid_shop.buyer, f"/v1/orders/{unpaid['id']}/payments", {"provider": "bank_transfer"})
@@ -52,7 +53,8 @@ async def test_staff_can_ship_from_packing_list_and_correct_tracking_number(page
 
 
 async def test_split_shipment_slips_say_to_pay_cash_only_once(pages: Pages) -> None:
-    paid_shop, staff = pages.paid_shop, await pages.staff()
+    paid_shop = pages.paid_shop
+    staff = await pages.staff()
     for parcels, texts in (([2], ["will collect"] * 2), ([1, 1], ["will collect", "pay it once", "pay it once"])):
         order = await paid_shop.place_order({"cup": 2})
         await paid_shop.post_ok(paid_shop.buyer, f"/v1/orders/{order['id']}/payments", {"provider": "cash_on_delivery"})
@@ -101,7 +103,8 @@ async def preselected_ids(staff: Visitor) -> list[int]:
 
 
 async def test_export_preselects_orders_that_need_a_label(pages: Pages) -> None:
-    paid_shop, staff = pages.paid_shop, await pages.staff()
+    paid_shop = pages.paid_shop
+    staff = await pages.staff()
     first, second = [await paid_shop.place_paid_order({"cup": 2}, ship_to=ADDRESS) for _ in range(2)]
     await (await staff.open("/staff/packing")).wait_for_text(second["number"])
     await staff.follow_link("#slips")
@@ -188,7 +191,8 @@ async def test_export_during_an_upgrade_is_not_repeated(pages: Pages, monkeypatc
 
 
 async def test_replacement_has_its_own_slip_and_collects_no_cash(pages: Pages) -> None:
-    paid_shop, staff = pages.paid_shop, await pages.staff()
+    paid_shop = pages.paid_shop
+    staff = await pages.staff()
     body = {"lines": [{"sku": "cup", "quantity": 3}], "ship_to": ADDRESS, "payment": {"provider": "cash_on_delivery"}}
     order = await paid_shop.post_ok(paid_shop.buyer, "/v1/orders", body)
     await paid_shop.wait_for_order(order, state="confirmed")
@@ -206,7 +210,8 @@ async def test_replacement_has_its_own_slip_and_collects_no_cash(pages: Pages) -
 
 
 async def test_reading_records_no_handover(pages: Pages) -> None:
-    paid_shop, staff = pages.paid_shop, await pages.staff()
+    paid_shop = pages.paid_shop
+    staff = await pages.staff()
     shop = paid_shop.shop
     order = await paid_shop.place_paid_order(ship_to=ADDRESS)
     await (await staff.open("/staff/packing")).wait_for_text(order["number"])
@@ -246,7 +251,8 @@ async def test_all_slips_are_printed_after_a_token_refresh(pages: Pages, monkeyp
 
 
 async def test_label_survives_an_unchanged_address_and_the_delivery_of_a_download(pages: Pages) -> None:
-    paid_shop, staff = pages.paid_shop, await pages.staff()
+    paid_shop = pages.paid_shop
+    staff = await pages.staff()
     song = {"name": "Song", "price": 200, "currency": "EUR", "is_counted": False, "needs_shipping": False}
     assert (await paid_shop.shop.orders.put("/v1/products/song", json=song, headers=paid_shop.staff.headers)).ok
     order = await paid_shop.place_paid_order({"cup": 1, "song": 1}, ship_to=ADDRESS)

@@ -31,7 +31,8 @@ async def upload(staff: Visitor, values: Mapping[str, object], *files: bytes) ->
 
 
 async def test_product_editor_never_loses_input(pages: Pages) -> None:
-    staff, guest = await (await pages.staff()).open("/staff/new-product"), await pages.guest()
+    staff = await (await pages.staff()).open("/staff/new-product")
+    guest = await pages.guest()
     await staff.submit("save", {"sku": "cup", "name": "A vase", "price": "1500", "currency": "JPY", "delta": 3}, 409)
     assert staff.page.select("[name=sku][aria-invalid]")
     await staff.submit("save", {"sku": "vase"})
@@ -69,7 +70,8 @@ async def test_resaving_keeps_concurrent_edits_and_adjusts_stock_once(pages: Pag
         "save", {"name": "Shirt", "price": "10", "option-0": "Size", "values-0": "S\nM", "delta": 6}, 422
     )
     await staff.submit("save", {"delta": ""})
-    small, medium = field_suffix(staff, "S"), field_suffix(staff, "M")
+    small = field_suffix(staff, "S")
+    medium = field_suffix(staff, "M")
     my_form = staff.fields("save", {"description": "Mine", f"price{medium}": "11.00", f"delta{small}": 3})
     concurrent_edits = {
         f"price{small}": "15.00",
@@ -96,7 +98,8 @@ async def test_resaving_keeps_concurrent_edits_and_adjusts_stock_once(pages: Pag
 
 
 async def test_guest_can_order_variant_with_special_characters_in_sku(pages: Pages) -> None:
-    staff, guest = await (await pages.staff()).open("/staff/new-product"), await pages.guest()
+    staff = await (await pages.staff()).open("/staff/new-product")
+    guest = await pages.guest()
     options = {"option-0": "Size", "values-0": "S\r\nM", "option-1": "Colour", "values-1": "Red\r\nBlue"}
     await staff.submit("save", {"name": "Shirt", "price": "10", **options})
     small, odd, removed = (field_suffix(staff, name) for name in ("S / Red", "M / Red", "S / Blue"))
@@ -122,7 +125,9 @@ async def test_guest_can_order_variant_with_special_characters_in_sku(pages: Pag
 
 
 async def test_order_can_be_processed_after_its_sku_is_reassigned(pages: Pages) -> None:
-    staff, customer, sku = await pages.staff(Role.ADMIN), await pages.customer(), ODD_SKU + ",<i>password"
+    staff = await pages.staff(Role.ADMIN)
+    customer = await pages.customer()
+    sku = ODD_SKU + ",<i>password"
     await (await staff.open("/staff/invoices")).submit("save", {**ADDRESS, "vat_id": "DE123456789", "keep_years": 8})
     await staff.open("/staff/new-product")
     await staff.submit("save", {"name": "<i>Bowl", "sku": sku, "price": "10", "delta": 9})

@@ -12,7 +12,8 @@ from tests.support.shop.shop import problem
 
 async def open_paid_order(pages: Pages, cups: int = 1, card: str = "tok_ok") -> tuple[Visitor, Visitor]:
     """Return a customer and a staff member, both viewing a paid order. Each cup costs €12.50."""
-    customer, staff = await (await pages.customer()).buy({"cup": cups}, card), await pages.staff()
+    customer = await (await pages.customer()).buy({"cup": cups}, card)
+    staff = await pages.staff()
     await customer.wait_for_text("Paid", "#sums")
     assert "efund" not in customer.text("#sums")
     return customer, await staff.open(f"/staff{customer.url.path}")

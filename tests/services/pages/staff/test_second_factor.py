@@ -21,7 +21,8 @@ async def enrol(staff: Visitor) -> list[str]:
     """Set up a second factor, and return its recovery codes."""
     assert (await staff.open("/staff/orders")).url.path == "/account/second-factor"
     await staff.submit("begin", {"password": PASSWORD})
-    totp, codes = pyotp.TOTP(staff.text("#secret").replace(" ", "")), staff.text("#recovery-codes").split()
+    totp = pyotp.TOTP(staff.text("#secret").replace(" ", ""))
+    codes = staff.text("#recovery-codes").split()
     assert (staff.headers or {})["Cache-Control"] == "no-store"
     await staff.submit("confirm", {"code": "12345"}, 403)
     assert staff.text("#recovery-codes").split() == codes
@@ -30,7 +31,8 @@ async def enrol(staff: Visitor) -> list[str]:
 
 
 async def test_second_factor_can_be_enrolled_used_and_reset(pages: Pages) -> None:
-    staff, admin = await pages.staff(), await pages.staff(Role.ADMIN)
+    staff = await pages.staff()
+    admin = await pages.staff(Role.ADMIN)
     codes = await enrol(staff)
     await enrol(admin)
     other = await (await pages.guest()).open("/sign-in")
@@ -48,8 +50,10 @@ async def test_second_factor_can_be_enrolled_used_and_reset(pages: Pages) -> Non
 
 
 async def test_form_input_survives_code_prompt_and_new_enrolment(pages: Pages) -> None:
-    staff, admin = await pages.staff(), await pages.staff(Role.ADMIN)
-    codes, credentials = await enrol(staff), {"email": "staff-1@example.com", "password": PASSWORD}
+    staff = await pages.staff()
+    admin = await pages.staff(Role.ADMIN)
+    codes = await enrol(staff)
+    credentials = {"email": "staff-1@example.com", "password": PASSWORD}
     await enrol(admin)
     await staff.open("/staff/variant?sku=cup")
     await (await Visitor(staff.session, staff.url).open("/")).submit("sign-out")
@@ -66,7 +70,8 @@ async def test_form_input_survives_code_prompt_and_new_enrolment(pages: Pages) -
 
 
 async def test_password_change_invalidates_stolen_cookie(pages: Pages) -> None:
-    ada, thief = await pages.customer(), await pages.guest()
+    ada = await pages.customer()
+    thief = await pages.guest()
     thief.session.cookie_jar.update_cookies(ada.session.cookie_jar.filter_cookies(ada.url))
     for visitor in (ada, thief):
         assert (await visitor.open("/account/settings")).url.path == "/account/settings"

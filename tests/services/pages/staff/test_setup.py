@@ -20,7 +20,8 @@ from tests.support.shop.shop import Shop, problem
 
 
 async def test_admin_can_set_name_logo_and_legal_pages(pages: Pages) -> None:
-    admin, guest = await pages.staff(Role.ADMIN), await pages.guest(**{"Accept-Language": "zh"})
+    admin = await pages.staff(Role.ADMIN)
+    guest = await pages.guest(**{"Accept-Language": "zh"})
     assert "Name and logo" in (await admin.open("/staff")).text("#next-steps")
     assert "in test mode" in (await admin.open("/staff/setup")).text("#step-payment")
     form = aiohttp.FormData(admin.fields("name", {"name": "Tea & <Co>", "shows_name": "on", "logo": None}))
@@ -86,7 +87,8 @@ async def test_email_check_result_is_discarded_when_smtp_settings_change(store: 
 
 
 async def test_tax_step_is_incomplete_while_a_country_cannot_order(pages: Pages) -> None:
-    orders, staff = pages.paid_shop.shop.orders, (await pages.paid_shop.shop.admin()).headers
+    orders = pages.paid_shop.shop.orders
+    staff = (await pages.paid_shop.shop.admin()).headers
     tables = {
         "home": "DE",
         "tax_rates": [{"countries": ["DE"], "tax_class": "standard", "rate": 19_000}],
@@ -106,7 +108,8 @@ async def test_setup_explains_why_imported_variants_cannot_be_bought(pages: Page
         "later,Later,later,10,,,,,,0,continue\ngone,Gone,gone,10,,,,,,0\n"
         "anvil,Anvil,anvil,10,,,,9000,,1\nflag,Flag,flag,10,,,,,USD,1\n",
     )
-    orders, admin = pages.paid_shop.shop.orders, await pages.staff(Role.ADMIN)
+    orders = pages.paid_shop.shop.orders
+    admin = await pages.staff(Role.ADMIN)
     tables = {
         "home": "DE",
         "tax_rates": [{"countries": ["DE", "AT"], "rate": 25_000}],
@@ -146,7 +149,8 @@ async def test_sample_of_large_catalogue_includes_outliers(pages: Pages, monkeyp
         + "".join(f"a{number},A,a{number},10,,100,\n" for number in range(10, 30))
         + "z1,Anvil,z1,10,,9000,\nz2,Book,z2,10,reduced,,\nz3,Flag,z3,10,,,USD\nz4,Pin,z4,0.01,,,\n",
     )
-    orders, headers = pages.paid_shop.shop.orders, pages.paid_shop.staff.headers
+    orders = pages.paid_shop.shop.orders
+    headers = pages.paid_shop.staff.headers
     shipping = {"countries": ["DE"], "currency": "EUR", "price": 500, "weight_max_g": 5000, "goods_min": 2}
     tables = {"home": "DE", "tax_rates": [{"countries": ["DE"], "rate": 25_000}], "shipping_rates": [shipping]}
     assert (await orders.put("/v1/price-tables", json=tables, headers=headers)).ok

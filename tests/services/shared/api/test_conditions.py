@@ -27,7 +27,8 @@ def example_value(schema: dict[str, Any], document: dict[str, Any], name: str = 
     if "type" not in schema:
         return example_value(schema["anyOf"][0], document, name)
     if schema["type"] == "object":
-        fields, included = schema.get("properties", {}), {*schema.get("required", ()), *VALUES}
+        fields = schema.get("properties", {})
+        included = {*schema.get("required", ()), *VALUES}
         return {field: example_value(fields[field], document, field) for field in fields.keys() & included}
     if schema["type"] == "array":
         return [example_value(schema["items"], document)] * schema.get("minItems", 0)
@@ -36,7 +37,8 @@ def example_value(schema: dict[str, Any], document: dict[str, Any], name: str = 
 
 async def test_no_write_endpoint_ignores_a_precondition(store: kvstore.Client, tmp_path: Path) -> None:
     async with PaidShop(store, tmp_path, with_users=True) as paid_shop:
-        shop, admin = paid_shop.shop, await paid_shop.shop.register(Role.ADMIN)
+        shop = paid_shop.shop
+        admin = await paid_shop.shop.register(Role.ADMIN)
         await shop.stock(admin, "cup", 10)
         address = await shop.users.post(
             "/v1/users/me/addresses", json=ADDRESS, headers=admin.command_headers() | admin.account_headers
@@ -47,7 +49,8 @@ async def test_no_write_endpoint_ignores_a_precondition(store: kvstore.Client, t
             "/v1/catalogue/products": await shop.product_id("cup"),
             "/v1/users/me/addresses": (await address.json())["id"],
         }
-        failures, enforced = [], set()
+        failures = []
+        enforced = set()
         for client, token in ((shop.orders, admin.headers), (shop.users, admin.account_headers)):
             document = await (await client.get("/openapi.json")).json()
             for path, operations in document["paths"].items():
@@ -61,7 +64,8 @@ async def test_no_write_endpoint_ignores_a_precondition(store: kvstore.Client, t
                     }
                     values |= {"name": "terms"} if "/texts/" in path else {}
                     url = path.format(**values | {"id": ids.get(path.partition("/{id}")[0], values.get("id"))})
-                    body, expected = None, "precondition_unsupported"
+                    body = None
+                    expected = "precondition_unsupported"
                     if "If-Match" in parameters:
                         content = operation.get("requestBody", {}).get("content")
                         body = content and example_value(content["application/json"]["schema"], document)

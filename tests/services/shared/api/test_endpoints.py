@@ -165,7 +165,8 @@ async def test_handler_requires_the_declared_role(harness: ApiHarness) -> None:
 
 
 async def test_unexpected_request_body_is_rejected(harness: ApiHarness) -> None:
-    client, admin = harness.client, await harness.headers(Role.ADMIN)
+    client = harness.client
+    admin = await harness.headers(Role.ADMIN)
 
     async def chunks() -> AsyncIterator[bytes]:
         yield b"{}"
@@ -179,7 +180,8 @@ async def test_unexpected_request_body_is_rejected(harness: ApiHarness) -> None:
 
 
 async def test_required_keys_and_preconditions_are_checked(harness: ApiHarness) -> None:
-    client, thing = harness.client, {"name": "a"}
+    client = harness.client
+    thing = {"name": "a"}
     headers = await harness.headers(Role.CUSTOMER)
     await problem(await client.post("/things/7", json=thing, headers=headers), 400, "idempotency_key_required")
     with_key = await harness.headers(Role.CUSTOMER, Idempotency_Key="k")
@@ -262,7 +264,8 @@ def test_rate_limit_allows_a_burst_and_refills_gradually() -> None:
 
 async def test_rate_limit_applies_per_user_or_address_and_sets_headers(store: kvstore.Client) -> None:
     async with ApiHarness(store, Limit("things", 3)) as harness:
-        client, headers = harness.client, await harness.headers(Role.CUSTOMER)
+        client = harness.client
+        headers = await harness.headers(Role.CUSTOMER)
         response = await client.get("/things/7", headers=headers)
         assert response.headers["RateLimit-Policy"] == '"things";q=3;w=60'
         assert response.headers["RateLimit"].startswith('"things";r=2;t=')
@@ -338,7 +341,8 @@ async def test_openapi_document_describes_parameters_and_responses(harness: ApiH
 
 async def test_openapi_document_includes_problems_headers_and_security(harness: ApiHarness) -> None:
     document = await (await harness.client.get("/openapi.json")).json()
-    paths, components = document["paths"], document["components"]
+    paths = document["paths"]
+    components = document["components"]
     # Problems are grouped by status, with an example for each code and the accompanying headers.
     responses = paths["/things/{id}"]["post"]["responses"]
     content = responses["400"]["content"]["application/problem+json"]

@@ -105,10 +105,13 @@ async def revision_of(shop: Shop, key: str) -> int:
 
 
 async def test_order_subresources_have_their_own_etags(paid_shop: PaidShop) -> None:
-    shop, staff, buyer = paid_shop.shop, paid_shop.staff, paid_shop.buyer
+    shop = paid_shop.shop
+    staff = paid_shop.staff
+    buyer = paid_shop.buyer
     address = {"name": "Ada", "line1": "1 Street", "postal_code": "12345", "city": "Town", "country": "DE"}
     order = await paid_shop.post_ok(buyer, "/v1/orders", {"lines": [{"sku": "cup", "quantity": 2}], "ship_to": address})
-    path, id_ = f"/v1/orders/{order['id']}", order["id"]
+    path = f"/v1/orders/{order['id']}"
+    id_ = order["id"]
     lines = [{"sku": "cup", "quantity": 1}]
     await paid_shop.pay(order)
     await paid_shop.wait_for_order(order, payment_status="paid")
@@ -156,9 +159,11 @@ async def test_order_subresources_have_their_own_etags(paid_shop: PaidShop) -> N
 
 
 async def test_order_details_etag_changes_with_order_and_address(paid_shop: PaidShop) -> None:
-    shop, staff = paid_shop.shop, paid_shop.staff
+    shop = paid_shop.shop
+    staff = paid_shop.staff
     order = await paid_shop.place_order(ship_to=None)
-    path, key = f"/v1/orders/{order['id']}", f"orders/order-address/{order['id']}"
+    path = f"/v1/orders/{order['id']}"
+    key = f"orders/order-address/{order['id']}"
 
     async def check_etag() -> str:
         status, tag, _ = await read(shop, f"{path}/details", staff)
@@ -180,7 +185,8 @@ async def test_order_details_etag_changes_with_order_and_address(paid_shop: Paid
 
 
 async def test_stock_has_separate_etags_for_customers_and_staff(shop: Shop) -> None:
-    staff, ada = await shop.staff(), await shop.customer()
+    staff = await shop.staff()
+    ada = await shop.customer()
     await shop.stock(staff, "cup", 0)
     path = "/v1/products/cup/stock"
     item_revision = await revision_of(shop, "orders/item/cup/cup")  # the item records whether stock is tracked

@@ -79,7 +79,8 @@ async def test_only_permanent_recipient_errors_are_final_and_login_needs_tls() -
 async def test_password_is_sent_only_if_the_certificate_is_valid(
     pki: Pki, monkeypatch: pytest.MonkeyPatch, scheme: str, certificate: str, trusted: str, is_valid: bool
 ) -> None:
-    files, tls = pki.files(certificate, trusted), ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    files = pki.files(certificate, trusted)
+    tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     tls.load_cert_chain(files.certificate, files.key)
     monkeypatch.setenv("SSL_CERT_FILE", files.ca)
     async with EmailServer.open(tls, starts_tls=scheme == "smtp") as server:

@@ -98,7 +98,8 @@ async def receiver() -> AsyncIterator[Receiver]:
 
 @pytest.fixture
 async def publisher(store: kvstore.Client, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Publisher]:
-    clock, deliveries = Clock(), []
+    clock = Clock()
+    deliveries = []
     clock.stop()
 
     def with_clock(

@@ -245,7 +245,8 @@ async def test_flood_of_responses_closes_the_connection(status: int, failure: st
 async def test_subscription_reports_events_swept_before_delivery(publisher: Publisher, receiver: Receiver) -> None:
     subscription_id = (await publisher.subscribe(url=receiver.url))["id"]
     key = SubscriberKeys(Service.ORDERS, subscription_id).progress
-    store, now = publisher.shop.store, publisher.clock.now_ms()
+    store = publisher.shop.store
+    now = publisher.clock.now_ms()
     cursor = await publisher.delivery.cursor(str(subscription_id))
     await store.put(key, encode(Progress(cursor, paused_until_ms=now + RETENTION_S * 1000 + 7_200_000)))
     await publisher.emit((1, 1))

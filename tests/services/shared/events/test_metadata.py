@@ -44,7 +44,8 @@ async def test_subscribers_get_metadata_only_while_the_order_key_exists(
     async def store_has_plaintext() -> bool:
         return any([b"for-grace" in stored.value async for stored in shop.store.scan(prefix=b"")])
 
-    shop, receiver.responder = publisher.shop, fail
+    shop = publisher.shop
+    receiver.responder = fail
     await shop.stock(publisher.admin, "cup", 1)
     subscription_id = (await publisher.subscribe(url=receiver.url, types=["order.placed"]))["id"]
     body = {"lines": [{"sku": "cup", "quantity": 1}], "ship_to": ADDRESS, "contact": {"email": "ada@example.com"}}
@@ -56,7 +57,8 @@ async def test_subscribers_get_metadata_only_while_the_order_key_exists(
     assert await visible_metadata() == [GIFT] * 3
     assert not await store_has_plaintext()  # once dead-lettered
 
-    order_id, guest = placed["order"]["id"], Person(placed["order"]["user_id"], "", placed["token"])
+    order_id = placed["order"]["id"]
+    guest = Person(placed["order"]["user_id"], "", placed["token"])
     if is_damaged:
         record = await shop.store.get(order_key(order_id))
         assert record is not None

@@ -67,7 +67,8 @@ async def test_sweep_deletes_in_large_batches_and_archives_permanent_events(stor
 
 
 async def test_expired_or_unknown_cursor_is_rejected(publisher: Publisher) -> None:
-    token, store = publisher.admin.token, publisher.shop.store
+    token = publisher.admin.token
+    store = publisher.shop.store
     await publisher.emit((1, 1), (1, 2))
     first, second = (event["id"] for event in (await read_page(publisher, token))["data"])
     publisher.clock.ahead_s = RETENTION_S - 3600
@@ -135,7 +136,8 @@ async def test_stream_resumes_and_ends_when_its_subscription_is_deleted(
 async def test_events_require_admin_or_current_subscription_token(
     publisher: Publisher, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    orders, staff = publisher.shop.orders, await publisher.shop.staff()
+    orders = publisher.shop.orders
+    staff = await publisher.shop.staff()
     old = await publisher.subscribe(url="https://books.example/a-password")
     await problem(await orders.get("/v1/events"), 401, "authentication_required")
     await problem(await get_events(publisher, staff.token), 403, "forbidden")

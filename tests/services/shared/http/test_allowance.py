@@ -16,7 +16,8 @@ from services.shared.store.owners import Service
 from services.users.authentication.credentials import read_user, write_user
 from tests.support.shop.shop import PASSWORD, Shop, problem
 
-HOME_IP, OFFICE_IP = "203.0.113.7", "203.0.113.8"
+HOME_IP = "203.0.113.7"
+OFFICE_IP = "203.0.113.8"
 
 
 def try_take(allowance: Allowance, user_id: int, address: str = "127.0.0.1") -> bool:
@@ -61,7 +62,8 @@ def test_rejected_requests_do_not_consume_the_shared_allowance() -> None:
 
 async def test_rejected_orders_do_not_fill_the_store(store: kvstore.Client) -> None:
     async with Shop(store, with_users=False, orders_settings=Settings(allowance=Allowance("orders", 5))) as shop:
-        ada, staff = await shop.customer(), await shop.staff()
+        ada = await shop.customer()
+        staff = await shop.staff()
         for _ in range(5):
             await problem(await shop.order(ada, {"nothing": 1}), 422, "unknown_product")
         limited = await shop.order(ada, {"nothing": 1})
@@ -83,7 +85,8 @@ async def test_rate_limited_sign_in_does_not_count_as_a_wrong_password(store: kv
     async with Shop(store, allowance=Allowance("users", 1)) as shop:
         ada = await shop.register()  # this also signs in
         shop.clock.stop()
-        body, from_office = {"email": ada.email, "password": PASSWORD}, {"X-Forwarded-For": OFFICE_IP}
+        body = {"email": ada.email, "password": PASSWORD}
+        from_office = {"X-Forwarded-For": OFFICE_IP}
         await problem(await shop.users.post("/v1/sessions", json=body, headers=from_office), 429, "rate_limited")
         levels = {
             record.key.split(b"/")[2]: msgspec.json.decode(record.value)["level"]

@@ -83,7 +83,8 @@ async def test_longest_idle_connection_is_evicted(monkeypatch: pytest.MonkeyPatc
 
 
 async def test_many_connections_are_accepted_per_loop_iteration() -> None:
-    runner, iterations = BoundedRunner(web.Application()), 0
+    runner = BoundedRunner(web.Application())
+    iterations = 0
     async with listening(runner, "127.0.0.1", 0):
         with ExitStack() as clients:
             for _ in range(100):

@@ -41,7 +41,9 @@ async def is_rejected(tokens: Tokens, header: str) -> bool:
 
 async def test_correctly_signed_token_with_invalid_claims_is_rejected(store: kvstore.Client) -> None:
     keys = SigningKeys(store)
-    tokens, key, now = Tokens(keys), await keys.current(), int(time.time())
+    tokens = Tokens(keys)
+    key = await keys.current()
+    now = int(time.time())
     accepted: list[dict[str, Any]] = [
         {},
         {"sid": "a session", "jti": "an id"},
@@ -120,7 +122,8 @@ async def test_key_is_published_in_advance_and_signs_for_a_day(
 
 async def test_dropped_key_invalidates_cached_tokens_after_reload(store: kvstore.Client) -> None:
     now_s = 1000.0
-    tokens, token = Tokens(SigningKeys(store, lambda: now_s)), bearer_header(await SigningKeys(store).current())
+    tokens = Tokens(SigningKeys(store, lambda: now_s))
+    token = bearer_header(await SigningKeys(store).current())
     await tokens.verify(token)
     await rotate(store, drop_old=True)
     await tokens.verify(token)
@@ -133,12 +136,14 @@ async def test_order_service_follows_rotation_and_starts_without_user_service(
     shop: Shop, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(public_keys, "FETCH_INTERVAL_MIN_S", 0.0)
-    url, signer = str(shop.users.make_url("")), SigningKeys(shop.store)
+    url = str(shop.users.make_url(""))
+    signer = SigningKeys(shop.store)
 
     def fetch_count() -> int:
         return shop.access_log().count(JWKS_PATH.encode())
 
-    tokens, first = Tokens(FetchedKeys(shop.orders_store, url)), bearer_header(await signer.current())
+    tokens = Tokens(FetchedKeys(shop.orders_store, url))
+    first = bearer_header(await signer.current())
     assert (await shop.orders.get("/v1/orders", headers={"Authorization": first})).status == 200
     await tokens.verify(first)
     before = fetch_count()

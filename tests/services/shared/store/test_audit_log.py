@@ -52,7 +52,8 @@ def cup_price(fields: dict[str, Any]) -> int | None:
 
 
 async def test_temporary_price_change_is_recorded(shop: Shop) -> None:
-    admin, sam = await shop.admin(), await shop.staff()
+    admin = await shop.admin()
+    sam = await shop.staff()
     await put_cup(shop, sam)
     await shop.orders.post(
         "/v1/products/cup/stock", json={"delta": 5, "reason": "delivery"}, headers=sam.command_headers()
@@ -72,7 +73,9 @@ async def test_temporary_price_change_is_recorded(shop: Shop) -> None:
 
 
 async def test_order_changes_and_reads_of_customer_data_are_recorded(shop: Shop) -> None:
-    admin, sam, ada = await shop.admin(), await shop.staff(), await shop.register()
+    admin = await shop.admin()
+    sam = await shop.staff()
+    ada = await shop.register()
     await shop.stock(sam, "cup", 9)
     order = await (await shop.order(ada, {"cup": 2}, ship_to=ADDRESS)).json()
     order_path = f"/v1/orders/{order['id']}"
@@ -98,7 +101,9 @@ async def test_order_changes_and_reads_of_customer_data_are_recorded(shop: Shop)
 
 
 async def test_reading_the_log_is_recorded_for_each_user_it_mentions(shop: Shop) -> None:
-    admin, ada, bob = await shop.admin(), await shop.register(), await shop.register()
+    admin = await shop.admin()
+    ada = await shop.register()
+    bob = await shop.register()
     queries = [{"about": f"users/{ada.id}"}, {"user": ada.id}, {"action": "registered"}, {"about": "products/5"}]
     for query in queries:
         await read_audit_log(shop, admin, **query)
@@ -108,7 +113,9 @@ async def test_reading_the_log_is_recorded_for_each_user_it_mentions(shop: Shop)
 
 
 async def test_log_filters_can_be_combined(shop: Shop) -> None:
-    admin, sam, eve = await shop.admin(), await shop.staff(), await shop.staff()
+    admin = await shop.admin()
+    sam = await shop.staff()
+    eve = await shop.staff()
     for price, staff in ((1, sam), (2, eve), (3, sam), (4, eve), (5, eve)):
         await put_cup(shop, staff, price=price)
 
@@ -127,7 +134,8 @@ async def test_log_filters_can_be_combined(shop: Shop) -> None:
     assert prices(await read_audit_log(shop, admin, action="put_product", until=third_at))[:2] == [1, 2]
     assert await read_audit_log(shop, admin, since="2050-01-01T00:00:00Z") == []
     # Paginate one entry at a time, with a filter that skips some entries.
-    seen, cursor = [], {}
+    seen = []
+    cursor = {}
     while True:
         query = {"about": cup, "user": sam.id, "limit": 1, **cursor}
         page = await (await shop.orders.get("/v1/audit", params=query, headers=admin.headers)).json()
@@ -149,7 +157,9 @@ async def paid_shop(store: kvstore.Client, tmp_path: Path) -> AsyncIterator[Paid
 
 async def test_erasing_staff_keeps_their_actions_but_not_their_ip_address(paid_shop: PaidShop) -> None:
     shop = paid_shop.shop
-    admin, sam, ada = await shop.admin(), await shop.register(Role.STAFF), await shop.register()
+    admin = await shop.admin()
+    sam = await shop.register(Role.STAFF)
+    ada = await shop.register()
     await put_cup(shop, sam, price=0)
     assert (await shop.users.get(f"/v1/users/{ada.id}", headers=sam.account_headers)).status == 200
     before = await read_audit_log(shop, admin, about=f"staff/{sam.id}")
@@ -168,12 +178,16 @@ async def test_erasing_staff_keeps_their_actions_but_not_their_ip_address(paid_s
 
 
 async def test_stolen_access_key_cannot_hide_an_entry(shop: Shop) -> None:
-    admin, sam, thief = await shop.admin(), await shop.staff(), shop.orders_store
+    admin = await shop.admin()
+    sam = await shop.staff()
+    thief = shop.orders_store
     for price in (1, 2, 3):
         await put_cup(shop, sam, price=price)
-    entries, origins = entries_prefix(Service.ORDERS), origins_prefix(Service.ORDERS)
+    entries = entries_prefix(Service.ORDERS)
+    origins = origins_prefix(Service.ORDERS)
     newest, middle, _ = (await shop.store.range(prefix=entries)).records
-    name, other = newest.key.removeprefix(entries), middle.key.removeprefix(entries)
+    name = newest.key.removeprefix(entries)
+    other = middle.key.removeprefix(entries)
     forged = {**json.loads(newest.value), "after": {}, "origin_hash": hash_origin(b"{")}
     values = [b"", b"\xff", b"[" * 9999, b" " * 100_000, json.dumps({**forged, "at_ms": 10**17}).encode(), newest.value]
     cup = f"products/{await shop.product_id('cup')}"
@@ -186,7 +200,8 @@ async def test_stolen_access_key_cannot_hide_an_entry(shop: Shop) -> None:
     await thief.put(origins + name[:17] + b"f" * 16, b"{")
     await thief.put(origins + name, (await thief.range(origins + other)).records[0].value)
     for filters in ({}, {"about": cup}):
-        seen, cursor = [], {}
+        seen = []
+        cursor = {}
         while cursor is not None:
             query = {"limit": 1, **filters, **cursor}
             page = await (await shop.orders.get("/v1/audit", params=query, headers=admin.headers)).json()

@@ -23,7 +23,8 @@ async def test_clock_skew_of_a_day_is_logged(
 
 async def test_worker_waits_until_its_clock_is_correct(store: kvstore.Client, monkeypatch: pytest.MonkeyPatch) -> None:
     """A worker with a fast clock would expire new orders before anyone could pay."""
-    ahead_ms, clock_read = 24 * 3_600_000, asyncio.Event()
+    ahead_ms = 24 * 3_600_000
+    clock_read = asyncio.Event()
 
     def clock() -> int:
         clock_read.set()

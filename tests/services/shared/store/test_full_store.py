@@ -66,7 +66,9 @@ async def assert_unavailable(response: ClientResponse, code: str = "store_full")
 
 
 async def test_existing_data_stays_usable_while_the_store_is_full(shop: Shop, store: kvstore.Client) -> None:
-    staff, ada, bob = await shop.staff(), await shop.register(), await shop.customer()
+    staff = await shop.staff()
+    ada = await shop.register()
+    bob = await shop.customer()
     await shop.stock(staff, "cup", 10)
     order = await (await shop.order(ada, {"cup": 1})).json()
     carts = [(await shop.orders.post("/v1/carts", headers=ada.command_headers())).headers["Location"] for _ in range(2)]
@@ -109,7 +111,8 @@ async def test_existing_data_stays_usable_while_the_store_is_full(shop: Shop, st
 
 
 async def test_exhausted_reserve_returns_503_but_allows_deletion(shop: Shop, store: kvstore.Client) -> None:
-    staff, ada = await shop.staff(), await shop.register()
+    staff = await shop.staff()
+    ada = await shop.register()
     await shop.stock(staff, "cup", 10)
     order = await (await shop.order(ada, {"cup": 1})).json()
     cart = (await shop.orders.post("/v1/carts", headers=ada.command_headers())).headers["Location"]
@@ -159,7 +162,8 @@ async def test_jobs_wait_for_space_instead_of_being_dead_lettered(
     """If quota errors counted as failed attempts, every job would be dead-lettered after two hours."""
     monkeypatch.setattr("kvstore.client.queue.dispatch.RETRY_DELAY_S", 0.01)
     monkeypatch.setattr(jobs.queue_of(Service.ORDERS), "attempts_max", 1)
-    started, is_full = asyncio.Event(), asyncio.Event()
+    started = asyncio.Event()
+    is_full = asyncio.Event()
 
     async def handler(run: JobRun) -> None:
         started.set()

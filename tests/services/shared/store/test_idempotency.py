@@ -38,7 +38,10 @@ class RejectedCommand:
     """
 
     def __init__(self, shop: Shop, caller: Person, path: str, body: dict[str, Any] | None = None) -> None:
-        self._shop, self._caller, self._path, self._body = shop, caller, path, body
+        self._shop = shop
+        self._caller = caller
+        self._path = path
+        self._body = body
         self._headers = caller.command_headers()
         self._first_response: tuple[int, str] = (0, "")
 
@@ -117,7 +120,8 @@ async def test_replayed_refund_stays_rejected_after_capture(paid_shop: PaidShop)
 @pytest.mark.parametrize("is_known", [False, True])
 async def test_replayed_order_stays_rejected_after_restocking(shop: Shop, is_known: bool) -> None:
     """Cover both an unknown product and insufficient stock, whose rejections are stored in different places."""
-    staff, buyer = await shop.staff(), await shop.customer()
+    staff = await shop.staff()
+    buyer = await shop.customer()
     if is_known:
         await shop.stock(staff, "cup", 1)
     order = RejectedCommand(shop, buyer, "/v1/orders", {"lines": [{"sku": "cup", "quantity": 2}]})

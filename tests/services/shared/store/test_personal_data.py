@@ -75,12 +75,14 @@ async def test_personal_data_never_appears_in_plaintext(
     tmp_path: Path,
     capsys: pytest.CaptureFixture[str],
 ) -> None:
-    ada, staff = await create_full_user(shop), await shop.staff()
+    ada = await create_full_user(shop)
+    staff = await shop.staff()
     await load_users(store, 1, 5, PASSWORD, lambda _: None)
     await shop.stock(staff, "cup", 5)
     order = await (await shop.order(ada, {"cup": 1}, ship_to=HOME)).json()
     path = f"/v1/orders/{order['id']}/ship-to"
-    new_address, headers = {**HOME, "line1": "12 Bell Yard"}, ada.command_headers()
+    new_address = {**HOME, "line1": "12 Bell Yard"}
+    headers = ada.command_headers()
     responses = [await shop.orders.post(path, json=new_address, headers=headers) for _ in range(2)]
     assert [await response.json() for response in responses] == [
         {**new_address, "line2": "", "region": "", "district": ""}
@@ -103,8 +105,10 @@ async def test_personal_data_never_appears_in_plaintext(
 
 
 async def test_record_decrypts_only_with_its_owners_key(store: kvstore.Client) -> None:
-    codec, note = personal_data(store, Service.USERS), Note(1, "for Ada", ("a", "b"))
-    user_record, shop_record = await codec.encode(note, 7), await codec.encode(note, SHOP)
+    codec = personal_data(store, Service.USERS)
+    note = Note(1, "for Ada", ("a", "b"))
+    user_record = await codec.encode(note, 7)
+    shop_record = await codec.encode(note, SHOP)
     assert await codec.decode_all(Note, [user_record, shop_record, b'{"v":1,"id":1,"text":"old"}']) == [
         note,
         note,
@@ -155,7 +159,8 @@ async def test_master_key_rotation_does_not_require_rewriting_records(
     monkeypatch.delenv(MASTER_KEY[Service.USERS])
     note = await personal_data(store, Service.USERS).encode(Note(1, "for Ada"), 7)
     path = tmp_path / "data" / "secrets" / MASTER_KEY[Service.USERS]
-    old, other_process = path.read_text(), PersonalData(store, Service.USERS)
+    old = path.read_text()
+    other_process = PersonalData(store, Service.USERS)
     await other_process.poll()
     assert add_master_key(Service.USERS) is not None
     await personal_data(store, Service.USERS).rewrap()

@@ -56,7 +56,9 @@ async def test_revoked_secret_causes_503_until_the_new_one_is_installed(tmp_path
             kvstore.Client(("embedded",), connector=connector, credentials=credentials) as store,
             Shop(store, with_users=False) as shop,
         ):
-            staff, customer, key = await shop.staff(), await shop.customer(), uuid.uuid4().hex
+            staff = await shop.staff()
+            customer = await shop.customer()
+            key = uuid.uuid4().hex
             await shop.stock(staff, "cup", 10)
 
             secret = await admin.access_rotate("orders", overlap_s=3600)

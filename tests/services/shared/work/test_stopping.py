@@ -28,7 +28,8 @@ async def test_jobs_drain_concurrently_with_requests_on_shutdown(store: kvstore.
         await until(lambda: worker.share < 1)  # a stopping worker releases its idle partition
         await run.finish(success=[kvstore.Put("done", "")])
 
-    app, worker = web.Application(), Worker(store, jobs.queue_of(Service.USERS), {"kind": handler}, stop_s=PATIENCE_S)
+    app = web.Application()
+    worker = Worker(store, jobs.queue_of(Service.USERS), {"kind": handler}, stop_s=PATIENCE_S)
     app.cleanup_ctx.append(background_task(worker.keep_running, drains_with=app))
     app.freeze()
     await app.startup()

@@ -50,7 +50,8 @@ async def all_jobs(store: kvstore.Client) -> list[Job]:
 
 
 async def subjects_by_page(shop: Shop, staff: Person, limit: int) -> list[list[str]]:
-    subjects, query = [], f"?limit={limit}"
+    subjects = []
+    query = f"?limit={limit}"
     while True:
         response = await shop.orders.get(LIST_PATH + query, headers=staff.headers)
         assert response.status == 200, await response.text()
@@ -74,7 +75,8 @@ async def run_payment_job(store: kvstore.Client, subject: str) -> Job:
 async def test_staff_see_failed_jobs_and_their_next_attempt(shop: Shop) -> None:
     staff = await shop.staff()
     expiry = Job("expire", "7", now_ms() + 60_000, now_ms())
-    later, soon = failed_job("12-1"), failed_job("13-1", 1000, attempt=2, arguments={"n": 1})
+    later = failed_job("12-1")
+    soon = failed_job("13-1", 1000, attempt=2, arguments={"n": 1})
     await put_jobs(shop.store, later, expiry, soon)
     await shop.store.put(jobs.queue_of(Service.ORDERS).key("payment", "bad", now_ms() + 2000), b"nonsense")
     page = await (await shop.orders.get(LIST_PATH, headers=staff.headers)).json()
@@ -107,7 +109,8 @@ async def test_pagination_returns_every_waiting_job(shop: Shop, monkeypatch: pyt
 
 async def test_running_a_job_now_preserves_its_attempt_count(shop: Shop) -> None:
     staff = await shop.staff()
-    job, other = failed_job("12-1"), failed_job("112-1")
+    job = failed_job("12-1")
+    other = failed_job("112-1")
     await put_jobs(shop.store, job, other)
     before = now_ms()
     response = await shop.orders.post(RUN_PATH.format("payment", "12-1"), headers=staff.command_headers())
@@ -122,7 +125,8 @@ async def test_running_a_job_now_preserves_its_attempt_count(shop: Shop) -> None
 async def test_replayed_request_runs_a_job_only_once(shop: Shop) -> None:
     staff = await shop.staff()
     await put_jobs(shop.store, failed_job("12-1"))
-    headers, path = staff.command_headers(), RUN_PATH.format("payment", "12-1")
+    headers = staff.command_headers()
+    path = RUN_PATH.format("payment", "12-1")
     responses = await asyncio.gather(*(shop.orders.post(path, headers=headers) for _ in range(5)))
     assert [response.status for response in responses] == [200] * 5
     assert sum("Idempotent-Replayed" in response.headers for response in responses) == 4
@@ -171,9 +175,12 @@ async def test_job_that_is_already_due_is_left_unchanged(store: kvstore.Client) 
 async def test_job_retried_concurrently_is_looked_up_again(
     store: kvstore.Client, monkeypatch: pytest.MonkeyPatch, method: str
 ) -> None:
-    first, second = failed_job("12-1"), failed_job("12-1", FOUR_MINUTES_MS + 1, attempt=10)
+    first = failed_job("12-1")
+    second = failed_job("12-1", FOUR_MINUTES_MS + 1, attempt=10)
     await put_jobs(store, first)
-    original, txn, has_raced = getattr(store, method), store.txn, False
+    original = getattr(store, method)
+    txn = store.txn
+    has_raced = False
 
     async def race_then_call(*args: Any, **kwargs: Any) -> Any:
         nonlocal has_raced

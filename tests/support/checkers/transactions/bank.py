@@ -71,7 +71,8 @@ def _check_balances(entry: Entry, initial: Mapping[str, int]) -> None:
     balances: Mapping[str, int] = entry.result.balances
     if sorted(balances) != sorted(initial):
         raise Inconsistent("total", f"expected the accounts {', '.join(sorted(initial))}:\n{format_entries([entry])}")
-    total, expected = sum(balances.values()), sum(initial.values())
+    total = sum(balances.values())
+    expected = sum(initial.values())
     if total != expected:
         raise Inconsistent("total", f"the total is {total} instead of {expected}:\n{format_entries([entry])}")
     for account, balance in sorted(balances.items()):

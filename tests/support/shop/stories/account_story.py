@@ -48,7 +48,8 @@ class _NoAuditLog(AuditLog):
 class AccountStory(Transcript):
     def __init__(self, store: kvstore.Client) -> None:
         super().__init__()
-        self.now_ms, self.ada = _NEW_YEAR_MS, 0
+        self.now_ms = _NEW_YEAR_MS
+        self.ada = 0
         self.outbox, self.passwords = Outbox(), Passwords()
         self.passwords._hasher = PasswordHasher(time_cost=1, memory_cost=8, parallelism=1)
         self.names: dict[str, str] = {}  # stable aliases for random ids

@@ -40,7 +40,8 @@ class DictStore:
                     )
                     new = b"%d" % number
                 case kvstore.Append(prefix=prefix, value=value):
-                    key, new = unstable.append_key(prefix, self.revision + 1), value
+                    key = unstable.append_key(prefix, self.revision + 1)
+                    new = value
                 case _:
                     raise AssertionError(f"unsupported operation: {operation}")
             assert key not in written, f"{key!r} is written twice"
@@ -138,7 +139,8 @@ class Bank:
 
     def capture_externally(self, account: Account) -> None:
         if account.has_open_hold:
-            account.captured, account.is_captured_externally = account.authorised, True
+            account.captured = account.authorised
+            account.is_captured_externally = True
 
     def capture(self, key: str, account: Account, amount: int) -> Charge | None:
         """Capture `amount`. Return None if the charge was captured externally or its authorisation has lapsed."""

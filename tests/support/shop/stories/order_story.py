@@ -31,7 +31,8 @@ from tests.support.shop.job_runs import create_job_run, decode_job
 from tests.support.shop.stories.order_fakes import DictStore
 from tests.support.shop.stories.transcript import Transcript, changed_fields
 
-ORDER_ID, PAY_BY_MS = 7, 60_000
+ORDER_ID = 7
+PAY_BY_MS = 60_000
 TRACE = "the trace of the request"
 _STAFF = Caller(2, Role.STAFF)
 _LINES = (OrderLine("cup", "A cup", 4, 10, 40), OrderLine("pin", "A pin", 2, 1, 2), OrderLine("tea", "Sample", 1, 0, 0))
@@ -128,7 +129,8 @@ class OrderStory(Transcript):
             ):
                 raise cast(Any, attempt).on_refused(kvstore.Refused("", code="out_of_range", operation=(position,)))
         assert (await store.txn(attempt.compare, attempt.success)).succeeded
-        response, change = attempt.response, attempt.change
+        response = attempt.response
+        change = attempt.change
         assert change.customers == (1,)
         self.effect("answer:", response.status, msgspec.json.decode(response.body)["state"], response.location)
         if change.after:
@@ -144,7 +146,8 @@ class OrderStory(Transcript):
         self.now_ms += 1
         self.action("worker:", job, options or "", f"(at {self.now_ms})")
         kind, subject = job.split()
-        put, store = jobs.put(Service.ORDERS, kind, subject, **{"due_ms": 1, **options}), cast(Any, self.store)
+        put = jobs.put(Service.ORDERS, kind, subject, **{"due_ms": 1, **options})
+        store = cast(Any, self.store)
         old_job_keys = [key for key in store.records if key.endswith(f"/{kind}/{subject}".encode())]
         store.write([kvstore.Delete(key) for key in old_job_keys])
         before = self._order(), dict(store.records)
@@ -182,14 +185,16 @@ class OrderStory(Transcript):
         return self.store.full_order(ORDER_ID)
 
     def _record_changes(self, before: FullOrder, old: dict[bytes, kvstore.Record], actor: int) -> None:
-        after, new = self._order(), self.store.records
+        after = self._order()
+        new = self.store.records
         self._record_fields("order", before.order, after.order, "lines", "events")
         for old_line, line in zip(before.order.lines, after.order.lines, strict=True):
             self._record_fields(f"line {line.sku}", old_line, line)
         for kind in DECODERS:
             for number, part in parts_of(after, kind).items():
                 self._record_fields(f"{kind.machine.noun} {number}", parts_of(before, kind).get(number), part)
-        events, others = [], []
+        events = []
+        others = []
         for key in sorted(key for key in old.keys() | new.keys() if old.get(key) != new.get(key)):
             if key.startswith(EVENTS):
                 event = decode_event(new[key].value)

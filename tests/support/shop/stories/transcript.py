@@ -39,7 +39,8 @@ class Transcript:
         self.effect("refused:", problem.code, *errors, repr(problem.detail), problem.headers or "")
 
     def check(self, name: str) -> None:
-        file, text = _DIRECTORY / f"{name}.txt", "\n".join(self._lines).strip() + "\n"
+        file = _DIRECTORY / f"{name}.txt"
+        text = "\n".join(self._lines).strip() + "\n"
         if os.environ.get("WRITE_TRANSCRIPTS"):
             file.write_text(text)
         for number, (actual, expected) in enumerate(

@@ -62,7 +62,8 @@ class RaffleWorkload:
             self._raffles.append(name)
 
     async def step(self, kv: Client, worker: int, rng: Random) -> None:
-        name, roll = self._raffles[-1], rng.random()
+        name = self._raffles[-1]
+        roll = rng.random()
         self._operation_count += 1
         with self._gateways.for_client(kv).connected() as redis:
             if self._operation_count > OPERATIONS_PER_RAFFLE:
@@ -93,7 +94,8 @@ class RaffleWorkload:
 
     async def _read_new(self, redis: RedisClient, worker: int, name: str) -> None:
         entry = self.history.begin(worker, ReadNew(name))
-        stream, reader = self._keys(name)[0], b"worker%d" % worker
+        stream = self._keys(name)[0]
+        reader = b"worker%d" % worker
         command = (b"XREADGROUP", b"GROUP", b"readers", reader, b"COUNT", b"2", b"STREAMS", stream, b">")
         replies = await try_commands(entry, redis.run(command))
         if replies is not None:

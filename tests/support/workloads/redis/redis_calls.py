@@ -19,7 +19,8 @@ from tests.support.workloads.base import ATTEMPTS
 
 # Prefixes of the gateway's errors for commands that definitely did not run, and for those whose outcome is unknown (see
 # `kvstore/redis/gateway/cluster/store.py`).
-_FAILED_PREFIXES, _UNKNOWN_PREFIX = ("LOADING ", "ERR not run"), "ERR outcome unknown"
+_FAILED_PREFIXES = ("LOADING ", "ERR not run")
+_UNKNOWN_PREFIX = "ERR outcome unknown"
 # If a fault hides every node's disk, the nodes start a new, empty cluster. The client rejects it, so nothing runs.
 _WRONG_CLUSTER_SUFFIX = "[wrong_cluster]"
 # Short stalls let a script's keys change or expire. The longest one outlasts the script's turn.

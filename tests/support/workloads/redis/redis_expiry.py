@@ -74,7 +74,8 @@ class RedisExpiryWorkload:
 
     async def finish(self, kv: Client) -> None:
         """Expire all keys, run the cleanup to completion, and read the remaining records."""
-        gateway, deadline = self._gateways.for_client(kv), self.history.now_s() + CLEANUP_TIMEOUT_S
+        gateway = self._gateways.for_client(kv)
+        deadline = self.history.now_s() + CLEANUP_TIMEOUT_S
         with gateway.connected() as redis:
             expire = [(b"PEXPIRE", self._prefix + b"%d" % number, b"50") for number in range(_KEY_COUNT)]
             await retry(lambda: redis.run(*expire))

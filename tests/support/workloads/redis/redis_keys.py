@@ -23,7 +23,8 @@ from tests.support.workloads.base import gather_all
 from tests.support.workloads.redis.redis_calls import Gateways, find_failure, retry, try_commands
 
 # Beyond these limits, the linearizability search becomes slow.
-OPERATIONS_PER_GROUP, UNKNOWN_PER_GROUP = 60, 5
+OPERATIONS_PER_GROUP = 60
+UNKNOWN_PER_GROUP = 5
 # Concurrent connections per step. The gateway batches their commands.
 CONCURRENCY_MAX = 5
 _DELAY_MAX_S = 0.01
@@ -43,7 +44,8 @@ _READS: tuple[Command, ...] = (
     (b"ZRANGE", b"z", b"0", b"-1", b"WITHSCORES"),
 )
 # At the end, each waiter blocks on a list that receives an element after a different multiple of this delay.
-_PUSH_DELAY_STEP_S, _WAITER_COUNT = 0.0005, 20
+_PUSH_DELAY_STEP_S = 0.0005
+_WAITER_COUNT = 20
 BLPOP_TIMEOUT_S = 8
 
 

@@ -22,7 +22,9 @@ from tests.support.workloads.redis.redis_calls import Gateways, find_failure, re
 OPERATIONS_PER_LOCK = 60
 TTLS_S = (0.2, 0.5, 2.0)
 # Polling starts `_LEAD_TIME_S` before a lock expires, and continues briefly afterwards.
-_POLLS_MAX, _POLLS_AFTER_EXPIRY, _POLL_INTERVAL_S = 25, 4, 0.01
+_POLLS_MAX = 25
+_POLLS_AFTER_EXPIRY = 4
+_POLL_INTERVAL_S = 0.01
 _LEAD_TIME_S = 0.02
 # Other workers join the polling if the lock expires within this time.
 _JOIN_WINDOW_S = 0.5
@@ -61,7 +63,8 @@ class RedisLockWorkload:
             if rng.random() < 0.2:
                 await self._observe(redis, worker, lock)
                 return
-            token, ttl_s = b"t%d" % next(self._tokens), rng.choice(TTLS_S)
+            token = b"t%d" % next(self._tokens)
+            ttl_s = rng.choice(TTLS_S)
             renewed_at_s = self.history.now_s()
             if not await self._acquire(redis, worker, lock, token, ttl_s, by_script=rng.random() < 0.5):
                 return
@@ -121,7 +124,8 @@ class RedisLockWorkload:
 
     async def _poll_through_expiry(self, redis: RedisClient, worker: int, lock: str) -> None:
         await asyncio.sleep(self._expires_at_s[lock] - _LEAD_TIME_S - self.history.now_s())
-        token, polls_since_change = await self._observe(redis, worker, lock), 0
+        token = await self._observe(redis, worker, lock)
+        polls_since_change = 0
         for _ in range(_POLLS_MAX):
             polls_since_change += await self._observe(redis, worker, lock) != token
             if polls_since_change > _POLLS_AFTER_EXPIRY:

@@ -194,7 +194,8 @@ class BankWorkload:
         return self._prefix + b"ledger/" + id.encode()
 
     def _statement(self, records: Sequence[Record], *, with_ledger: bool) -> Statement:
-        accounts, ledger = self._account_key(""), self._ledger_key("")
+        accounts = self._account_key("")
+        ledger = self._ledger_key("")
         balances: dict[str, int] = {}
         entries: dict[str, bytes] = {}
         for record in records:

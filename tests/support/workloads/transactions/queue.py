@@ -113,7 +113,8 @@ class QueueWorkload:
 
     def _parse_state(self, queue: str, result: RangeResult) -> QueueState:
         assert not result.more, "the queue must fit in one page"
-        prefix, prefix_length = self._key(queue, "waiting", ""), len(self._key(queue, "done", ""))
+        prefix = self._key(queue, "waiting", "")
+        prefix_length = len(self._key(queue, "done", ""))
         waiting: list[str] = []
         done: dict[str, str] = {}
         for record in result.records:

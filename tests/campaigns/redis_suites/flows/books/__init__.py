@@ -38,7 +38,8 @@ def books(target: Target) -> None:
         for workload in workloads
         for number in range(workload.clients)
     ]
-    steps, stop = Counter[Client](), Event()
+    steps = Counter[Client]()
+    stop = Event()
 
     def run_client(workload: Workload, client: Client) -> None:
         while not stop.wait(client.rng.random() * _DELAY_S):

@@ -43,7 +43,8 @@ class LockedCounter(Workload):
     _LOCK_TTL_S = 60  # much longer than the lock is ever held
 
     def step(self, client: Client) -> None:
-        owner, deadline = client.new_name(), monotonic() + self._LOCK_TTL_S
+        owner = client.new_name()
+        deadline = monotonic() + self._LOCK_TTL_S
         while not self._acquire(client, owner):
             assert monotonic() < deadline, "timed out waiting for the lock"
             sleep(0.02)
@@ -83,7 +84,8 @@ class Accounts(Workload):
 
     def step(self, client: Client) -> None:
         payer, payee = (f"account:{number}" for number in client.rng.sample(range(self._ACCOUNT_COUNT), 2))
-        amount, name = client.rng.randint(1, 300), client.new_name()
+        amount = client.rng.randint(1, 300)
+        name = client.new_name()
         with self.ledger.write(name), client.redis.pipeline() as pipeline:
             while not self._transfer(client, pipeline, payer, payee, amount, name):
                 pass

@@ -66,7 +66,8 @@ class ReliableQueue(Workload):
     """
 
     def step(self, client: Client) -> None:
-        job, processing = client.new_name(), f"bench:{client.name}"
+        job = client.new_name()
+        processing = f"bench:{client.name}"
         with self.ledger.write(job):
             client.call(client.redis.lpush, "orders", job)
         client.call(client.redis.rpoplpush, "orders", processing)

@@ -66,7 +66,8 @@ class World:
 
     def time_iterations(self, name: str, times: int) -> float:
         """Return the seconds that the loop `name` takes to complete `times` more iterations."""
-        start, goal = self.cluster.loop.time(), self.done[name] + times
+        start = self.cluster.loop.time()
+        goal = self.done[name] + times
         self.cluster.until(lambda: self.done[name] >= goal or any(task.done() for task in self._tasks))
         for task in self._tasks:
             assert not task.done(), task.exception()
@@ -103,7 +104,8 @@ def world() -> Iterator[World]:
     ids=["declared", "undeclared", "transaction"],
 )
 def test_script_keeps_a_quarter_of_its_rate_against_four_writers(world: World, commands: list[Command]) -> None:
-    primary, other = world.gateway(), world.gateway()
+    primary = world.gateway()
+    other = world.gateway()
     world.cluster.run(world.execute(primary, (b"RPUSH", b"jobs", *[b"job"] * 300)))
     world.repeat_commands("pop", primary, *commands)
     uncontended_s = world.time_iterations("pop", 15)
@@ -127,7 +129,8 @@ def test_gateways_share_a_key_fairly_and_still_batch(world: World) -> None:
 
 
 def test_pipelined_scripts_commit_in_batches_and_in_order(world: World) -> None:
-    primary, machine = world.gateway(), world.cluster.nodes["n1"].machine
+    primary = world.gateway()
+    machine = world.cluster.nodes["n1"].machine
     world.cluster.run(world.execute(primary, INCR_OTHER))
     revision = machine.revision
     with primary.connected() as redis:
@@ -156,7 +159,8 @@ def test_watch_detects_write_by_a_concurrently_queued_script(world: World) -> No
 
 
 def test_intent_holder_still_waits_for_intents_on_other_keys(world: World) -> None:
-    primary, other = world.gateway(), world.gateway()
+    primary = world.gateway()
+    other = world.gateway()
     for _ in range(2):
         world.repeat_commands("set", other, (b"INCR", b"a"))
     world.repeat_commands(
@@ -169,7 +173,9 @@ def test_intent_holder_still_waits_for_intents_on_other_keys(world: World) -> No
 
 
 def test_script_commits_even_if_each_attempt_reads_different_keys(world: World) -> None:
-    primary, other, numbers = world.gateway(), world.gateway(), count()
+    primary = world.gateway()
+    other = world.gateway()
+    numbers = count()
     script = b"local name = redis.call('GET', 'newest'); return redis.call('INCR', name)"
     world.cluster.run(world.execute(primary, (b"SET", b"newest", b"0")))
 
@@ -189,7 +195,9 @@ def test_script_commits_even_if_each_attempt_reads_different_keys(world: World) 
 
 
 def test_script_commits_with_more_keys_than_an_intent_can_list(world: World) -> None:
-    primary, other, rng = world.gateway(), world.gateway(), Random(1)
+    primary = world.gateway()
+    other = world.gateway()
+    rng = Random(1)
     names = [b"%d" % number for number in range(600)]
     for _ in range(3):
         world.repeat("write", lambda: world.execute(other, (b"INCR", rng.choice(names))))
@@ -222,7 +230,8 @@ def test_script_that_only_reads_needs_no_write_permission(
 ) -> None:
     monkeypatch.setattr(tables, "SMALL_MEMBERS_MAX", 2)
     world.cluster.run(world.cluster.client(*NAMES).access_add("ops", secret=SECRET, admin=True))
-    primary, reader = world.gateway("ops"), world.gateway("reader")
+    primary = world.gateway("ops")
+    reader = world.gateway("reader")
     world.cluster.run(primary.backend.default_store.client.access_add("reader", secret=SECRET, read=["redis/"]))
     world.cluster.run(world.execute(primary, (b"RPUSH", b"jobs", *[b"job"] * 400)))
     for _ in range(3):
@@ -233,7 +242,8 @@ def test_script_that_only_reads_needs_no_write_permission(
 
 @pytest.mark.parametrize("pop", [POP, POP_UNDECLARED], ids=["declared", "undeclared"])
 def test_abandoned_intent_briefly_delays_only_its_own_keys(world: World, pop: Command) -> None:
-    primary, stopped = world.gateway(), world.gateway()
+    primary = world.gateway()
+    stopped = world.gateway()
     world.cluster.run(world.execute(primary, (b"RPUSH", b"jobs", *[b"job"] * 9), INCR_OTHER))
     world.cluster.run(WriteIntent(stopped.backend.default_store.client, Random(1)).acquire([b"redis/0/jobs"], 1, 0))
     for name, command in ("pop", pop), ("push", PUSH), ("other", INCR_OTHER), ("set", (b"SET", b"a", b"1")):
@@ -269,7 +279,8 @@ def test_endless_script_briefly_delays_only_keys_it_may_write(world: World) -> N
 
     should_hang, admin = asyncio.Event(), world.cluster.client(*NAMES)
     world.cluster.run(admin.access_add("ops", secret=SECRET, admin=True))
-    primary, hostile = world.gateway("ops"), world.gateway("eve", HangingSandbox)
+    primary = world.gateway("ops")
+    hostile = world.gateway("eve", HangingSandbox)
     world.cluster.run(
         primary.backend.default_store.client.access_add("eve", secret=SECRET, read=["redis/"], write=["redis/0/jobs"])
     )
@@ -288,7 +299,8 @@ def test_endless_script_briefly_delays_only_keys_it_may_write(world: World) -> N
 
 
 def test_writes_apply_exactly_once_across_a_leader_change(world: World) -> None:
-    primary, other = world.gateway(), world.gateway()
+    primary = world.gateway()
+    other = world.gateway()
 
     async def run_repeatedly(gateway: InProcessGateway, command: Command) -> list[int]:
         return [await world.execute(gateway, command) for _ in range(12)]

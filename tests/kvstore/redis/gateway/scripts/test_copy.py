@@ -209,7 +209,8 @@ def test_listed_key_is_watched_only_if_the_script_reads_it() -> None:
 def test_random_commands_get_the_same_replies_on_a_copy(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("kvstore.redis.gateway.scripts.copy._PAGE_MIN", 2)
     monkeypatch.setattr("kvstore.redis.gateway.scripts.copy._PAGES_BEFORE_GUESSING", 1)
-    rng, sandbox = CommandGenerator(seed), Sandbox("PING")
+    rng = CommandGenerator(seed)
+    sandbox = Sandbox("PING")
 
     def is_comparable(command: Sequence[bytes]) -> bool:
         """Exclude replies whose order changes when a table becomes large, as well as flushes and SELECT."""

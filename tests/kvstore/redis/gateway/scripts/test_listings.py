@@ -112,7 +112,8 @@ async def test_listing_too_large_to_check_is_allowed_only_without_writes(
 ) -> None:
     monkeypatch.setattr("kvstore.redis.node.commands._is_listing_unchanged", Mock(side_effect=TooMuchWork))
     monkeypatch.setattr("kvstore.state.budget.Budget.too_much_work", lambda _: Refused("too much"))
-    reads, writes = b"return redis.call('DBSIZE')", b"redis.call('SET', 'b', redis.call('DBSIZE'))"
+    reads = b"return redis.call('DBSIZE')"
+    writes = b"redis.call('SET', 'b', redis.call('DBSIZE'))"
     _, count, error, value = await clients[0].run(
         (b"SET", b"a", b"1"), (b"EVAL", reads, b"0"), (b"EVAL", writes, b"0"), (b"GET", b"b")
     )

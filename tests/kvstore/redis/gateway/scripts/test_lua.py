@@ -154,7 +154,8 @@ def test_endless_script_is_stopped(loop: str) -> None:
 
 
 def test_memory_is_bounded() -> None:
-    scripts, numbers = ScriptEngine(memory_bytes_max=4 * 1024 * 1024), count()
+    scripts = ScriptEngine(memory_bytes_max=4 * 1024 * 1024)
+    numbers = count()
 
     def call(command: list[bytes]) -> Reply:
         text = b"%100000d" % next(numbers)
@@ -213,7 +214,8 @@ def test_scripts_still_compile_after_the_cache_overflows() -> None:
 
 def test_calls_that_would_crash_lua_return_errors() -> None:
     """The scripts run in a thread, whose stack may be smaller than the main thread's."""
-    scripts, replies = ScriptEngine(), list[Reply]()
+    scripts = ScriptEngine()
+    replies = list[Reply]()
     sources = [
         f"return string.{name}(('a'):rep(2^20), ('.?'):rep(2^20), '')" for name in ("find", "gsub", "match", "gfind")
     ]

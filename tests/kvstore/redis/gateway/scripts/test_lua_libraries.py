@@ -71,7 +71,8 @@ class CallGenerator:
 
     def call(self) -> tuple[str, bytes]:
         """Return the Lua source of a random call, and its ARGV[1]."""
-        choice, offset = self._choice, self._rng.randrange(4)
+        choice = self._choice
+        offset = self._rng.randrange(4)
         numbers = ", ".join(self._rng.choices([*NUMBERS, '"abc"'], k=6))
         bits = ", ".join(self._rng.choices(BITS, k=2))
         return choice(

@@ -221,14 +221,16 @@ class NodePair:
     """Two nodes that receive the same writes. Only `mirrored` uses a mirror; `outcomes` counts how batches ended."""
 
     def __init__(self, kind: str, seed: int) -> None:
-        self.mirrored, self.plain = Store(), Store()
+        self.mirrored = Store()
+        self.plain = Store()
         self.rng = CommandGenerator(f"{kind} {seed}")
         self.keys = list(ALL_KEYS) if kind == "all" else [b"k", b"copy"]
         self.commands = self._commands(kind)
         self.outcomes: Counter[str] = Counter()
 
     def _commands(self, kind: str) -> Iterator[Command]:
-        rng, last_id = self.rng, 40
+        rng = self.rng
+        last_id = 40
         for args in iter(rng.command, None) if kind == "all" else random_commands(rng, TEMPLATES[kind], WORDS):
             last_id += b"next" in args
             ids = {b"next": last_id, b"id": last_id - rng.randrange(40)}
@@ -266,11 +268,14 @@ class NodePair:
                 self.apply_to_both(Put(b"other", b""))
 
     def step(self) -> None:
-        rng, mirrored, plain = self.rng, self.mirrored, self.plain
+        rng = self.rng
+        mirrored = self.mirrored
+        plain = self.plain
         while rng.random() < 0.4:
             self.interfere()
         self.wait(rng.choice((0, 0, 0, 1, 50, 200, 2000)))
-        commands, database = self.next_commands(6), int(rng.random() < 0.05)
+        commands = self.next_commands(6)
+        database = int(rng.random() < 0.05)
         part = Part(database, 3, commands, rng.sample(self.keys, rng.randrange(3)))
         probability = 0 if any(args[0].upper() in LISTING_COMMANDS for args in commands) else 0.2
         mirrored.between_requests = lambda: rng.random() < probability and self.interfere()  # type: ignore[func-returns-value]
@@ -311,7 +316,8 @@ def test_random_commands_leave_the_same_records_as_on_a_node(
         monkeypatch.setattr("kvstore.redis.gateway.scripts.copy._PAGE_MIN", 2)
         monkeypatch.setattr("kvstore.redis.gateway.scripts.copy._PAGES_BEFORE_GUESSING", seed)
         monkeypatch.setattr("kvstore.redis.gateway.scripts.mirror._TRUST_THRESHOLD", seed)
-    nodes, steps = NodePair(kind, seed), length(short=30, long=250)
+    nodes = NodePair(kind, seed)
+    steps = length(short=30, long=250)
     for _ in range(steps):
         nodes.step()
     assert nodes.outcomes["effects"] > steps // 10, nodes.outcomes

@@ -71,7 +71,8 @@ async def test_sandbox_caches_sources_and_is_killed_on_timeout(monkeypatch: pyte
 
 async def test_joining_script_is_limited_by_the_batch_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("kvstore.redis.gateway.scripts.sandbox.BATCH_TIMEOUT_S", 0.05)
-    store, query_kinds = Store(), list[str]()
+    store = Store()
+    query_kinds = list[str]()
 
     async def handle_query(query: Query) -> bytes | MoreParts:
         query_kinds.append(query.kind)
@@ -86,7 +87,8 @@ async def test_joining_script_is_limited_by_the_batch_timeout(monkeypatch: pytes
 
 
 async def test_one_access_key_cannot_take_all_sandboxes() -> None:
-    sandboxes, now = Sandboxes(InProcessSandbox), asyncio.get_running_loop().time()
+    sandboxes = Sandboxes(InProcessSandbox)
+    now = asyncio.get_running_loop().time()
     async with AsyncExitStack() as stack:
         for _ in range(4):
             await stack.enter_async_context(sandboxes.acquire("first", now))

@@ -50,7 +50,8 @@ async def run_import(
     is_dry_run: bool = False,
 ) -> Report:
     """Import a file the way the CLI does."""
-    report, started_ms = Report(), now_ms()
+    report = Report()
+    started_ms = now_ms()
     file = await open_file(io.BytesIO(content.encode() if isinstance(content, str) else content), currency, started_ms)
     async with image_sources(directory, allowed_networks) as sources:
         with closing(file):

@@ -54,7 +54,8 @@ async def test_shopify_file_is_imported(store: kvstore.Client) -> None:
         (4, "missing_sku"), (5, "invalid_number"), (6, "picture_missing"), (7, "gift_card"),
     }  # fmt: skip
     products = await read_products(store)
-    tee, mug = products["tee"], products["mug"]
+    tee = products["tee"]
+    mug = products["mug"]
     assert (tee.name, tee.description, tee.brand, tee.tags) == ("Men's Tee", "<p>Soft</p>", "Acme", ("a", "b"))
     assert tee.variants[0] == Variant("0012", 1990, ("S",), 2500, "0401234", 200)
     assert not mug.options
@@ -78,7 +79,8 @@ async def test_woocommerce_file_is_imported(store: kvstore.Client) -> None:
         (2, "any_value"), (2, "missing_sku"), (4, "no_downloads"), (5, "grouped_product"), (6, "no_parent"),
         (7, "no_price"), (9, "broken_row"),
     }  # fmt: skip
-    products, tree = await read_products(store), await Catalogue(store).categories.tree()
+    products = await read_products(store)
+    tree = await Catalogue(store).categories.tree()
     cap = products["cap-co"]
     assert (cap.name, cap.description) == ("Cap & Co", "<p>Warm</p>\n<p>One<br>Two</p>")
     assert [category.path for category in tree.bodies(cap.category_ids)] == [("Hats", "Wool, fine"), ("Sale",)]
@@ -136,11 +138,13 @@ async def test_import_between_product_and_stock_writes_adds_stock_once(
 async def test_import_does_not_overwrite_stock_changed_by_orders(
     store: kvstore.Client, shop: Shop, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    file_with_stock, customer = "SKU,Name,Regular price,Stock\ncup,Cup,1,{}\n".format, await shop.customer()
+    file_with_stock = "SKU,Name,Regular price,Stock\ncup,Cup,1,{}\n".format
+    customer = await shop.customer()
     await run_import(store, file_with_stock(10))
     await run_import(store, file_with_stock(20))
     assert await shop.on_hand("cup") == 20
-    old_export, commit = await export_csv(store), Catalogue.commit
+    old_export = await export_csv(store)
+    commit = Catalogue.commit
 
     async def commit_after_order(*arguments: Any) -> Any:
         monkeypatch.undo()
@@ -214,7 +218,9 @@ async def test_images_load_only_from_allowed_hosts_and_the_directory(store: kvst
             f"s{index},P{index},1,{source}\n" for index, source in enumerate(sources)
         )
 
-    directory, app, allowed_networks = tmp_path / "pictures", web.Application(), [ip_network("127.0.0.1")]
+    directory = tmp_path / "pictures"
+    app = web.Application()
+    allowed_networks = [ip_network("127.0.0.1")]
     directory.mkdir()
     (tmp_path / "secret.png").write_bytes(png("blue"))
     (directory / "link.png").symlink_to(tmp_path / "secret.png")

@@ -102,7 +102,8 @@ async def test_another_worker_resumes_a_killed_import(
 async def test_import_stops_when_its_uploader_signs_out(
     store: kvstore.Client, shop: Shop, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    uploader, colleague = await shop.register(Role.STAFF), await shop.staff()
+    uploader = await shop.register(Role.STAFF)
+    colleague = await shop.staff()
     path = f"/v1/imports/{(await (await upload(shop, uploader)).json())['id']}"
 
     async def sign_out() -> None:

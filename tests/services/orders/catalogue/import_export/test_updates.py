@@ -82,7 +82,8 @@ async def test_importing_any_subset_of_an_export_changes_nothing(seeded_store: k
         "shopify": SHOPIFY,
         "woocommerce": WOOCOMMERCE,
     }[source]
-    rows, before = list(csv.DictReader(io.StringIO(content))), await snapshot(seeded_store)
+    rows = list(csv.DictReader(io.StringIO(content)))
+    before = await snapshot(seeded_store)
     for seed in range(SUBSET_COUNT):
         rng = Random(seed)
         key = "SKU" if source == "woocommerce" else rng.choice(("Handle", "Variant SKU"))
@@ -114,10 +115,12 @@ async def test_importing_any_subset_of_an_export_changes_nothing(seeded_store: k
 
 
 async def test_restocking_selected_export_rows_changes_only_stock(seeded_store: kvstore.Client) -> None:
-    before, rows = await read_products(seeded_store), csv.DictReader(io.StringIO(await export_csv(seeded_store)))
+    before = await read_products(seeded_store)
+    rows = csv.DictReader(io.StringIO(await export_csv(seeded_store)))
     skus = ("tee-rm", "cap-bm")  # neither is the first row of its product
     file = to_csv([row | {"Variant Inventory Qty": "7"} for row in rows if row["Variant SKU"] in skus])
-    dry_run, report = await run_import(seeded_store, file, is_dry_run=True), await run_import(seeded_store, file)
+    dry_run = await run_import(seeded_store, file, is_dry_run=True)
+    report = await run_import(seeded_store, file)
     assert await read_products(seeded_store) == before
     assert reported_changes(dry_run) == reported_changes(report) == {(sku, "stock", "0", "7") for sku in skus}
 
