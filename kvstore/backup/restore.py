@@ -19,6 +19,8 @@ from kvstore.protocol.digests import PagedHash
 from kvstore.protocol.model import RESTORED_AHEAD, AccessKey, Record, Renewal
 from kvstore.protocol.packing import pack
 from kvstore.state.access.keys import NODE, Access
+from kvstore.state.extension import Extension
+from kvstore.state.mvcc import Records, Retention
 from kvstore.state.storage import layout
 from kvstore.state.storage.layout import (
     ATTACHED,
@@ -59,17 +61,22 @@ class StateBuilder:
     `add_records`, and call `attach_leases` after the last change and renewal.
     """
 
-    def __init__(self, storage: Storage) -> None:
+    def __init__(self, storage: Storage, extension: Extension) -> None:
         self._storage = storage
+        self._extension = extension
         self._batch = storage.batch()
         self._batch_count = self._batch_bytes = 0
         self._max_owner = NODE
+        self._records_bytes = 0  # must be exact, because the replicas' checksums cover it
 
     def add_records(self, records: tuple[Record, ...]) -> None:
+        """Write records and attach them to their leases. Each key may be added only once."""
         for record in records:
             if record.lease:
                 self._batch.put(ATTACHED + pack_u64(record.lease) + record.key, b"")
-            self._put(CURRENT + record.key, pack(record))
+            packed = pack(record)
+            self._records_bytes += len(record.key) + len(packed)
+            self._put(CURRENT + record.key, packed)
 
     def apply_changes(self, records: tuple[Record, ...], deleted: tuple[bytes, ...] = ()) -> None:
         """Write and delete records without attaching them to their leases."""
@@ -90,6 +97,7 @@ class StateBuilder:
         for key, packed in self._storage.scan(CURRENT, layout.family_end(CURRENT)):
             record = layout.unpack_record(key[1:], packed)
             hasher.add(record)
+            self._records_bytes += len(record.key) + len(packed)
             if record.lease:
                 self._put(ATTACHED + pack_u64(record.lease) + record.key, b"")
                 if record.lease not in leases:
@@ -136,8 +144,12 @@ class StateBuilder:
             log_time_ms,
             index + 1,
             epoch,
+            records_bytes=self._records_bytes,
             command_time=command_time,
         )
+        # Store the extension's counts too. A node would have to scan the records for any count that is missing.
+        self._write_batch()
+        position = self._extension.load(position, Records(self._storage, position, [epoch], Retention()))
         self._batch.put(M_POSITION, layout.encode(position))
         self._batch.put(M_MEMBERS, members)
         self._batch.put(M_FORMAT, b"%d" % versions.OLDEST)

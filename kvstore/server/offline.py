@@ -90,7 +90,7 @@ def restore(
             with closing(open_storage(StateDirectory(files, f"{data_dir}/state").current())) as storage:
                 # RocksDB syncs the files in its directory, but not the directory's own entry.
                 files.sync_dir(f"{data_dir}/state")
-                builder = StateBuilder(storage)
+                builder = StateBuilder(storage, EXTENSION)
                 configuration = Configuration.of(members).encode()
                 if isinstance(file, Replay):
                     restored = _load_replay(builder, file, configuration, progress)

@@ -98,7 +98,10 @@ class Extension(Protocol):
     # --- per-entry state ----------------------------------------------------------------------------------------------
 
     def load(self, stored: Position, records: Records) -> Position:
-        """Decode the extension's two fields in `stored`. Raises `msgspec.ValidationError` if they are damaged."""
+        """Decode the extension's two fields in `stored`, and compute the counts from `records` if they are missing.
+
+        Raises `msgspec.ValidationError` if the fields are damaged.
+        """
 
     def state_after(
         self, view: Overlay, before: Position, clocks: ClockStamp | None, log_time_ms: int

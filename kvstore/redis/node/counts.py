@@ -1,7 +1,7 @@
 """Maintains key counts per Redis database, so that INFO and DBSIZE need no scan.
 
 The counts depend only on the current records, however these were written. They are stored with the state's position,
-and recomputed on startup if missing, for example after a restore. All replicas therefore agree, and neither backups nor
+and recomputed by a restore, or on startup if they are missing. All replicas therefore agree, and neither backups nor
 the digest need to include them.
 
 A key with a TTL has exactly one record in the expiry index, so such keys can be counted without decoding any value. As

@@ -138,9 +138,9 @@ class Position(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """The state's position in the log, written with every entry.
 
     `outcomes_from` is the index of the first `o` record needed to rebuild the sessions. `records_bytes` is the total
-    size of the current keys and records, or -1 in a new or restored state that has not been counted yet. The `command_`
-    fields belong to the extension (`state/extension.py`), and are None until it sets them. See `state/checksum.py` for
-    `checksum`.
+    size of the current keys and records, or -1 in a state that is new, or was just restored by a release before 3.2.0.
+    The `command_` fields belong to the extension (`state/extension.py`), and are None until it sets them. See
+    `state/checksum.py` for `checksum`.
     """
 
     format: int

@@ -7,9 +7,10 @@ import errno
 import itertools
 from collections.abc import AsyncIterator, Iterator
 from contextlib import closing, contextmanager
+from functools import partial
 from pathlib import Path
 from typing import Any
-from unittest.mock import Mock
+from unittest.mock import Mock, patch
 
 import pytest
 from msgspec import msgpack
@@ -29,10 +30,14 @@ from kvstore.protocol import model
 from kvstore.protocol.digests import PagedHash
 from kvstore.protocol.errors import StartupError
 from kvstore.protocol.limits import EMBEDDED_NODE
+from kvstore.raft.preflight import open_checked
+from kvstore.redis.node.counts import recount
 from kvstore.redis.storage.database import REDIS_ROOT, Kind
 from kvstore.server import offline
+from kvstore.server.assembly import open_read_only
 from kvstore.server.reads import backup_followers
 from kvstore.state import machine
+from kvstore.state.mvcc import Records
 from kvstore.state.storage.storage import RocksStorage
 from kvstore.system.env import SystemClock, SystemFiles, SystemRandomSource
 from kvstore.system.files import disk
@@ -117,6 +122,33 @@ async def test_restore_is_exact_and_ignores_partly_saved_transaction(site: Site)
     for revision in (2, 4, last):
         assert site.restore(revision=revision)[0].digest == await site.digest(revision)
     assert site.reader().check()
+
+
+@pytest.mark.parametrize("source", ["file", "directory"])
+async def test_restored_state_has_exact_counts_and_opens_without_a_scan(site: Site, source: str) -> None:
+    await site.kv.put(b"deleted", b"value")
+    await site.catch_up()
+    await site.kv.put(b"first", b"a longer value", ttl=3600)
+    await site.kv.put(REDIS_ROOT + b"0/key", b"value")
+    await site.kv.delete(b"deleted")
+    if source == "file":
+        await site.kv.backup(site.path / "file")
+        data_dir = site.path / "restored"
+        restore_file(site.path / "file", data_dir)
+    else:
+        await site.catch_up()
+        site.restore()
+        data_dir = site.restored
+    expected_bytes = (await site.kv.report()).statistics["records_bytes"]
+    with (
+        patch.object(Records, "scan", autospec=True, side_effect=Records.scan) as scan,
+        open_checked(SystemFiles(), str(data_dir), partial(open_read_only, RocksStorage)) as (_, state),
+    ):
+        scan.assert_not_called()
+        assert state is not None
+        assert state.describe(False)["records_bytes"] == expected_bytes
+        assert state._position.command_counts == recount(state._records)
+        assert state._position.command_counts.keys[0] == 1
 
 
 async def test_restore_uses_commit_time_even_if_log_time_lags(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:

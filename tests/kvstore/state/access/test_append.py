@@ -28,6 +28,7 @@ from kvstore.protocol.model import (
     Txn,
     append_key,
 )
+from kvstore.server.assembly import EXTENSION
 from kvstore.state.access.keys import NODE, Access
 from tests.kvstore.state.access.test_access import AccessNode
 from tests.kvstore.state.model import Call, error_code
@@ -151,7 +152,7 @@ def test_unenforceable_append_only_settings_are_rejected(node: AccessNode) -> No
 def test_restore_preserves_append_only_settings() -> None:
     key = AccessKey("shop", 2, (), (b"",), False, (), (LOG,), RETENTION_MS)
     disk = MemoryDisk()
-    builder = StateBuilder(storage := disk.open("state"))
+    builder = StateBuilder(storage := disk.open("state"), EXTENSION)
     builder.add_access_keys((key,))
     builder.finish(1, 1, b"")
     assert Access.load(storage).by_name == {"shop": key}
