@@ -185,6 +185,7 @@ class RaftNode:
 
     async def start(self) -> None:
         """Recover the state and the log, and listen for peers. Raises `StartupError` or OSError after cleaning up."""
+        self._log.info("opening the log and the state")
         self._check_directory()
         with ExitStack() as on_error:
             self._open(on_error)

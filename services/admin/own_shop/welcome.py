@@ -23,8 +23,10 @@ from services.shared.auth.tokens import Role
 from services.shared.local_shop import MAIN_STORE, LocalStore
 from services.shared.private_files import ADMIN, create_private_file
 
+_STORE_TIMEOUT_S: Final = 1200.0  # matches the node's startup probe in deploy/kubernetes
 _READY_TIMEOUT_S: Final = 300.0  # enough to load about 100,000 products on a busy machine
 _POLL_INTERVAL_S: Final = 0.1
+_REPORT_INTERVAL_S: Final = 30.0  # long enough that a normal start prints nothing
 
 
 async def welcome(endpoints: str, email: str, marker_path: str, pages_url: str, *service_urls: str) -> None:
@@ -34,13 +36,12 @@ async def welcome(endpoints: str, email: str, marker_path: str, pages_url: str, 
     `marker_path`, if given.
     """
     store = LocalStore(MAIN_STORE.directory, endpoints)
-    await _wait_for(
-        "the store", partial(provision_access_keys, store.url(ADMIN), (*DEFAULT_PROGRAMS, SHOP_BACKUP), store.access)
-    )
+    provision = partial(provision_access_keys, store.url(ADMIN), (*DEFAULT_PROGRAMS, SHOP_BACKUP), store.access)
+    await _wait_for("the store", provision, _STORE_TIMEOUT_S)
     async with aiohttp.ClientSession(raise_for_status=True, timeout=aiohttp.ClientTimeout(2.0)) as session:
         for url in (*service_urls, pages_url):
             # A full store must not stop the start, because the back office tells the owner what to do about it.
-            await _wait_for(url, partial(session.head, f"{url}/readyz?exclude=writes"))
+            await _wait_for(url, partial(session.head, f"{url}/readyz?exclude=writes"), _READY_TIMEOUT_S)
     await approve_upgrades(store, store)
     if email:
         from services.orders.records.settings import StoredOwner, default_owner_language, owner_write
@@ -62,18 +63,21 @@ async def welcome(endpoints: str, email: str, marker_path: str, pages_url: str, 
     print(f"\nYour shop is running. Its back office is at {os.environ.get('SHOP_URL') or pages_url}/staff", flush=True)
 
 
-async def _wait_for(description: str, attempt: Callable[[], Awaitable[object]]) -> None:
-    """Retry `attempt` until it succeeds. Exit with its last error after `_READY_TIMEOUT_S`."""
-    deadline_s = time.monotonic() + _READY_TIMEOUT_S
+async def _wait_for(description: str, attempt: Callable[[], Awaitable[object]], timeout_s: float) -> None:
+    """Retry `attempt` until it succeeds, and report a long wait. Exit with its last error after `timeout_s`."""
+    deadline_s = time.monotonic() + timeout_s
+    report_at_s = time.monotonic() + _REPORT_INTERVAL_S
     while True:
         try:
             await attempt()
         except (kvstore.KvError, aiohttp.ClientError, TimeoutError) as error:
             if time.monotonic() > deadline_s:
                 sys.exit(
-                    f"Timed out after {_READY_TIMEOUT_S:g} s waiting for {description}: {error}. See data/logs in "
-                    "your shop."
+                    f"Timed out after {timeout_s:g} s waiting for {description}: {error}. See data/logs in your shop."
                 )
+            if time.monotonic() > report_at_s:
+                report_at_s = time.monotonic() + _REPORT_INTERVAL_S
+                print(f"Still waiting for {description}: {str(error) or 'no response'}", flush=True)
             await asyncio.sleep(_POLL_INTERVAL_S)
         else:
             return
