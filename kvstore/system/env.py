@@ -353,6 +353,8 @@ class TcpNetwork:
                 # Use a large backlog, because many clients connect simultaneously after a leader change.
                 servers.append(await self._loop.create_server(factory, ip, port, backlog=1024))
             except OSError as error:
+                if error.errno is None:  # since Python 3.12, asyncio reports an unavailable address without a number
+                    error = OSError(errno.EADDRNOTAVAIL, str(error))
                 if error.errno not in (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT):
                     for server in servers:
                         server.close()

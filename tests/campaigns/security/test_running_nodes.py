@@ -128,6 +128,7 @@ async def test_idle_tls_connections_do_not_lock_out_peers(tls_cluster: Cluster, 
         for _ in range(2):  # connect in batches, so that the first do not time out before the last are open
             connections = (asyncio.open_connection(*address.split(":"), ssl=context) for _ in range(40))
             for _, writer in await asyncio.gather(*connections):
+                stack.callback(writer.close)  # runs second; uvloop's `abort` leaves the writer looking unclosed
                 stack.callback(writer.transport.abort)  # `close` waits for the node, and would outlive the test
         assert b"not n9" in await send_raw(address, context, forged_handshake(tls_cluster, "n9", Purpose.MESSAGES))
 

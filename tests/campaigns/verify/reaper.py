@@ -12,6 +12,7 @@ import math
 import os
 import select
 import signal
+import subprocess
 import sys
 import time
 from contextlib import suppress
@@ -24,10 +25,8 @@ _POLL_INTERVAL_S = 0.02
 def main(grace_s: float, command: str) -> int:
     if ctypes.CDLL(None, use_errno=True).prctl(_PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0):
         raise OSError(ctypes.get_errno(), "cannot become a subreaper")
-    shell_pid = os.posix_spawnp(
-        "sh", ["sh", "-c", command], os.environ, file_actions=[(os.POSIX_SPAWN_OPEN, 0, os.devnull, os.O_RDONLY, 0)],
-        setsid=True, setsigdef=(signal.SIGINT, signal.SIGPIPE, signal.SIGXFSZ),
-    )  # fmt: skip
+    signal.signal(signal.SIGINT, signal.default_int_handler)  # the shell would inherit an ignored signal
+    shell = subprocess.Popen(["sh", "-c", command], stdin=subprocess.DEVNULL, start_new_session=True)
     code = 1
     kill_at = math.inf
     watched = [sys.stdin]
@@ -36,15 +35,15 @@ def main(grace_s: float, command: str) -> int:
             exited_pid, status = os.waitpid(-1, os.WNOHANG)
         except ChildProcessError:
             return code
-        if exited_pid == shell_pid:
-            code = os.waitstatus_to_exitcode(status)
+        if exited_pid == shell.pid:
+            code = shell.returncode = os.waitstatus_to_exitcode(status)
             kill_at = 0.0 if watched else kill_at
         elif not exited_pid and time.monotonic() > kill_at:
             _kill_children()
         elif not exited_pid and select.select(watched, [], [], _POLL_INTERVAL_S)[0]:
             kill_at = time.monotonic() + grace_s
             watched = []
-            os.killpg(shell_pid, signal.SIGINT)
+            os.killpg(shell.pid, signal.SIGINT)
 
 
 def _kill_children() -> None:
