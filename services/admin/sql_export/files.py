@@ -77,7 +77,7 @@ def staged_directory(target: Path) -> Iterator[Path]:
     if os.path.lexists(target):
         raise FileExistsError(errno.EEXIST, "File exists", str(target))
     staging = target.with_name(f"{target.name}.incomplete")
-    staging.mkdir(mode=0o700)
+    os.mkdir(staging, 0o700)
     try:
         yield staging
         sync_directory(staging)

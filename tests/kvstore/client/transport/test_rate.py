@@ -43,10 +43,10 @@ class FakeLeader:
 
     def connection_closed(self, connection: ClientConnection) -> None: ...
 
-    def caller(self, connection: ClientConnection) -> int:
+    def share_owner(self, connection: ClientConnection) -> int:
         return ADMINS
 
-    account = caller
+    cpu_account = share_owner
 
     def handle(self, frame: codec.ClientFrame, reply: Reply, connection: ClientConnection | None = None) -> None:
         now_s = self.world.now_s

@@ -43,7 +43,7 @@ async def test_command_needs_a_currency_for_a_new_shop(
             "", path, currency="", encoding="", images=None, image_networks=(), is_dry_run=False, as_json=False
         )
 
-    monkeypatch.setattr(kvstore, "connect", lambda _: nullcontext(store))
+    monkeypatch.setattr(kvstore, "connect", lambda _, **_options: nullcontext(store))
     with pytest.raises(ValueError, match="--currency"):
         await run_command("Title,Variant Price\nCup,5\n")
     await run_command("Title,Variant Price,Currency\nTea,128,CNY\n")
