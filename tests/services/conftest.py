@@ -12,6 +12,7 @@ from argon2 import PasswordHasher
 import kvstore
 from tests.campaigns.security.run_options import get_run_options
 from tests.support.rig.cluster import Cluster
+from tests.support.shop.caches import cache_startup_work
 from tests.support.shop.paid_shop import PaidShop
 from tests.support.shop.programs import service_clients
 from tests.support.shop.shop import Person, Shop
@@ -28,6 +29,11 @@ def target_cluster(request: pytest.FixtureRequest) -> Cluster | None:
 def _short_invoice_window(monkeypatch: pytest.MonkeyPatch) -> None:
     """Shorten the invoice batch window, because many tests wait for the job queue to drain."""
     monkeypatch.setattr("services.orders.records.invoices._BATCH_WINDOW_MS", 250)
+
+
+@pytest.fixture(autouse=True)
+def _cached_startup_work(monkeypatch: pytest.MonkeyPatch) -> None:
+    cache_startup_work(monkeypatch)
 
 
 @pytest.fixture
