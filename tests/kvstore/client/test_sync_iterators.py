@@ -84,7 +84,10 @@ def test_threads_that_share_a_watch_get_each_revision_once(kv: SyncClient) -> No
 
     def read_ten() -> list[tuple[int, int]]:
         sys.setprofile(lambda *_: time.sleep(0))  # lets another thread run at every call
-        return [(events[0].revision, len(events)) for events in islice(watch.revisions(), 10)]
+        try:
+            return [(events[0].revision, len(events)) for events in islice(watch.revisions(), 10)]
+        finally:
+            sys.setprofile(None)  # otherwise Python 3.12 keeps instrumenting all threads, which slows later tests
 
     with ThreadPoolExecutor(4) as pool, kv.watch(prefix="k/", from_revision=revisions[0]) as watch:
         block_until(lambda: watch._wrapped._stream.next_revision > revisions[-1])  # only one reader may wait
