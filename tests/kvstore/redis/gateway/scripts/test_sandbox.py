@@ -25,6 +25,8 @@ async def test_endless_call_blocks_neither_other_scripts_nor_shutdown(
 ) -> None:
     monkeypatch.setattr("kvstore.redis.gateway.connections.connection.TIMEOUT_S", 10 * PATIENCE_S)
     monkeypatch.setattr("kvstore.redis.gateway.scripts.runner._SCRIPT_TIMEOUT_S", 10 * PATIENCE_S)
+    # Shutdown waits this long for the endless script, which occupies a core.
+    monkeypatch.setattr("kvstore.redis.gateway.gateway._DRAIN_TIMEOUT_S", 0.1)
     sandboxes: list[SandboxProcess] = []
 
     def create_sandbox() -> SandboxProcess:
