@@ -209,7 +209,7 @@ def test_install_instructions_never_use_the_wrong_package_name() -> None:
         assert wrong_install_pattern.search(example), example
     names = subprocess.run(["git", "ls-files"], cwd=ROOT, check=True, capture_output=True, text=True).stdout
     paths = [path for name in names.splitlines() if (path := ROOT / name).is_file() and path != Path(__file__)]
-    texts = ((path, path.read_text(errors="replace")) for path in paths)
+    texts = ((path, text) for path in paths if "kvstore" in (text := path.read_text(errors="replace")))
     assert [f"{path}: {match[0]}" for path, text in texts for match in wrong_install_pattern.finditer(text)] == []
 
 

@@ -19,19 +19,27 @@ def relative_path(path: Path) -> str:
     return path.relative_to(ROOT).as_posix()
 
 
-@functools.cache
 def imports(path: Path, with_types: bool = False) -> tuple[str, ...]:
     """Return the dotted names that a file imports at runtime. `from a import b` yields both `a` and `a.b`.
 
     `with_types` includes the imports under `if TYPE_CHECKING`.
     """
-    return tuple(_imports(path, with_types))
+    all_names, runtime_names = _parse_imports(path)
+    return all_names if with_types else runtime_names
 
 
-def _imports(path: Path, with_types: bool) -> Iterator[str]:
-    package = path.relative_to(ROOT).parent.parts
+@functools.cache
+def _parse_imports(path: Path) -> tuple[tuple[str, ...], tuple[str, ...]]:
     source = path.read_text(encoding="utf-8")
     tree = ast.parse(source, str(path))
+    all_names = tuple(_imports(path, source, tree, with_types=True))
+    if "TYPE_CHECKING" not in source:
+        return all_names, all_names
+    return all_names, tuple(_imports(path, source, tree, with_types=False))
+
+
+def _imports(path: Path, source: str, tree: ast.AST, with_types: bool) -> Iterator[str]:
+    package = path.relative_to(ROOT).parent.parts
     for node in _statements(tree, with_types):
         if isinstance(node, ast.Import):
             for alias in node.names:
