@@ -42,6 +42,13 @@ def is_unlocked(path: Path) -> bool:
     return release is not None
 
 
+@pytest.fixture(scope="module", autouse=True)
+def _freeze_older_objects() -> None:
+    """Keep the many collections in this file from scanning the objects that survived earlier tests."""
+    gc.collect()
+    gc.freeze()
+
+
 @pytest.fixture(autouse=True)
 def _assert_no_leaks(caplog: pytest.LogCaptureFixture) -> Iterator[None]:
     yield
