@@ -142,7 +142,7 @@ coverage:
 	    rm $(COVERAGE_HOOK) \
 	    && $(COVERAGE_PYTHON) -m coverage combine --quiet \
 	    && $(COVERAGE_PYTHON) -m coverage report > $(COVERAGE)/report.txt \
-	    && tail -n 1 $(COVERAGE)/report.txt \
+	    && grep ^TOTAL $(COVERAGE)/report.txt \
 	    && $(COVERAGE_PYTHON) -m coverage html --directory $(COVERAGE)/html \
 	    && exit $$status
 
