@@ -3,7 +3,7 @@
 That target has its own virtual environment, in which a `.pth` file calls `start`. Unlike an environment variable, the
 file also reaches processes that are started with a custom environment.
 
-A process saves its data when it exits. Most tests end by killing their nodes, so the rig calls `save` before it stops a
+A process saves its data when it exits. Most tests end by killing their nodes, so the rig calls `save` before it kills a
 process. coverage.py's `sigterm` option would miss SIGKILL, and would disable the queue client's own SIGTERM handler.
 """
 
@@ -62,7 +62,11 @@ def start() -> None:
 
 
 def save(process: _Child) -> None:
-    """Ask a child process to save its data, and wait until it has. Do nothing if it is not measured."""
+    """Ask a child process to save its data, and wait until it has. Do nothing if it is not measured.
+
+    Do not call this before SIGTERM. uvloop delivers a signal twice if it arrives while another is being handled, and a
+    second SIGTERM aborts a graceful shutdown.
+    """
     if not _is_measuring or not (ready_file := _ready_file(process.pid)).exists():
         return
     ready_file.unlink(missing_ok=True)

@@ -114,7 +114,7 @@ class Process:
 
     def signal(self, number: int) -> None:
         assert self.process is not None, f"{self.name} was not started"
-        if number in (SIGKILL, SIGTERM):
+        if number == SIGKILL:
             process_coverage.save(self.process)
         self.process.send_signal(number)
 
@@ -140,7 +140,8 @@ class Process:
         process = self.process
         if process is None:
             return None
-        process_coverage.save(process)
+        if number == SIGKILL:
+            process_coverage.save(process)
         process.send_signal(number)
         try:
             return self.reap()
