@@ -56,6 +56,7 @@ class Pki:
         (`n1-issuing-alone`). `both.pem` bundles `issuing` and `root`.
         """
         keys = {name: ec.generate_private_key(ec.SECP256R1()) for name in ("root", "issuing", "sibling")}
+        root_id = x509.AuthorityKeyIdentifier.from_issuer_public_key(keys["root"].public_key())
         for name, key in keys.items():
             days = root_days if name == "root" else 3650
             ca = authority._sign(
@@ -63,7 +64,9 @@ class Pki:
                     authority._x509_name(name), authority._x509_name("root"), key.public_key(), days, None
                 )
                 .add_extension(x509.BasicConstraints(ca=True, path_length=None), critical=True)
-                .add_extension(authority._key_usage(signs_certificates=True), critical=True),
+                .add_extension(authority._key_usage(signs_certificates=True), critical=True)
+                .add_extension(x509.SubjectKeyIdentifier.from_public_key(key.public_key()), critical=False)
+                .add_extension(root_id, critical=False),
                 key,
                 keys["root"],
             )
