@@ -97,7 +97,10 @@ class ValueCodec(Generic[T]):
             # The cause may be a non-finite float, encoded as `null`. Comparing the value with itself finds it.
             if (difference := _find_difference(value, value)) is None:
                 raise TypeError(self._error_message(key, error)) from None
-        except (msgspec.MsgspecError, ValueError, ArithmeticError, RecursionError) as error:
+        except RecursionError:
+            reason = "it exceeds the recursion limit, because it contains itself or is nested too deeply"
+            raise ValueError(self._error_message(key, reason)) from None
+        except (msgspec.MsgspecError, ValueError, ArithmeticError) as error:
             raise ValueError(self._error_message(key, error)) from None
         if difference is not None:
             path, original, decoded = difference
