@@ -3,10 +3,11 @@ from __future__ import annotations
 import random
 from collections.abc import Callable, Iterator
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
-from kvstore.protocol.errors import KvError, Refused, Unavailable
+from kvstore.protocol.errors import Refused, Unavailable
 from kvstore.raft.model.fsm import Checkpoint
 from kvstore.raft.snapshot import messages as wire
 from kvstore.raft.snapshot.messages import CHUNK_BYTES
@@ -259,6 +260,30 @@ def test_transfer_fails_if_receiver_sync_fails(world: World, pair: tuple[Node, N
     error = world.run_until_sent("n2")
     assert error is not None
     assert error.code == "storage_failed"
+    assert_nothing_changed(receiver)
+
+
+def test_transfer_fails_if_final_sync_fails(world: World, pair: tuple[Node, Node]) -> None:
+    sender, receiver = pair
+    sender.machine.state = {"small": b"not synced until it is verified"}
+    sender.send("n2")
+    world.time.run_until(lambda: receiver.snapshots.receiver.progress[0] > 0)
+    receiver.files.fail_sync()
+    error = world.run_until_sent("n2")
+    assert error is not None
+    assert error.code == "storage_failed"
+    assert_nothing_changed(receiver)
+
+
+def test_transfer_fails_if_checkpoint_is_truncated_at_sender(world: World, pair: tuple[Node, Node]) -> None:
+    sender, receiver = pair
+    sender.send("n2")
+    (checkpoint,) = [name for name in sender.state_names() if name.startswith("checkpoint")]
+    sender.files.open(f"data/state/{checkpoint}/000002.sst").truncate(1000)
+    error = world.run_until_sent("n2")
+    assert error is not None
+    assert "has been truncated" in error.message
+    world.time.advance(120)
     assert_nothing_changed(receiver)
 
 
@@ -548,39 +573,39 @@ def test_malformed_snapshot_message_is_rejected(body: bytes) -> None:
         wire.decode(body)
 
 
-def test_invalid_message_sequences_leave_receiver_unchanged(world: World, pair: tuple[Node, Node]) -> None:
+OFFER = wire.encode(wire.Offer("id", 50, 2, b"m", (wire.FileInfo("a", 10, 7),)))
+
+
+@pytest.mark.parametrize(
+    ("bursts", "reason"),
+    [
+        ([[b"\xc1junk"]], "invalid snapshot message"),
+        ([[wire.encode(wire.Want((0,)))]], "unexpected Want"),
+        ([[OFFER, wire.encode_chunk(0, 0, b"x")]], "unexpected Chunk"),
+        ([[OFFER, wire.encode(wire.End())]], "unexpected End"),
+        ([[OFFER], [OFFER]], "unexpected Offer"),
+        ([[OFFER], [wire.encode(wire.Done())]], "unexpected Done"),
+        ([[OFFER], [wire.encode_chunk(0, 5, b"x")]], "not requested"),
+        ([[OFFER], [wire.encode_chunk(0, 0, b"x" * 11)]], "not requested"),
+        ([[OFFER], [wire.encode_chunk(1, 0, b"x")]], "not requested"),
+    ],
+)
+def test_invalid_message_sequences_leave_receiver_unchanged(
+    world: World, pair: tuple[Node, Node], bursts: list[list[bytes]], reason: str
+) -> None:
+    """The receiver has time to respond between bursts, but not within one."""
     sender, receiver = pair
-    rng = random.Random(11)
-    offer = wire.encode(wire.Offer("id", 5, 2, b"m", (wire.FileInfo("a", 3000, 7), wire.FileInfo("b", 10, 7))))
-    bodies = [
-        offer,
-        wire.encode_chunk(0, 0, b"x" * 3000),
-        wire.encode_chunk(0, 5, b"x" * 10),
-        wire.encode_chunk(1, 0, b"y" * 11),
-        wire.encode_chunk(9, 0, b"y"),
-        wire.encode(wire.End()),
-        wire.encode(wire.Want((0,))),
-        wire.encode(wire.Done()),
-        b"\xc1junk",
-    ]
-
-    class FuzzingSender:
-        def opened(self, stream: object) -> None:
-            for body in [offer] * rng.randrange(2) + rng.choices(bodies, k=6):
-                stream.send(body)  # type: ignore[attr-defined]
-
-        def received(self, peer: str, body: bytes) -> None:
-            pass
-
-        def drained(self) -> None:
-            pass
-
-        def closed(self, error: KvError) -> None:
-            pass
-
-    for _ in range(60):
-        sender.transport.open_stream("n2", Purpose.SNAPSHOT, FuzzingSender())
-        world.time.advance(2)
+    handler = Mock()
+    sender.transport.open_stream("n2", Purpose.SNAPSHOT, handler)
+    world.time.run_until(lambda: handler.opened.called)
+    (stream,) = handler.opened.call_args.args
+    for burst in bursts:
+        for body in burst:
+            stream.send(body)
+        stream.flush()
+        world.time.advance(1)
+    (error,) = handler.closed.call_args.args
+    assert reason in error.message
     world.time.advance(70)
     assert not receiver.received_snapshots
     assert_nothing_changed(receiver)
