@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import errno
 from typing import Any
+from unittest.mock import Mock
 
 import msgspec
 import pytest
@@ -278,3 +280,14 @@ def test_proposal_outcome_is_unknown_if_tick_fails_after_append(monkeypatch: pyt
     response = cluster.propose(leader, "in the log")
     cluster.wait(response)
     assert isinstance(response.error, OutcomeUnknown)
+
+
+def test_verification_is_retried_if_descriptors_run_out(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A shortage is not damage, so it must not cause a healthy state to be replaced."""
+    cluster, leader = cluster_led_by("a")
+    verify = Mock(side_effect=[OSError(errno.EMFILE, "Too many open files"), None])
+    monkeypatch.setattr(leader.machine, "verify", verify, raising=False)
+    leader.health.integrity.request()
+    cluster.until(lambda: cluster.has_logged("a", "scrub has verified all files"))
+    assert verify.call_count == 2
+    assert not cluster.has_logged("a", "serving with a damaged state")

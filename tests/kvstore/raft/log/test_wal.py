@@ -6,7 +6,7 @@ from collections.abc import Callable
 import pytest
 
 from kvstore.protocol.errors import StartupError
-from kvstore.raft.log.record_format import FORMAT_VERSION, SegmentHeader, encode_segment_header
+from kvstore.raft.log.record_format import FORMAT_VERSION, RecordKind, SegmentHeader, encode_segment_header
 from kvstore.raft.log.wal import Wal
 from tests.support.fakes.files import FaultyFiles, Stopped, keep_everything
 
@@ -516,6 +516,26 @@ def test_missing_segment_is_reported_as_damage(files: FaultyFiles) -> None:
         with pytest.raises(StartupError) as caught:
             open_wal(remaining, segment_bytes=600)
         assert caught.value.code == "wal_damaged"
+
+
+@pytest.mark.parametrize(
+    ("kind", "index", "reason"),
+    [
+        (RecordKind.ENTRY, 3, "out of sequence"),
+        (RecordKind.ENTRY, 5, "out of sequence"),
+        (99, 4, "unknown record kind"),
+    ],
+)
+def test_invalid_record_with_valid_checksum_is_reported_as_damage(
+    files: FaultyFiles, kind: RecordKind, index: int, reason: str
+) -> None:
+    wal = open_wal(files)
+    append_entries(wal, 1, 3)
+    wal._write(kind, index, 1, b"payload")
+    wal.sync()
+    with pytest.raises(StartupError, match=reason) as caught:
+        reopen(files)
+    assert caught.value.code == "wal_damaged"
 
 
 def test_segment_from_another_log_is_reported_as_damage() -> None:

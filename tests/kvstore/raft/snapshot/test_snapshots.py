@@ -12,6 +12,7 @@ from kvstore.raft.model.fsm import Checkpoint
 from kvstore.raft.node import RaftNode
 from kvstore.raft.replicas import LOG_MARGIN_BYTES, SNAPSHOT_BACKOFF_S
 from tests.kvstore.raft.cluster import Cluster, cluster_led_by
+from tests.kvstore.raft.fixtures import Outcome
 
 
 def cluster_with_lagging_node() -> tuple[Cluster, RaftNode, RaftNode]:
@@ -188,3 +189,13 @@ def test_node_stops_if_snapshot_cannot_be_restored(monkeypatch: pytest.MonkeyPat
     (node,) = cluster.start("c")
     cluster.until(lambda: node.machine.applied_index == leader.machine.applied_index, within_s=2 * SNAPSHOT_BACKOFF_S)
     assert cluster.machine("c").payloads == cluster.machine("a").payloads
+
+
+def test_snapshot_is_not_installed_if_its_sender_is_no_longer_a_voter() -> None:
+    cluster, leader = cluster_led_by("a")
+    outcome = Outcome()
+    checkpoint = Checkpoint(100, leader.term, leader.machine.members)
+    cluster.nodes["b"].snapshot_received("removed", checkpoint, "/data/state/state-1", outcome)
+    assert outcome.error is not None
+    assert outcome.error.code == "not_voter"
+    assert not cluster.has_logged("b", "installing a snapshot")
