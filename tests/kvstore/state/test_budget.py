@@ -26,7 +26,7 @@ from kvstore.protocol.model import (
     Target,
     Txn,
 )
-from kvstore.state import feed, txn
+from kvstore.state import budget, feed, txn
 from kvstore.state.budget import LARGE_RECORD_BYTES
 from kvstore.state.machine import RETRIES_PER_ENTRY_MAX
 from kvstore.state.storage.layout import HEADER_BYTES, HISTORY
@@ -405,3 +405,15 @@ def test_historical_range_does_not_reread_entry_for_each_key(monkeypatch: pytest
         records = node.read(Range(*FULL_RANGE, revision=revision)).records
         assert [record.value for record in records] == [b"%d" % revision] * len(keys)
     assert starts.count(HISTORY) < len(keys)
+
+
+@pytest.mark.parametrize(("name", "limit"), [("_ENTRY_REPLACED_MAX", 9), ("_ENTRY_REPLACED_BYTES_MAX", 900)])
+def test_delete_that_exceeds_budget_of_entry_has_no_effect_until_retried(
+    store: Store, monkeypatch: pytest.MonkeyPatch, name: str, limit: int
+) -> None:
+    monkeypatch.setattr(budget, name, limit)
+    session = store.execute(OpenSession()).session
+    delete = Call(Delete(b"5", b""), session, 1, 1)
+    assert store.apply_raw(Delete(b"0", b"5"), delete)[1] == txn.RETRY_LATER
+    assert len(store.keys()) == 5
+    assert store.execute(delete).deleted == 5

@@ -50,6 +50,13 @@ def test_lease_id_is_derived_from_log_index_or_chosen_by_client(node: StateNode)
     assert node.read(ListLeases(7)) == LeaseList((generated.lease,))
 
 
+def test_generated_lease_id_skips_one_that_a_client_chose(node: StateNode, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("kvstore.state.machine._low_id_bits", lambda _view, _position: 0)
+    taken = 1 << 16  # the id that entry 1 would generate
+    chosen, generated = node.apply(GrantLease(TTL_MS, taken), GrantLease(TTL_MS))
+    assert (chosen.lease, generated.lease) == (taken, taken + 1)
+
+
 def test_retried_grant_creates_one_lease(node: StateNode) -> None:
     session = node.execute(model.OpenSession()).session
     call = Call(GrantLease(TTL_MS), session, 1, 1)

@@ -6,6 +6,7 @@ import errno
 import resource
 import subprocess
 import sys
+from collections.abc import Iterator
 from pathlib import Path
 from random import Random
 from typing import Any
@@ -25,12 +26,14 @@ from kvstore.protocol.model import (
     Put,
     PutResult,
     Range,
+    ReadChanges,
     RunCommands,
     Txn,
 )
 from kvstore.raft.model.fsm import Checkpoint, EntryKind, StateMachine
 from kvstore.server.assembly import open_machine
 from kvstore.state import machine, mvcc
+from kvstore.state.feed import make_cursor
 from kvstore.state.machine import DATA, MEMBERS, NOOP
 from kvstore.state.storage import layout
 from kvstore.state.storage.storage import RocksStorage, StorageFailed
@@ -569,3 +572,55 @@ def test_payload_may_be_bytes_or_memoryview(node: Node) -> None:
     payload = encode_entry(1, [Put(b"a", b"1")])
     assert decode_results(node.machine.apply(1, 1, EntryKind.DATA, payload)) == [PutResult(1)]
     assert decode_results(node.machine.apply(2, 1, EntryKind.DATA, memoryview(b"x" + payload)[1:])) == [PutResult(2)]
+
+
+def test_entry_too_large_to_cache_leaves_no_stale_records(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(mvcc, "_CACHED_CHANGES_MAX", 1)
+    node.apply(Put(b"cold", b"old"), Put(b"hot", b"old"))
+    assert node.value(b"cold") == b"old"
+    node.machine._records._rotate_cache()
+    assert node.value(b"hot") == b"old"
+    node.apply(Delete(b"cold"), Put(b"hot", b"new"))
+    assert (node.value(b"cold"), node.value(b"hot")) == (None, b"new")
+
+
+def test_partial_cache_eviction_leaves_no_stale_records(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(mvcc, "_EVICTION_BATCH_SIZE", 1)
+    keys = (b"a", b"b", b"c")
+    node.apply(*(Put(key, b"old") for key in keys))
+    assert [node.value(key) for key in keys] == [b"old"] * 3
+    node.machine._records._rotate_cache()
+    node.apply(Put(b"a", b"new"))
+    node.machine._records._rotate_cache()
+    assert [node.value(key) for key in keys] == [b"new", b"old", b"old"]
+
+
+def test_historical_scan_returns_record_once_if_it_is_replaced_during_a_pause(
+    node: Node, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    node.apply(Put(b"a", b"old"))
+    node.apply(Put(b"later", b""))
+    scan_epoch = mvcc.Records._scan_epoch
+
+    def replace_then_scan(*arguments: Any) -> Iterator[tuple[bytes, bytes]]:
+        node.apply(Put(b"a", b"new"))
+        yield from scan_epoch(*arguments)
+
+    monkeypatch.setattr(mvcc.Records, "_scan_epoch", replace_then_scan)
+    records = node.machine._records.scan_at(b"", b"", 1)
+    assert [(key, packed[layout.HEADER_BYTES :]) for key, packed in records] == [(b"a", b"old")]
+
+
+def test_backup_cannot_continue_from_future_revision(node: Node) -> None:
+    node.apply(Put(b"a", b"1"))
+    pages = decode_results([node.machine.changes_page(ReadChanges(revision=first), 0, 0) for first in (2, 3)])
+    assert [error_code(page) for page in pages] == ["", "revision_in_future"]
+
+
+def test_restore_ends_open_change_readers(node: Node) -> None:
+    node.apply(Put(b"a", b"1"), Put(b"b", b"2"))
+    node.machine.checkpoint("copy")
+    changes = node.machine.read_changes(make_cursor(1))
+    next(changes)
+    node.machine.restore("copy")
+    assert list(changes) == []

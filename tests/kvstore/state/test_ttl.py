@@ -60,6 +60,29 @@ def test_put_replaces_expiry_and_add_keeps_it() -> None:
     assert node.keys() == [b"lasting"]
 
 
+def test_existing_record_can_join_shared_lease() -> None:
+    node = StateNode()
+    node.apply(Put(b"expiring", b"", MINUTE_LEASE), Put(b"joining", b""))
+    (lease,) = lease_ids(node)
+    assert error_code(node.execute(Txn((), (Put(b"joining", b"", lease + 1),)))) == "lease_not_found"
+    assert error_code(node.execute(Txn((), (Put(b"joining", b"", lease),)))) == ""
+    node.execute(ExpireLeases(), at_ms=61_000)
+    assert node.keys() == []
+
+
+@pytest.mark.parametrize(("version", "code"), [(13, "lease_full"), (14, "too_many_leases")])
+def test_write_is_rejected_if_all_leases_of_its_deadline_are_full(
+    monkeypatch: pytest.MonkeyPatch, version: int, code: str
+) -> None:
+    monkeypatch.setattr(model, "LEASE_KEYS_MAX", 1)
+    monkeypatch.setattr(leases, "_SLOT_BITS", 1)
+    node = StateNode()
+    node.execute(model.RaiseVersion(version), version=version)
+    results = node.apply(Put(b"a", b"", MINUTE_LEASE), Put(b"b", b"", MINUTE_LEASE), version=version)
+    assert [error_code(result) for result in results] == ["", code]
+    assert node.keys() == [b"a"]
+
+
 def test_frequently_rewritten_record_creates_few_leases() -> None:
     node = StateNode()
     for second in range(640):

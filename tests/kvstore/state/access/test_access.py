@@ -90,6 +90,12 @@ def test_revoking_access_schedules_flush() -> None:
         assert node.machine.flush_due() == is_due, request
 
 
+def test_removed_key_cannot_run_read_only_commands(node: AccessNode) -> None:
+    node.send(RemoveAccess("shop"), node.ops)
+    response = node.machine.run_commands(model.RunCommands(b"order/", ()), node.shop, None)
+    assert error_code(decode_results([response])[0]) == "unauthenticated"
+
+
 def test_store_without_access_keys_allows_everything() -> None:
     node = AccessNode(is_open=True)
     assert error_code(node.send(Put(b"a", b"1"))) == error_code(node.send(model.Compact(1))) == ""

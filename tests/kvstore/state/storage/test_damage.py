@@ -82,6 +82,32 @@ def test_reverse_scan_returns_records_until_it_reaches_damage(checkpoint: Path) 
             list(pairs)
 
 
+def test_batched_read_reports_damage_instead_of_missing_record(checkpoint: Path) -> None:
+    table = min(checkpoint.glob("*.sst"))
+    table.write_bytes(table.read_bytes().replace(b"value 000", b"walue 000"))
+    with closing(RocksStorage(str(checkpoint))) as storage:
+        with pytest.raises(StorageFailed, match="checksum mismatch"):
+            storage.get_many([b"key 000", b"key 099"])
+        assert table.name in storage.damage
+
+
+@pytest.mark.parametrize("read_only", [True, False])
+def test_state_with_damaged_undo_record_is_not_opened(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, read_only: bool
+) -> None:
+    """Otherwise the staged part of an uncommitted entry would become visible."""
+    monkeypatch.setattr("kvstore.state.storage.storage.UNSTAGED_KEYS_MAX", 0)
+    with closing(RocksStorage(str(tmp_path))) as storage:
+        batch = storage.batch()
+        batch.put(b"staged key", b"")
+        storage.stage_large_batch(batch)
+        storage.flush()
+    (table,) = tmp_path.glob("*.sst")
+    table.write_bytes(table.read_bytes().replace(b"staged key", b"staged kez", 1))
+    with pytest.raises(StartupError, match="state_damaged"):
+        RocksStorage(str(tmp_path), read_only)
+
+
 def test_verify_bypasses_page_cache(checkpoint: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def corrupt_on_eviction(descriptor: int, offset: int, length: int, advice: int) -> None:
         assert (offset, length, advice) == (0, 0, os.POSIX_FADV_DONTNEED)
