@@ -388,3 +388,14 @@ async def test_unreserved_orders_count_towards_the_customer_limit(paid_shop: Pai
     await paid_shop.put_ok(paid_shop.staff, "/v1/products/mug", limited_product)
     assert (await place_order(paid_shop, {"mug": 8}, TRANSFER))["is_unreserved"]
     await problem(await submit_order(paid_shop, paid_shop.buyer, {"mug": 8}, TRANSFER), 409, "unpaid_limit")
+
+
+async def test_full_budget_reserves_all_stock_unless_the_order_has_too_many_lines(
+    paid_shop: PaidShop, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("services.orders.records.unpaid_counts.LONG_RESERVATION_LINES_MAX", 1)
+    await set_budget(paid_shop, stock_percent=100)
+    goods = await stock_products(paid_shop, products=2, units=20)
+    assert (await place_order(paid_shop, goods, TRANSFER))["is_unreserved"]
+    await place_order(paid_shop, {"p0": 20}, TRANSFER)
+    assert await paid_shop.stock_levels("p0") == (0, 20, 0)

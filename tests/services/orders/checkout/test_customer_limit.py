@@ -127,3 +127,14 @@ async def test_unpaid_orders_count_until_they_expire(store: kvstore.Client) -> N
             ]
         )
         await problem(await shop.order(ada, {"mug": 1}), 409, "unpaid_limit")
+
+
+async def test_cancelled_orders_do_not_count_even_beyond_the_scan(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("services.orders.checkout.customer_limit._SCANNED_ORDERS_MAX", 2)
+    await stock_limited_mug(shop, 40, 1)
+    ada = await shop.customer()
+    for _ in range(3):
+        order = await (await shop.order(ada, {"mug": 1})).json()
+        assert (await shop.orders.post(f"/v1/orders/{order['id']}/cancel", json={}, headers=ada.command_headers())).ok
+    responses = await asyncio.gather(*(shop.order(ada, {"mug": 1}) for _ in range(2)))
+    assert sorted(response.status for response in responses) == [201, 409]

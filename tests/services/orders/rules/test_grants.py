@@ -285,3 +285,26 @@ def test_return_before_cash_payment_is_granted_once_cash_arrives(agreed: int | N
     sale.apply(payment_rules.mark_paid, 1, None, "receipt 1")
     assert sale.balance.owed == owed
     sale.audit()
+
+
+def test_ambiguous_refund_amount_is_rejected(sell: SaleFactory) -> None:
+    sale = sell(1)
+    sale.deliver(lamp=1)
+    with pytest.raises(Problem, match="cannot be combined"):
+        sale.refund(100, shipping=490)
+    with pytest.raises(Problem, match="either a quantity or an amount"):
+        sale.refund(None, RefundLine("lamp", 1, 100))
+
+
+def test_dashboard_refund_after_store_credit_is_recorded_until_it_fails(sell: SaleFactory) -> None:
+    sale = sell(1)
+    sale.deliver(lamp=1)
+    sale.refund(to_credit=True)
+    sale.succeed()
+    sale.reconcile(dashboard=3000)
+    assert sale.full_order.payments[1].given_twice == 3000
+    assert "given_twice" in sale.full_order.order.attention_codes
+    sale.audit()
+    sale.reconcile(dashboard=0)
+    assert sale.full_order.payments[1].given_twice == 0
+    assert "money_came_back" in sale.full_order.order.attention_codes

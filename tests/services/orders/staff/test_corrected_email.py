@@ -11,11 +11,12 @@ import pytest
 
 import kvstore
 from services.admin.audit.run import audit
+from services.orders.api.orders import OrderEndpoints
 from services.orders.order.contacts import verify_guest
 from services.orders.order.order_store import OrderStore
 from services.shared.problems import Problem
 from tests.services.orders.checkout.test_guests import order_as_guest, submit_order
-from tests.support.shop.paid_shop import PaidShop
+from tests.support.shop.paid_shop import ADDRESS, PaidShop
 from tests.support.shop.shop import Outbox, Person, problem
 
 MISTYPED_ORDER: dict[str, Any] = {"payment": {"provider": "bank_transfer"}, "contact": {"email": "typo@example.com"}}
@@ -83,3 +84,20 @@ async def test_correction_does_not_bypass_a_block_hold_or_erasure(store: kvstore
         await paid_shop.post_ok(buyer, f"{erased_path}/erase-contact")
         for path in (erased_path, f"/v1/orders/{(await paid_shop.place_order({'cup': 1}))['id']}"):
             await problem(await paid_shop.post(paid_shop.staff, f"{path}/email", CORRECT_CONTACT), 409, "order_state")
+
+
+async def test_concurrent_address_change_cannot_restore_the_old_email(
+    paid_shop: PaidShop, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    _, path = await order_as_guest(paid_shop)
+    read_contact = OrderEndpoints._read_contact
+
+    async def read_then_correct(self: OrderEndpoints, order_id: int) -> object:
+        monkeypatch.setattr(OrderEndpoints, "_read_contact", read_contact)
+        stale_contact = await read_contact(self, order_id)
+        await paid_shop.post_ok(paid_shop.staff, f"{path}/email", CORRECT_CONTACT)
+        return stale_contact
+
+    monkeypatch.setattr(OrderEndpoints, "_read_contact", read_then_correct)
+    response = await paid_shop.post(paid_shop.staff, f"{path}/ship-to", ADDRESS | {"name": "Engines Ltd"})
+    assert (await response.json())["code"] == "contended"
