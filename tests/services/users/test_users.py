@@ -185,7 +185,7 @@ async def test_outdated_password_hash_is_upgraded_on_sign_in(shop: Shop, ada: Pe
 async def test_concurrent_hashing_is_limited() -> None:
     passwords = Passwords()
     try:
-        stored = argon2.PasswordHasher(time_cost=1, memory_cost=8, parallelism=1).hash(PASSWORD)  # cheap to verify
+        stored = await passwords.hash(PASSWORD)
         tasks = [asyncio.ensure_future(passwords.verify(stored, PASSWORD)) for _ in range(PENDING_HASHES_MAX + 5)]
         results = await asyncio.gather(*tasks, return_exceptions=True)
     finally:
