@@ -3,6 +3,9 @@
 Ordering a limited product reads the customer's recent orders. The transaction checks that their count is unchanged, so
 two concurrent orders cannot both pass. Cash-on-delivery orders and free orders count as unpaid.
 
+Only the latest 100 orders are read. A customer with more must have paid for half of those, or they could hide a
+reservation behind orders that cost them nothing.
+
 Most customers in a flash sale order only once, so the first attempt skips the read and optimistically assumes a count
 of zero.
 """
@@ -16,6 +19,7 @@ from typing import Final
 from cachetools import FIFOCache
 
 import kvstore
+from services.contracts.states import OrderState
 from services.orders.providers.methods import PaymentMethods
 from services.orders.records.orders import (
     Order,
@@ -29,7 +33,7 @@ from services.shared.problems import Problem
 from services.shared.store.records import read_values
 
 _DAY_MS: Final = 24 * 3600 * 1000
-_SCANNED_ORDERS_MAX: Final = 100  # a customer with more recent orders than this has paid for most of them
+_SCANNED_ORDERS_MAX: Final = 100  # bounds the reads for one order
 _SEEN_USERS_MAX: Final = 10_000  # about 1 MB; an evicted customer's order costs one extra round trip
 
 
@@ -53,8 +57,12 @@ class CustomerLimits:
             return kvstore.Compare(prefix, kvstore.Target.COUNT, kvstore.Relation.EQUAL, 0, end)
         recent_orders = await self._store.range(prefix, end, limit=_SCANNED_ORDERS_MAX, keys_only=True)
         ids = [int(record.key.rpartition(b"/")[2]) for record in recent_orders.records]
+        orders = await read_values(self._store, map(order_key, ids), decode_order)
+        if recent_orders.more and sum(map(_is_paid, orders)) < len(orders) / 2:
+            detail = f"{min(limits)} has a limit per customer, and most of your last {len(orders)} orders were not paid"
+            raise Problem("unpaid_limit", f"{detail}: pay for the open ones, or order without this product")
         held: Counter[str] = Counter()
-        for order in await read_values(self._store, map(order_key, ids), decode_order):
+        for order in orders:
             if order.is_unpaid or (order.stock is not StockHeld.NONE and not order.total):
                 held.update({line.sku: line.quantity for line in order.lines})
         for line in new_order.lines:
@@ -67,3 +75,7 @@ class CustomerLimits:
         if recent_orders.more:
             end = recent_orders.records[-1].key + b"\0"
         return kvstore.Compare(prefix, kvstore.Target.COUNT, kvstore.Relation.EQUAL, len(ids), end)
+
+
+def _is_paid(order: Order) -> bool:
+    return order.total > 0 and not order.is_unpaid and order.state in (OrderState.CONFIRMED, OrderState.COMPLETED)

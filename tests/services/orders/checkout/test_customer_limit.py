@@ -11,6 +11,7 @@ from services.orders.app import Settings
 from services.orders.catalogue.limits import Limits
 from services.orders.records.orders import decode_order, order_key, user_order_key
 from services.shared.store.records import encode
+from tests.support.shop.paid_shop import PaidShop
 from tests.support.shop.shop import Shop, problem
 
 DAY_S = 24 * 3600
@@ -129,12 +130,38 @@ async def test_unpaid_orders_count_until_they_expire(store: kvstore.Client) -> N
         await problem(await shop.order(ada, {"mug": 1}), 409, "unpaid_limit")
 
 
-async def test_cancelled_orders_do_not_count_even_beyond_the_scan(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("services.orders.checkout.customer_limit._SCANNED_ORDERS_MAX", 2)
+async def test_cancelled_orders_do_not_count(shop: Shop) -> None:
     await stock_limited_mug(shop, 40, 1)
     ada = await shop.customer()
     for _ in range(3):
         order = await (await shop.order(ada, {"mug": 1})).json()
         assert (await shop.orders.post(f"/v1/orders/{order['id']}/cancel", json={}, headers=ada.command_headers())).ok
     responses = await asyncio.gather(*(shop.order(ada, {"mug": 1}) for _ in range(2)))
+    assert sorted(response.status for response in responses) == [201, 409]
+
+
+@pytest.mark.parametrize("filler", ["open", "cancelled", "free"])
+async def test_other_orders_cannot_hide_a_reservation(shop: Shop, monkeypatch: pytest.MonkeyPatch, filler: str) -> None:
+    monkeypatch.setattr("services.orders.checkout.customer_limit._SCANNED_ORDERS_MAX", 2)
+    await stock_limited_mug(shop, 40, 1)
+    await shop.stock(await shop.staff(), "pen", 40, price=0 if filler == "free" else 100)
+    ada = await shop.customer()
+    assert (await shop.order(ada, {"mug": 1})).status == 201
+    for _ in range(3):
+        order = await (await shop.order(ada, {"pen": 1})).json()
+        if filler == "cancelled":
+            path = f"/v1/orders/{order['id']}/cancel"
+            assert (await shop.orders.post(path, json={}, headers=ada.command_headers())).ok
+    await problem(await shop.order(ada, {"mug": 1}), 409, "unpaid_limit")
+    assert (await shop.order(ada, {"pen": 1})).status == 201
+
+
+async def test_customer_who_pays_can_order_beyond_the_scan(
+    paid_shop: PaidShop, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("services.orders.checkout.customer_limit._SCANNED_ORDERS_MAX", 2)
+    await stock_limited_mug(paid_shop.shop, 40, 1)
+    for _ in range(3):
+        await paid_shop.place_paid_order({"mug": 1})
+    responses = await asyncio.gather(*(paid_shop.shop.order(paid_shop.buyer, {"mug": 1}) for _ in range(2)))
     assert sorted(response.status for response in responses) == [201, 409]
