@@ -268,7 +268,13 @@ class OrderPlacement:
         `unknown_product`, `product_unavailable`, `product_changed`, `too_many_pieces`, `unpaid_limit`,
         `insufficient_stock`, `mixed_currencies`, `total_too_large`, `total_changed`, `idempotency_key_reused`,
         `contended`, `invalid_token`, `unusable_value`, and those of `Pricing.terms` and `Terms.price`."""
-        request = await self._validate(body, buyer, caller)
+        try:
+            request = await self._validate(body, buyer, caller)
+        except Problem as problem:
+            # `coupon_throttled` advises ordering without the coupon, which would duplicate an order that was placed.
+            if problem.retryable and (response := await command.stored_response(self._store, self._original_response)):
+                return response
+            raise
         try:
             with suppress(ReservationLimitExceeded):
                 prepare = partial(self._prepare, request, may_reserve=True)

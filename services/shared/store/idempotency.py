@@ -194,6 +194,11 @@ class IdempotentRequest:
                 return await self._replay(stored.records[0], build_body)
         raise Problem("contended", "The request conflicted with concurrent changes and had no effect; try again")
 
+    async def stored_response(self, store: kvstore.Client, build_body: BuildBody) -> Response | None:
+        """Return the response of an earlier execution, if any. Raises `Problem` `idempotency_key_reused`."""
+        record = await store.get(self.key)
+        return None if record is None else await self._replay(record, build_body)
+
     async def shop_key(self) -> DataKey:
         """Return the service's data key, for encrypting free text in the request."""
         return await self._personal_data.shop_key()
