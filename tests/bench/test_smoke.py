@@ -17,8 +17,8 @@ import pytest
 
 from bench.common.results import BenchError
 from bench.scale_out.quota import Quota
-from tests.support.rig.cluster import ROOT
 from tests.support.rig.process import Process, python
+from tests.support.skips import needs_git
 
 pytestmark = pytest.mark.slow
 
@@ -86,7 +86,7 @@ def results(tmp_path_factory: pytest.TempPathFactory) -> Results:
         "sale",
         pytest.param("visit", marks=needs("caddy")),
         pytest.param("scale-out", marks=needs_cgroups()),
-        pytest.param("compare", marks=pytest.mark.skipif(not (ROOT / ".git").exists(), reason="not a git checkout")),
+        pytest.param("compare", marks=needs_git),
     ],
 )
 def test_throughput_is_measured(results: Results, command: str) -> None:

@@ -13,6 +13,9 @@ import pytest
 from tests.campaigns.verify.history import git
 from tests.repository.test_verify import commit
 from tests.support.imports import ROOT
+from tests.support.skips import needs_git
+
+pytestmark = needs_git
 
 # `tests/conftest.py` lists this file name as slow.
 AFFECTED_FILE = "tests/test_demo.py"

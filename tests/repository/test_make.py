@@ -7,6 +7,9 @@ import re
 from tests.campaigns.verify.campaigns import CAMPAIGNS, GROUPS
 from tests.campaigns.verify.history import git
 from tests.support.imports import ROOT
+from tests.support.skips import needs_git
+
+pytestmark = needs_git
 
 # Matches a command in backticks or quotes, at the start of a line, after a colon, or within a shell command.
 _COMMAND = re.compile(r"""(?:[`"']|^ *|: |\|\| |&& |exec |busy |=1 )make ([a-z][a-z-]*)(?=[`"']| +#| +[A-Z]+=|$)""")

@@ -98,6 +98,7 @@ def test_example_in_package_description_runs(tmp_path: Path) -> None:
     assert output.getvalue() == "2\n"
 
 
+@needs_git
 def test_services_and_deploy_files_do_not_mention_the_demo() -> None:
     command = ["git", "grep", "-IinE", "(^|[^a-z])demo([^a-z]|$)|sandbox", "--", "services", "deploy", ".dockerignore"]
     command.append(":!services/shared/overlay.py")  # mentions Jinja's sandbox, not the payment provider
@@ -193,6 +194,7 @@ print(run(["dev", "--data-dir", "d"]), run(["backup", "file"]), run(["inspect", 
     assert list(tmp_path.iterdir()) == [], "no file should have been created"
 
 
+@needs_git
 def test_install_instructions_never_use_the_wrong_package_name() -> None:
     """On PyPI, `kvstore` is an unrelated project. Ours is kvstore-raft."""
     installs = r"\b(?:pip3?|pipx|uv|uvx|poetry|pdm|conda)\b[^\n`]{0,40}?\b(?:install|add|download|run)\b"
@@ -226,6 +228,7 @@ def test_get_command_does_not_import_the_server(tmp_path: Path) -> None:
     result = run_without_extras(
         """
 from kvstore.cli.main import run
+from tests.support.skips import needs_git
 run(["get", "k", "--endpoints", "127.0.0.1:1", "--timeout", "0.01"])
 print([name for name in sys.modules if name.startswith("kvstore.")])
 """,

@@ -12,6 +12,9 @@ import pytest
 import kvstore
 from tests.campaigns.verify.history import git
 from tests.support.imports import ROOT
+from tests.support.skips import needs_git
+
+pytestmark = needs_git
 
 # Generated files, and files in the reader's own project.
 UNTRACKED_PREFIXES = ("build/", "myapp/")

@@ -12,6 +12,9 @@ from tests.campaigns.verify.campaigns import Campaign
 from tests.campaigns.verify.history import git
 from tests.campaigns.verify.runner import Overrides, verify
 from tests.support.imports import ROOT
+from tests.support.skips import needs_git
+
+pytestmark = needs_git
 
 FLAKY = Campaign("flaky", "echo seed {seed}, size {size}; test -e .verify/fixed", 1, 10, "things")
 

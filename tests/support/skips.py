@@ -2,7 +2,15 @@
 
 from __future__ import annotations
 
+import shutil
+
 import pytest
+
+from tests.support.imports import ROOT
+
+needs_git = pytest.mark.skipif(
+    not (shutil.which("git") and (ROOT / ".git").exists()), reason="git is not installed, or this is not a clone"
+)
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
