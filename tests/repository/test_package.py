@@ -24,6 +24,7 @@ from packaging.specifiers import SpecifierSet
 import kvstore
 from kvstore.raft.engine import PYSYNCOBJ_VERSION
 from tests.support.imports import ROOT, imports, relative_path, sources, top_package
+from tests.support.skips import needs_git
 
 PYPROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())
 PROJECT, BACKEND = PYPROJECT["project"], PYPROJECT["build-system"]["build-backend"]
@@ -228,7 +229,6 @@ def test_get_command_does_not_import_the_server(tmp_path: Path) -> None:
     result = run_without_extras(
         """
 from kvstore.cli.main import run
-from tests.support.skips import needs_git
 run(["get", "k", "--endpoints", "127.0.0.1:1", "--timeout", "0.01"])
 print([name for name in sys.modules if name.startswith("kvstore.")])
 """,
