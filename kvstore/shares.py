@@ -325,9 +325,8 @@ class TimeShares:
 
     def _create_balance(self, cpu_account: CpuAccount) -> Balance:
         if len(self.balances) >= _ACCOUNTS_MAX:
-            for stale_account in sorted(self.balances, key=lambda key: self.balances[key].seen_at)[
-                : _ACCOUNTS_MAX // 2
-            ]:
+            oldest_first = sorted(self.balances, key=lambda key: self.balances[key].seen_at)
+            for stale_account in oldest_first[: _ACCOUNTS_MAX // 2]:
                 if stale_account not in self.waiting:
                     del self.balances[stale_account]
         balance = self.balances[cpu_account] = Balance(settled_s=self._entries_s)

@@ -57,10 +57,8 @@ class Authenticator:
 
     def _check_credentials(self, hello: codec.Hello, connection: ClientConnection) -> bool:
         """Set the connection's credential id from its credentials. Return False if they are missing or invalid."""
-        access, credential_id = (
-            self._machine().access,
-            connection.credential_id,
-        )  # an embedded store's client is already `NODE`
+        access = self._machine().access
+        credential_id = connection.credential_id  # an embedded store's client is already `NODE`
         if hello.name or hello.secret:
             authenticated = access.authenticate(hello.name, hello.secret)
             if authenticated is None:

@@ -465,9 +465,8 @@ class Connection(asyncio.Protocol):
         async def check_and_run() -> bytes | None:
             for permission in permissions:
                 await check_permission(permission, self.store, self.deadline)
-            await wait_for_turn(
-                self._time_shares, self._cpu_account
-            )  # many connections may finish their checks together
+            # Many connections may finish their checks together.
+            await wait_for_turn(self._time_shares, self._cpu_account)
             return b"" if self.is_closing else run()
 
         self.run_async(check_and_run())

@@ -176,9 +176,8 @@ class Runner:
         intent = WriteIntent(self._store.client, self._store.rng, self._queues.record_contention)
         try:
             while queue.waiting and queue.worker is worker:
-                if (
-                    self._store.cpu_account in self._time_shares.waiting
-                ):  # safe to wait here: no intent or sandbox is held
+                # It is safe to wait here, because no intent or sandbox is held.
+                if self._store.cpu_account in self._time_shares.waiting:
                     await wait_for_turn(self._time_shares, self._store.cpu_account)
                     continue
                 if queue.contended_keys:
