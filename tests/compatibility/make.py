@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import secrets
 import tempfile
+import time
 from contextlib import chdir
 from datetime import UTC, datetime
 from hashlib import sha256
@@ -22,6 +23,7 @@ import kvstore
 from demo.seed.prices import COUPONS, TABLES
 from services.admin.audit.run import audit
 from services.contracts.catalogue.products import quote_segment
+from services.orders.api.queue import COUNTERS_KEY
 from services.orders.invoices.issuing import issue_all
 from services.orders.payments.reconciliation_rounds import ensure_reconciliation_jobs
 from services.orders.privacy.erasure import FORGET_CUSTOMER_JOB
@@ -29,10 +31,15 @@ from services.orders.records.orders import UNREPORTED_ERASURES
 from services.orders.records.withdrawals import DECLARATIONS
 from services.orders.staff.index import OrderIndex
 from services.shared.auth.tokens import Role
+from services.shared.queue.counters import Counters
+from services.shared.queue.messages import QueueReport
+from services.shared.store.alarms import QUOTA_NEARLY_USED
 from services.shared.store.ids import now_ms
 from services.shared.store.master_keys import MASTER_KEY
 from services.shared.store.owners import Service
+from services.shared.store.records import encode
 from services.shared.work import jobs
+from services.users.orders_service import store_alarm_event
 from services.users.service import create_staff
 from tests.compatibility.archive import RELEASES, Manifest, pack
 from tests.kvstore.backup.test_follow import Site
@@ -102,6 +109,7 @@ async def _populate(directory: Path, keys: dict[str, str]) -> Manifest:
         orders["disputed"] = await _add_disputed_order(paid_shop)
         special_orders = (
             await _add_handed_over_order(paid_shop)
+            | await _add_exported_order(paid_shop)
             | await _add_replaced_order(paid_shop)
             | await _add_orders_awaiting_stock(paid_shop)
         )
@@ -110,6 +118,8 @@ async def _populate(directory: Path, keys: dict[str, str]) -> Manifest:
         erased_email, orders["erased"] = await _add_erased_customer(paid_shop)
         factors = await _add_staff_with_totp(paid_shop)
         key = await paid_shop.post_ok(paid_shop.staff, "/v1/api-keys", {"name": "Warehouse", "scopes": ["orders:read"]})
+        paths += await _add_store_alarm(paid_shop)
+        await _add_served_queue(store)
         await paid_shop.stop_workers()
         await paid_shop.post_ok(
             paid_shop.staff, f"/v1/orders/{orders['express']}/refunds", {"shipping": 1290, "reason": "late"}
@@ -416,6 +426,15 @@ async def _add_handed_over_order(paid_shop: PaidShop) -> dict[str, int]:
     return {"handed over": order["id"]}
 
 
+async def _add_exported_order(paid_shop: PaidShop) -> dict[str, int]:
+    """Add an order that has been in a shipping export, but has not shipped. Return {scenario: id}."""
+    order = await paid_shop.place_order({"cup": 1})
+    await paid_shop.pay(order)
+    await paid_shop.wait_for_order(order, payment_status="paid")
+    await _staff_request(paid_shop, "GET", f"/v1/shipping-export?orders={order['id']}")
+    return {"exported": order["id"]}
+
+
 async def _add_replaced_order(paid_shop: PaidShop) -> dict[str, int]:
     """Add an order with a free replacement and a return partly refunded as store credit. Return {scenario: id}."""
     order = await paid_shop.place_order({"cup": 1})
@@ -487,6 +506,25 @@ async def _add_staff_with_totp(paid_shop: PaidShop) -> dict[str, str]:
     await _users_request(paid_shop, person, "POST", f"{path}/confirmation", {"code": pyotp.TOTP(secret).now()})
     await paid_shop.shop.wait_for_user_events()
     return {person.email: secret}
+
+
+async def _add_store_alarm(paid_shop: PaidShop) -> list[str]:
+    """Report a store alarm to an owner who has not chosen a language. Return the API path of the owner's settings."""
+    path = "/v1/shop/owner-mails"
+    await _staff_request(paid_shop, "PUT", path, json={"email": paid_shop.staff.email})
+    await paid_shop.shop.store.txn(success=[store_alarm_event(QUOTA_NEARLY_USED)])
+    await paid_shop.shop.wait_for_user_events()
+    return [path]
+
+
+async def _add_served_queue(store: kvstore.Client) -> None:
+    """Store the counters of a buyers' queue whose three tickets have all been called."""
+    counters = Counters()
+    now_s = time.time()
+    counters.apply(QueueReport(process=1, issued=3, wanted={"cup": 3}), now_s - 1)
+    counters.apply(QueueReport(process=1), now_s)
+    assert counters.serving == counters.issued
+    await store.put(COUNTERS_KEY, encode(counters))
 
 
 async def _wait_for_field(paid_shop: PaidShop, path: str, field: str, value: object) -> None:

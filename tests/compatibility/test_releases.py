@@ -27,11 +27,15 @@ from services.admin.sql_export.command import export_tables
 from services.admin.sql_export.tables import Sensitive
 from services.contracts.catalogue.products import quote_segment
 from services.contracts.states import OrderState
+from services.orders.api.queue import COUNTERS_KEY
 from services.orders.jobs import OrderJobs
 from services.orders.migrations import MIGRATIONS
 from services.orders.payments.payment_jobs import PROVIDER_MISSING
 from services.orders.records.orders import decode_order
 from services.orders.records.products import adjustments_prefix, on_hand_key
+from services.orders.records.releases import RELEASE_3_2
+from services.orders.records.settings import STORE_ALERTS, read_owner
+from services.shared.queue.counters import Counters
 from services.shared.store.owners import Service
 from services.shared.store.records import revision_of
 from services.shared.work.jobs import queue_of
@@ -126,6 +130,8 @@ async def test_archived_shop_keeps_its_data_and_takes_orders(
                 await paid_shop.post_ok(
                     paid_shop.staff, "/v1/restore/confirm", {"noticed_at": restore_status["noticed_at"]}
                 )
+            if "exported" in manifest.orders:
+                await _check_records_since_3_2_0(paid_shop, manifest)
             await _check_cancel_and_expiry(paid_shop, manifest, stock)
             paid_shop.start_patient_worker()
             await _check_shipping_and_new_order(paid_shop, manifest)
@@ -268,6 +274,20 @@ async def _check_archived_data(paid_shop: PaidShop, manifest: Manifest, *, has_o
     sign_in = await shop.users.post("/v1/sessions", json={"email": manifest.erased, "password": manifest.password})
     await problem(sign_in, 401, "wrong_credentials")
     assert (await paid_shop.get(f"/v1/orders/{manifest.orders['erased']}/details", paid_shop.staff))["ship_to"] is None
+
+
+async def _check_records_since_3_2_0(paid_shop: PaidShop, manifest: Manifest) -> None:
+    """Check the records that 3.2.0 added. Confirm a restore first, because the packing list is empty until then."""
+    store = paid_shop.shop.store
+    assert await RELEASE_3_2.is_enabled(store)
+    assert await store.get(RELEASE_3_2.approval_key)
+    packing_list = await paid_shop.get("/v1/staff-orders?waits_for=shipment", paid_shop.staff)
+    exported = [entry["order"]["id"] for entry in packing_list["data"] if entry["export_status"] == "exported"]
+    assert exported == [manifest.orders["exported"]]
+    assert (await read_owner(store)).language == ""
+    assert await store.get(STORE_ALERTS + b"quota_nearly_used")  # the auditor decodes it
+    counters = msgspec.json.decode((await store.get(COUNTERS_KEY)).value, type=Counters)
+    assert (counters.issued, counters.serving, counters.demand["cup"].tickets) == (3, 3, 3)
 
 
 async def _check_shipping_and_new_order(paid_shop: PaidShop, manifest: Manifest) -> None:
