@@ -6,6 +6,7 @@ working when the storefront changes how it tracks visitors.
 
 from __future__ import annotations
 
+import asyncio
 import gzip
 import math
 import re
@@ -30,8 +31,10 @@ _CACHEABLE = re.compile(rb"\r\ncache-control:[^\r]*max-age=[1-9]")
 _COOKIE = re.compile(rb"\r\nset-cookie: *([^=]+)=([^;\r]*)([^\r]*)", re.IGNORECASE)
 _MAX_AGE = re.compile(rb"; *max-age=(-?\d+)", re.IGNORECASE)
 _LOCATION = re.compile(rb"\r\nlocation: *([^\r]+)", re.IGNORECASE)
+_RETRY_AFTER = re.compile(rb"\r\nretry-after: *(\d+)", re.IGNORECASE)
 _FORM = re.compile(rb"<form\b.*?</form>", re.DOTALL)
 _REDIRECTS_MAX = 5  # a form submission takes one, and a session renewal another
+_RETRIES_MAX = 5  # a saturated shop sheds the odd request, but this many in a row means too many visitors
 
 
 class Browser:
@@ -50,6 +53,7 @@ class Browser:
     ) -> None:
         self.page = b""
         self.path = "/"
+        self.retries = 0
         self._connection = connection
         self._port = port
         self._cookies = cookies
@@ -65,7 +69,7 @@ class Browser:
         """Get a page or post a form, follow redirects, and fetch any uncached images and stylesheets."""
         started_at = time.perf_counter()
         for _ in range(_REDIRECTS_MAX):
-            status, head, body = await self._request(path, "text/html", form)
+            status, head, body = await self._request_with_retries(path, "text/html", form)
             if not (location := _LOCATION.search(head)):
                 break
             path = self._resolve_url(path, location[1].decode())
@@ -116,13 +120,24 @@ class Browser:
 
     async def _fetch(self, kind: str, file: bytes) -> None:
         started_at = time.perf_counter()
-        status, head, body = await self._request(unescape(file.decode()), "*/*", None)
+        status, head, body = await self._request_with_retries(unescape(file.decode()), "*/*", None)
         self._latencies[kind].append(time.perf_counter() - started_at)
         head = head.lower()
         if status != 200 or not body or _CONTENT_TYPES[kind] not in head:
             raise BenchError(f"{file.decode()} is not a valid {kind}: {head[:400]!r}")
         if _CACHEABLE.search(head):
             self._cache.add(file)
+
+    async def _request_with_retries(self, path: str, accept: str, form: bytes | None) -> tuple[int, bytes, bytes]:
+        """Send a request. If the shop sheds a GET with 503 and Retry-After, wait that long and repeat it."""
+        status, head, body = await self._request(path, accept, form)
+        for _ in range(_RETRIES_MAX):
+            if status != 503 or form is not None or not (retry_after := _RETRY_AFTER.search(head)):
+                break
+            self.retries += 1
+            await asyncio.sleep(int(retry_after[1]))
+            status, head, body = await self._request(path, accept, form)
+        return status, head, body
 
     def _drop_expired_cookies(self) -> None:
         for name, expiry_s in self._cookie_expiries_s.items():

@@ -113,6 +113,7 @@ class Load:
         # One cookie jar per visitor slot, so that concurrent visits never share an account.
         self._accounts: list[dict[bytes, bytes]] = [{} for _ in range(run.visitors)]
         self._latencies = defaultdict[str, list[float]](list)
+        self._retries = 0
 
     async def run(
         self, cpu_seconds: Callable[[], dict[str, float]], wait_until_idle: Callable[[], Awaitable[None]]
@@ -124,6 +125,7 @@ class Load:
         await self._run_visits(-(10**6) * VISITS_PER_CYCLE, self._run.warmup_s, 0)
         await with_timeout("the background work", wait_until_idle())
         self._latencies.clear()
+        self._retries = 0
         cpu_before = cpu_seconds()
         busy_before = machine.busy_seconds()
         started_at = time.monotonic()
@@ -138,7 +140,8 @@ class Load:
         )
         self._log(
             f"{visits:,} visits in {seconds:.1f} s on {sum(cpu_s.values()) / seconds:.2f} cores; per visit, "
-            f"{len(page_latencies) / visits:.1f} pages and {len(by_kind[IMAGE]) / visits:.1f} images"
+            f"{len(page_latencies) / visits:.1f} pages and {len(by_kind[IMAGE]) / visits:.1f} images; "
+            f"{self._retries} requests were shed and retried"
         )
         return Measurement(
             system="",
@@ -170,6 +173,7 @@ class Load:
                 with self._browser(slot, visit_plan.number, cookies) as browser:
                     await with_timeout("a visit", visit(browser, self._shop, self._catalogue, visit_plan))
                 self.sales += visit_plan.buys
+                self._retries += browser.retries
 
         try:
             async with asyncio.TaskGroup() as group:
