@@ -138,7 +138,7 @@ def test_every_fault_and_statistic_occurs(reports: list[dict[str, Any]]) -> None
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "options",
-    [Options(seed=2, nodes=5, duration_s=length(short=12.0, long=25.0)), Options(seed=3, nodes=3, duration_s=12.0)],
+    [Options(seed=2, nodes=5, duration_s=length(short=12.0, long=25.0)), Options(seed=3, nodes=3, duration_s=25.0)],
 )
 def test_same_seed_gives_same_outcome(options: Options) -> None:
     """The outcome is the same even if the process has run another seed first. Seed 3 includes Redis clients."""
