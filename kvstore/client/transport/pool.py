@@ -21,7 +21,8 @@ suitable link is ready.
   connected. This excludes stray nodes, and prevents flapping during a node-by-node restore. Discovered addresses do not
   qualify, because they may be reassigned to an unrelated cluster.
 - With a `cluster_file`, a cluster must also be the pinned one, or list it as an ancestor in its status.
-- Members are discovered automatically, and forgotten when they leave. Configured endpoints are never forgotten.
+- Members are discovered by status probes, at least every `MEMBER_REFRESH_S`, and forgotten when they leave. Configured
+  endpoints are never forgotten.
 - If the leader cannot be reached within `RELAY_AFTER_S`, its requests are forwarded by another node, the *relay*, and a
   direct connection is retried periodically. A node qualifies only if its latest status has `relays` set, and
   statuses are refreshed after losing the leader.
@@ -67,6 +68,9 @@ LINK_BACKOFF_MAX_S = 0.5
 # thousand probing clients cost a node a few per cent of a core.
 PROBE_INTERVAL_MIN_S = 0.02
 PROBE_INTERVAL_MAX_S = 0.1
+# A client must learn about new members before it loses the nodes that it knows. This is less time than an operator
+# takes to replace a node, and a thousand connections send only 33 probes a second.
+MEMBER_REFRESH_S = 30.0
 # Longer than a cross-continent TLS connection takes, but too short for users to notice.
 RELAY_AFTER_S = 0.3
 # Longer than most elections, so a healthy node knows the new leader by then.
@@ -123,6 +127,7 @@ class Link:
         "_handshake_timer",
         "_opening_since",
         "_pool",
+        "_refresh_timer",
         "_secret_timer",
         "_welcome",
         "address",
@@ -146,6 +151,7 @@ class Link:
         self._pool = pool
         self._failure_count = 0
         self._handshake_timer = Countdown(pool.loop.call_later)
+        self._refresh_timer = Countdown(pool.loop.call_later)
         self._secret_timer = Countdown(pool.loop.call_later)
         self._handshake_rejected = False
         self._opening_since = 0.0
@@ -197,6 +203,15 @@ class Link:
         self._pool.connector.connect(self.address, self)
         return True
 
+    def probe(self) -> None:
+        """Request the node's status, now and after every `MEMBER_REFRESH_S` without another probe."""
+        if self.channel is None:
+            return
+        self._refresh_timer.start(MEMBER_REFRESH_S, self.probe)
+        if not self.is_probing:
+            self.is_probing = True
+            self.channel.send(StatusRequest(self._pool.next_id()), self)
+
     def close(self, reason: str) -> None:
         if self.channel is not None:
             self.channel.close(reason)
@@ -239,6 +254,7 @@ class Link:
 
     def _reset(self, reason: str) -> None:
         self._handshake_timer.stop()
+        self._refresh_timer.stop()
         self._secret_timer.stop()
         was_ready = self.state is LinkState.READY
         self.channel = self._welcome = None
@@ -434,7 +450,7 @@ class Pool:
         elif link is self._relay and code != "overloaded":
             self._on_leader_lost()
         elif code == "no_leader":
-            self._probe(link)
+            link.probe()
         self._redial_if_leaderless(link)
         if leader_hint and leader_hint != link.address:
             self._apply_leader_hint(leader_hint)
@@ -505,7 +521,7 @@ class Pool:
     def on_link_ready(self, link: Link, welcome: Welcome) -> None:
         if welcome.leader_client_address:
             self._apply_leader_hint(welcome.leader_client_address)
-        self._probe(link)  # learn the members, the leader and its term
+        link.probe()  # learn the members, the leader and its term
         self._wake()
 
     def on_link_closed(self, link: Link, was_ready: bool) -> None:
@@ -697,12 +713,7 @@ class Pool:
     def _probe_all(self) -> None:
         for link in tuple(self._links.values()):
             if link.state is LinkState.READY:
-                self._probe(link)
-
-    def _probe(self, link: Link) -> None:
-        if link.channel is not None and not link.is_probing:
-            link.is_probing = True
-            link.channel.send(StatusRequest(self.next_id()), link)
+                link.probe()
 
 
 def _explain_no_leader(address: str, status: NodeStatus) -> Reason | None:

@@ -4,6 +4,8 @@ import asyncio
 import shutil
 from pathlib import Path
 
+import pytest
+
 from kvstore import Client
 from tests.support import patience
 from tests.support.length import length
@@ -60,11 +62,13 @@ async def wait_for_exit(cluster: Cluster, name: str) -> None:
     del cluster.nodes[name]
 
 
-async def test_cluster_grows_and_shrinks_under_load(tmp_path: Path) -> None:
+async def test_cluster_grows_and_shrinks_under_load(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("kvstore.client.transport.pool.MEMBER_REFRESH_S", 0.2)
     async with Cluster(tmp_path, nodes=1) as cluster, cluster.client() as kv:
         load = Load(kv)
         for name in ("n2", "n3", "n4", "n5"):
             await join_as_voter(cluster, name)
+        await patience.until(lambda: len(kv._loop_state().pool._links) == len(cluster.nodes))
         leader = await cluster.leader()
         for name in (leader, next(name for name in ("n4", "n5") if name != leader)):
             await run_cli(cluster, "leave", name)

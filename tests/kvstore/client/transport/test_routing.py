@@ -419,6 +419,19 @@ async def test_client_tracks_added_and_removed_members(cluster: FakeCluster) -> 
         await until(lambda: extra.address not in kv._loop_state().pool._links)
 
 
+async def test_client_fails_over_to_member_that_joined_after_it_connected(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("kvstore.client.transport.pool.MEMBER_REFRESH_S", 0.05)
+    async with FakeCluster(1) as cluster, kvstore.connect(cluster.endpoints) as kv:
+        await kv.put(b"a", b"1")
+        newcomer = FakeNode(cluster, "n2")
+        await newcomer.start()
+        cluster.nodes.append(newcomer)
+        await until(lambda: newcomer.address in kv._loop_state().pool._links)
+        await cluster.nodes[0].stop()
+        cluster.elect(newcomer)
+        await kv.put(b"b", b"2")
+
+
 async def test_stale_configuration_does_not_remove_known_members(cluster: FakeCluster) -> None:
     """A node that has lost its disk reports the initial membership, which may be out of date."""
     async with kvstore.connect(cluster.nodes[0].address) as kv:
