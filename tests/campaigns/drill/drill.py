@@ -10,6 +10,7 @@ import msgspec
 
 from demo.seed.people import generate_user
 from kvstore.backup.format import read_backup
+from kvstore.client.transport.pool import MEMBER_REFRESH_S
 from services.shared.auth.public_keys import FETCH_EVERY_S, JWKS_PATH
 from services.shared.store.owners import Service
 from services.shared.telemetry.tracing import PROBE_PATHS
@@ -147,7 +148,8 @@ class Drill(Campaign[Options]):
         before = await shop.requests_to_u1()
         await buyers.wait_for_orders(_SAMPLE_ORDER_COUNT)
         cluster_requests = await shop.requests_to_u1() - before
-        if cluster_requests:
+        refreshes_max = 1 + int((monotonic() - started_at) / MEMBER_REFRESH_S)  # by the drill's own client
+        if cluster_requests.keys() - {"other"} or cluster_requests["other"] > refreshes_max:
             self.add_violation("checkout accessed the user cluster", str(dict(cluster_requests)))
         self.log(
             f"{2 * _SAMPLE_ORDER_COUNT} orders: {requests.total()} requests to the user service, "
