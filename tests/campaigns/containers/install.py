@@ -106,7 +106,10 @@ def run_kubernetes(terminal: Terminal) -> None:
     assert f"{cpus} CPUs" in DEPLOY_GUIDES
     log(f"Kubernetes started {len(pods)} pods requesting {cpus} CPUs; none crashed")
 
-    increment = f"SECRET={secret}; k exec deployment/console -- {_INCREMENT_COMMAND.format('redis')}"
+    # kube-proxy updates a service's routes shortly after its pods change, and refuses connections until then.
+    increment = f"""SECRET={secret}
+        eventually k exec deployment/console -- python -c "import socket; socket.create_connection(('redis', 6379), 1)"
+        k exec deployment/console -- {_INCREMENT_COMMAND.format("redis")}"""
     assert "count 1" in terminal.run(increment)
     terminal.run(f"{switch}k scale deployment/redis --replicas 0; k wait --for delete pods -l role=active --timeout 5m")
     assert "count 2" in terminal.run(increment)
