@@ -167,10 +167,27 @@ def word_forms(query: str) -> list[list[str]]:
 
 
 class Terms:
-    """A compiled query. `sample` contains index lines, which are used to estimate how rare each term is."""
+    """A compiled query. `sample` contains index lines, which are used to estimate how rare each term is.
+
+    Groups of digits are ambiguous: "0529 114 55" may be a phone number, or the end of an order number and a postal
+    code. A line may match either interpretation.
+    """
 
     def __init__(self, query: str, sample: Sequence[bytes] = ()) -> None:
-        text = _normalise(query)
+        self._interpretations = [_Interpretation(text, sample) for text in {_fold(query), _normalise(query)}]
+
+    def matching_lines(self, lines: bytes) -> list[int]:
+        """Return the zero-based numbers of the newline-terminated `lines` that match, in ascending order."""
+        numbers: set[int] = set()
+        for interpretation in self._interpretations:
+            numbers.update(interpretation.matching_lines(lines))
+        return sorted(numbers)
+
+
+class _Interpretation:
+    """One way to split a query into terms. `text` must already be folded."""
+
+    def __init__(self, text: str, sample: Sequence[bytes]) -> None:
         words = [
             word for token in text.split() for word in ([_compact(token)] if "@" in token else _WORD.findall(token))
         ]

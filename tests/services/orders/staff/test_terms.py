@@ -10,7 +10,7 @@ from services.contracts.addresses import PostalAddress
 from services.contracts.states import OrderState
 from services.orders.records.orders import Order, OrderLine, ShipTo
 from services.orders.staff.index import Snapshot, _CachedBlock
-from services.orders.staff.search_terms import LINE_BYTES_MAX, Terms, index_line
+from services.orders.staff.search_terms import LINE_BYTES_MAX, Terms, _Interpretation, index_line
 
 
 def build_line(
@@ -69,9 +69,18 @@ async def test_phone_numbers_match_in_every_country_and_format() -> None:
     assert missed == []
 
 
+@pytest.mark.parametrize("postcode", ["10115", "01067", "114 55", "00-950", "100-0001", "1011 AB", "02134-1234"])
+def test_numeric_terms_match_even_if_together_they_resemble_a_phone_number(postcode: str) -> None:
+    line = build_line("Ada", postcode, "+44 20 7946 0018", "", "07B5-8W20-0529")
+    lines = f"{LINES[2]}\n{line}\n".encode()
+    for term in ("0-0529", "0529", "529", "07B5-8W20-0529", "0018", "020 7946 0018"):
+        for query in (f"{term} {postcode}", f"{postcode} {term}"):
+            assert list(Terms(query, [lines]).matching_lines(lines)) == [1], query
+
+
 def test_short_terms_skip_lines_that_cannot_match(monkeypatch: pytest.MonkeyPatch) -> None:
     lines = f"{LINES[0]}\n".encode() * 200
-    monkeypatch.delattr(Terms, "_matches")
+    monkeypatch.delattr(_Interpretation, "_matches")
     assert list(Terms("e x 1", [lines]).matching_lines(lines)) == []
 
 
