@@ -926,7 +926,7 @@ class RaftNode:
                 finish(self._failure)
                 return
             self._installed_count += 1
-            self._reads.fail_all()
+            interrupted_reads = self._reads
             self._snapshots.cancel_all()  # a follower may be serving a repair
             self._outbox.clear()
             self._build_engine()
@@ -934,6 +934,7 @@ class RaftNode:
             for member in self.members:
                 self._replicas.update_connected(member.name)
             self.on_applied()  # the snapshot may have revoked permissions, and there may be no further entry
+            interrupted_reads.fail_all()  # last, because a callback may start a read, which needs the new engine
         finish(None)
         self._outbox.add(peer, AppendReply(self._engine.term, checkpoint.index + 1, True), self._wal.position)
         self._wake()

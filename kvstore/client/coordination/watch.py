@@ -248,6 +248,7 @@ class Stream:
         if link is not None and link.channel is not None:
             link.channel.forget(self._frame_id)
             link.channel.send_one_way(WatchCancel(self._frame_id))
+            self._pool.report_failure(link, "timeout", "")  # so that a retry can use another node
         reason = self._last_error or self._pool.wait_reason(Route.REPLICA).text
         message = f"no node has served this watch for {self._timeout_s:g} s{f' ({reason})' if reason else ''}"
         self._end(Unavailable(message, code="timeout"))

@@ -272,6 +272,11 @@ def test_watch_times_out_without_available_node(harness: Harness, established: b
     assert harness.waiters == []
 
 
+def test_node_that_never_opens_the_watch_is_reported_as_failed(harness: Harness) -> None:
+    harness.time.advance(TIMEOUT_S + 0.1)
+    assert harness.failures == ["timeout"]
+
+
 def test_error_result_fails_watch() -> None:
     harness = Harness(from_revision=3)
     result = Raw(codec.encode_result(ErrorResult("revision_compacted", "gone")))

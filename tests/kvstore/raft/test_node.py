@@ -87,6 +87,23 @@ def test_read_reply_from_before_snapshot_install_is_ignored() -> None:
     assert response.is_ok
 
 
+@pytest.mark.parametrize("is_awaiting_apply", [False, True])
+def test_read_started_by_a_callback_during_snapshot_install_completes(is_awaiting_apply: bool) -> None:
+    """The watch hub starts each barrier from the previous one's callback, so losing one would block it for good."""
+    cluster, leader = start_follower()
+    node = cluster.nodes["b"]
+    next_read = Outcome()
+    node.read_index(lambda _error: node.read_index(next_read))
+    cluster.until(lambda: leader.received_messages(ReadRequest))
+    if is_awaiting_apply:
+        leader.send("b", ReadReply(1, leader.received_messages(ReadRequest)[0].id, 60))
+        cluster.until(lambda: node._reads.is_awaiting_apply)
+    install(cluster, 50)
+    cluster.wait(next_read)
+    assert next_read.error is not None
+    assert next_read.error.code == "no_leader"
+
+
 def install(cluster: Cluster, index: int) -> None:
     """Install a verified snapshot at `index` and term 1 on node b."""
     files = cluster.files["b"]
