@@ -38,10 +38,10 @@ class SerialExecutor:
             if not self._slices.is_paused:
                 self._step(partial(self._slices.start, self._run_waiting))
 
-    def stop(self) -> None:
-        """Cancel the suspended call, and run the queued ones to completion."""
-        self._slices.cancel()
-        self._step(self._run_waiting)
+    def drain(self) -> None:
+        """Finish the suspended and queued calls without yielding. Cancelling one would leave its owner half updated."""
+        while self._slices.is_paused:
+            self._step(self._slices.resume)
 
     def _step(self, run_slice: Callable[[], None]) -> None:
         self._is_running = True

@@ -345,7 +345,7 @@ class WatchHub:
         """Close all watches, and reject new ones from now on."""
         self._stopped = True
         self._sweep_timer.stop()
-        self.order.stop()
+        self.order.drain()
         self._close_all(shutdown_error())
         for pending in (self._opening, self._arriving):
             for frame, reply, _ in pending.values():

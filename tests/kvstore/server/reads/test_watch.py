@@ -431,6 +431,19 @@ def test_stop_ends_all_watches(setup: Setup) -> None:
     assert setup.connection.failure() == (3, "shutting_down")
 
 
+@pytest.mark.parametrize("end", [None, b"z"])
+def test_stop_ends_watches_whose_opening_is_suspended(setup: Setup, end: bytes | None) -> None:
+    connection = setup.connection
+    watch_ids = range(1, 300)
+    for watch_id in watch_ids:
+        frame = codec.Watch(watch_id, b"k", end, 0, False, True, True, False, WINDOW_BYTES)
+        setup.hub.open(frame, connection.sent.append, connection)
+    setup.complete_barriers()
+    assert not setup.hub.order.is_idle
+    setup.hub.stop()
+    assert [frame.id for frame in connection.sent if isinstance(frame, codec.Failure)] == list(watch_ids)
+
+
 @pytest.mark.parametrize(
     "slice_changes", [pytest.param(1, marks=pytest.mark.slow), 2, pytest.param(7, marks=pytest.mark.slow)]
 )
