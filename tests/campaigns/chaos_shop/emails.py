@@ -29,12 +29,12 @@ async def lost_emails(store: kvstore.Client, server: EmailServer) -> tuple[int, 
         expected[order.number, OrderEmail.PAID] = int(bool(order.captured and order.shipments))
         expected[order.number, OrderEmail.SHIPPED] = order.shipments
         expected[order.number, OrderEmail.REFUNDED] = sum(refund.state is RefundState.SUCCEEDED for refund in refunds)
-        # If staff have since retried, paid or withdrawn the grant, a delayed email is outdated and is not sent.
+        # A delayed email is outdated, and is not sent, if staff or a chargeback have since resolved the grant.
         latest_by_grant = {refund.grant: refund for _, refund in sorted(stored.refunds.items())}
         unresolved_refunds = [
             refund
             for refund in refunds
-            if refund is latest_by_grant[refund.grant] and not stored.grants[refund.grant].note
+            if refund is latest_by_grant[refund.grant] and stored.grants[refund.grant].outstanding
         ]
         expected[order.number, OrderEmail.REFUND_FAILED] = sum(
             bool(refund.provider_id) and refund.state is RefundState.FAILED for refund in unresolved_refunds

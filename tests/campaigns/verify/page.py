@@ -42,7 +42,7 @@ def render(root: Path, campaigns: Sequence[Campaign]) -> str:
 
 `.venv/bin/python -m tests.campaigns.verify --write-page` generates this page for each release, from the history of
 `make verify`. [testing.md](develop/testing.md#campaigns) describes the campaigns.
-A release runs the Redis campaigns only if the gateway's code has changed. Their earlier results are in
+A release may omit Redis campaigns, because the gateway is finished. Their earlier results are in
 `git log -p {PAGE}`.
 
 ## Latest results
