@@ -24,7 +24,7 @@ from services.orders.records.products import (
     total_key,
     unescape_sku,
 )
-from services.orders.records.releases import ORDER_MIGRATIONS, RELEASE_3_2
+from services.orders.records.releases import ORDER_MIGRATIONS, RELEASE_3_2, RELEASE_3_3
 from services.orders.records.unpaid_counts import LONG_RESERVATION_LINES_MAX, reservation_counts
 from services.orders.rules import refund_rules
 from services.orders.rules.draft import Draft
@@ -182,6 +182,7 @@ MIGRATIONS: Final = Migrations(
     Migration(12, "delete the index of unreserved orders", b"orders/unpaid/unreserved/", lambda _: True, _delete),
     Migration(13, "mark handovers as unknown", b"orders/order/", _is_confirmed, _mark_handover_unknown),
     RELEASE_3_2,
+    RELEASE_3_3,
     *(migration.as_step() for migration in ORDER_MIGRATIONS),
     report=report_damage,
 )
