@@ -13,7 +13,7 @@ BIN := $(VENV)/bin
 .DEFAULT_GOAL := help
 # Many container images set this, which would force hundreds of test subprocesses to recompile the project.
 unexport PYTHONDONTWRITEBYTECODE
-.PHONY: help run shop check test coverage lint docs verify sim chaos bench browser-deps bench-deps clean _clusters _compile-tests
+.PHONY: help run shop check test test-integration coverage lint docs verify sim chaos bench browser-deps bench-deps clean _clusters _mypy _ruff
 
 help:
 	@echo "Common tasks"
@@ -22,7 +22,8 @@ help:
 	@echo "  make shop RESTORE=DIR restore ./my-shop from its backups. Add KEYS=FILE, and optionally AT=2030-01-31T13:00:00Z"
 	@echo "                        Add TRIAL=1 to rehearse with a copy that has emails, webhooks, payments and backups disabled"
 	@echo "  make check            run lint, type checks and the tests nearest to your change (usually under a minute)"
-	@echo "  make test             run lint, type checks and all tests except those marked slow"
+	@echo "  make test             run ruff and the quick tests of every part (a few minutes)"
+	@echo "  make test-integration run mypy and the remaining tests, except those marked slow"
 	@echo "  make docs             build the documentation and the Python API reference in build/site"
 	@echo "  make clean            remove .venv, caches and ./data"
 	@echo
@@ -93,11 +94,15 @@ else
 	@exec $(BIN)/python -m services.admin.own_shop --email "$$EMAIL"
 endif
 
-lint: $(VENV)/installed-to-test
+lint: _ruff _mypy
+
+_ruff: $(VENV)/installed-to-test
 	@echo "ruff check"
 	@$(BIN)/ruff check .
 	@echo "ruff format --check"
 	@$(BIN)/ruff format --check .
+
+_mypy: $(VENV)/installed-to-test
 	@echo "mypy --strict"
 	@$(BIN)/mypy kvstore services demo bench examples tests/kvstore/client/collection_types.py \
 		tests/services/orders/rules/draft_types.py
@@ -111,20 +116,24 @@ check: lint
 # Never restart a worker killed by tests/support/time_limits.py, because it would hang on the same test again.
 SELECTED := $(if $(LONG_TESTS),-m '')
 SHARED := --dist loadfile --no-loadscope-reorder --max-worker-restart 0 $(SELECTED) $(PYTEST_OPTIONS)
-test: $(VENV)/installed-to-test
-	@$(MAKE) --no-print-directory -j 3 lint _compile-tests _clusters
-	@echo "pytest (4 workers): fast tests and browser tests"
-	@TMPDIR="$$($(BIN)/python -m tests.support.in_memory)" \
-	    $(BIN)/python -m pytest -n 4 $(SHARED) --ignore=tests/cluster --ignore=tests/campaigns/simulation
-	@test -n "$(LONG_TESTS)" || echo "Slow tests were not run. To include them: make verify NAME=test-long"
+PYTEST := $(if $(LONG_TESTS),,PYTHONHASHSEED=0) $(BIN)/python -m pytest -n 4 $(SHARED)
+IN_MEMORY := TMPDIR="$$($(BIN)/python -m tests.support.in_memory)"
+
+# tests/support/tiers.py assigns each test to one of the next two targets.
+test: _ruff
+	@echo "pytest (4 workers): the quick tests"
+	@$(IN_MEMORY) $(PYTEST) --tier quick
+	@echo "Not run: mypy, and the tests that take longer or need other programs. To run them: make test-integration"
+
+test-integration: $(VENV)/installed-to-test
+	@$(MAKE) --no-print-directory -j 2 _mypy _clusters
+	@echo "pytest (4 workers): the other integration tests"
+	@$(IN_MEMORY) $(PYTEST) --tier integration --ignore=tests/cluster --ignore=tests/campaigns/simulation
+	@test -n "$(LONG_TESTS)" || echo "Not run: the tests marked slow. To include them: make verify NAME=test-long"
 
 _clusters:
-	@echo "pytest (4 workers): cluster and simulation tests, in parallel with lint"
-	@$(BIN)/python -m pytest -n 4 $(SHARED) tests/cluster tests/campaigns/simulation
-
-# Compile the tests once, instead of in every pytest worker.
-_compile-tests:
-	@$(BIN)/python -m pytest --collect-only -qq $(SELECTED) > $(VENV)/collect.log 2>&1 || { cat $(VENV)/collect.log; exit 1; }
+	@echo "pytest (4 workers): cluster and simulation tests, in parallel with mypy"
+	@$(PYTEST) --tier integration tests/cluster tests/campaigns/simulation
 
 # Every process of this virtual environment is measured while the hook exists: see tests/support/process_coverage.py.
 # Python reads .pth files in alphabetical order, and the hook must follow the one that adds this checkout to the path.

@@ -146,7 +146,7 @@ def main(arguments: list[str]) -> int:
     distant = quick[options.modules :]
     print(f"{len(changed)} changed files affect {len(distances)} test modules")
     if not files:
-        print("No tests selected. Run `make test` for the whole suite.")
+        print("No tests selected. Run `make test test-integration` for the whole suite.")
         return 0
     budget = TimeBudget(options.seconds, edited)
     status = pytest.main(["-q", "-m", "", "-p", "no:xdist", "-p", "no:cacheprovider", *files], plugins=[budget])

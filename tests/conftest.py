@@ -13,28 +13,41 @@ from typing import TYPE_CHECKING
 import hypothesis
 import pytest
 import structlog
-from hypothesis.internal.conjecture import engine
+from hypothesis.internal.conjecture import engine, providers
 
 from kvstore.cli.shared import GC_THRESHOLDS
 from tests.support.environment import SECRETS, working_directory
 from tests.support.in_memory import use_small_stores
-from tests.support.length import length
+from tests.support.length import IS_LONG_RUN, length
 from tests.support.loops import CheckedLoop, IdleClockLoop
 from tests.support.rig import forks
+from tests.support.seeds import seed_generators
 
 if TYPE_CHECKING:
     from tests.support.fakes.pki import Pki
     from tests.support.rig.cluster import Cluster
 
 # By default Hypothesis shrinks a failing example for up to five minutes, so the test would time out and be reported as
-# flaky. The next run resumes from the smallest example so far.
+# flaky.
 engine.MAX_SHRINKING_SECONDS = 10
-# Report a single failure instead of an exception group with follow-on errors.
-hypothesis.settings.register_profile("kvstore", report_multiple_bugs=False, max_examples=length(short=40, long=100))
+hypothesis.settings.register_profile(
+    "kvstore",
+    report_multiple_bugs=False,  # instead of an exception group with follow-on errors
+    max_examples=length(short=40, long=100),
+    derandomize=not IS_LONG_RUN,
+    # A busy machine must not fail a test.
+    deadline=None,
+    suppress_health_check=[hypothesis.HealthCheck.too_slow],
+)
 hypothesis.settings.load_profile("kvstore")
+if not IS_LONG_RUN:
+    # Hypothesis draws from the constants of all imported modules, so its examples would depend on the tests that the
+    # same worker has run before. Parsing those modules also takes several seconds.
+    assert hasattr(providers, "is_local_module_file")
+    vars(providers)["is_local_module_file"] = lambda _: False
 os.environ.update(SECRETS)
 use_small_stores()
-if length(short=True, long=False):  # long runs skip forking, to exercise real imports and distinct hash seeds
+if not IS_LONG_RUN:  # long runs skip forking, to exercise real imports and new hash seeds
     forks.enable()
 # No test needs the public CAs, and loading them costs 0.1 s in every process that imports aiohttp. Use a dummy
 # certificate, because httpx rejects an empty file.
@@ -47,6 +60,7 @@ pytest.register_assert_rewrite("tests.kvstore.state.access.permissions_model", "
 # Files that take over about 20 s. Parallel runs start them first, so that the workers finish at about the same time.
 _SLOWEST_FILES = (
     "test_in_chromium.py",
+    "test_degraded_disks.py",
     "test_slice.py",
     "test_damage.py",
     "test_own_shop.py",
@@ -94,6 +108,19 @@ def pytest_asyncio_loop_factories(item: pytest.Item) -> dict[str, Callable[[], a
 @pytest.fixture(scope="session", autouse=True)
 def _temporary_working_directory() -> Iterator[None]:
     with contextlib.chdir(working_directory()):
+        yield
+
+
+@pytest.fixture(scope="session", autouse=True)
+def _separate_hash_seeds() -> None:
+    """Keep subprocesses from inheriting the Makefile's hash seed, because replicas must not share one."""
+    os.environ.pop("PYTHONHASHSEED", None)
+
+
+@pytest.fixture(autouse=not IS_LONG_RUN)
+def _fixed_seeds(request: pytest.FixtureRequest) -> Iterator[None]:
+    with pytest.MonkeyPatch.context() as monkeypatch:  # separate, because some tests undo their own patches
+        seed_generators(request.node.nodeid, monkeypatch)
         yield
 
 

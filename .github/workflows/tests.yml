@@ -1,4 +1,4 @@
-# Runs `make test` on each push, the slow tests after each merge, and the randomised campaigns every night.
+# Runs both test tiers on each push, the slow tests after each merge, and the randomised campaigns every night.
 # Each campaign picks a new seed and prints it. This workflow has not yet run on GitHub.
 # Its container cannot create namespaces, so it skips the tests that need them, such as the commands of docs/design.md.
 name: Tests
@@ -15,7 +15,7 @@ permissions:
 
 jobs:
   test:
-    name: ${{ matrix.campaign || 'make test' }} (Python ${{ matrix.python }})
+    name: ${{ matrix.campaign || 'tests' }} (Python ${{ matrix.python }})
     runs-on: ubuntu-latest
     timeout-minutes: 120
     container:
@@ -27,12 +27,12 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        # The empty name stands for `make test`.
+        # The empty name stands for `make test` and `make test-integration`.
         campaign: >-
           ${{ fromJSON(github.event_name == 'push' && github.ref == 'refs/heads/main' && '["", "test-long"]'
           || (github.event_name == 'push' || github.event_name == 'pull_request') && '[""]'
           || '["sim", "chaos", "costs", "security", "quotes", "chaos-shop", "fuzz", "damage", "audit", "test-long"]') }}
-        # `make test` runs on every supported version, and the campaigns only on the oldest.
+        # The tests run on every supported version, and the campaigns only on the oldest.
         python: >-
           ${{ fromJSON((github.event_name == 'push' || github.event_name == 'pull_request')
           && '["3.11", "3.12", "3.13", "3.14"]' || '["3.11"]') }}

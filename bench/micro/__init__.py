@@ -1,6 +1,6 @@
 """Micro-benchmarks of the request hot path, using pytest-benchmark.
 
-`python -m bench micro` times them. `make test` runs each one once, untimed, to keep them working.
+`python -m bench micro` times them. `make test-integration` runs each one once, untimed, to keep them working.
 """
 
 from __future__ import annotations

@@ -122,7 +122,7 @@ def test_catalogue_measures_a_restart_and_each_page(tmp_path: Path) -> None:
 
 
 def test_micro_times_a_function(tmp_path: Path) -> None:
-    # `make test` runs all of bench/micro, but without timing.
+    # `make test-integration` runs all of bench/micro, but without timing.
     run_bench(
         tmp_path, "micro -k test_decode_put -p no:cacheprovider --benchmark-max-time=0.01 --benchmark-json=micro.json"
     )

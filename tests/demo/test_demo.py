@@ -105,7 +105,7 @@ async def test_demo_passes_on_real_processes(tmp_path: Path, monkeypatch: pytest
     killed_nodes = []
     for directory in (data, tmp_path / "users"):
         directory.mkdir()
-    users_port = free_base_port(other_than=base_port)
+    users_port = free_base_port()
     for has_keys in length(short=(True,), long=(False, True)):
         # No service becomes ready until the demo has created the access keys.
         wait_for = "/livez" if has_keys else "/readyz"

@@ -226,6 +226,7 @@ async def test_key_reused_for_different_request_is_rejected(tmp_path: Path) -> N
 
 
 @pytest.mark.parametrize("failure", [*FAILURES_BEFORE_EFFECT, *FAILURES_AFTER_EFFECT])
+@pytest.mark.idle_clock
 async def test_authorisation_retried_after_failure_charges_once(tmp_path: Path, failure: Failure) -> None:
     async with Psp(tmp_path) as psp:
         payment = payment_request(f"tok_{failure}")
@@ -242,6 +243,7 @@ async def test_authorisation_retried_after_failure_charges_once(tmp_path: Path, 
 
 @pytest.mark.parametrize("operation", [Operation.CAPTURE, Operation.VOID, Operation.REFUND])
 @pytest.mark.parametrize("failure", [Failure.TIMEOUT_AFTER, Failure.RESET_BEFORE])
+@pytest.mark.idle_clock
 async def test_later_operation_retried_after_failure_applies_once(
     tmp_path: Path, operation: Operation, failure: Failure
 ) -> None:
@@ -269,6 +271,7 @@ async def test_later_operation_retried_after_failure_applies_once(
         assert result.charge.refunded == (1000 if operation is Operation.REFUND else 0)
 
 
+@pytest.mark.idle_clock
 async def test_request_can_take_effect_after_caller_times_out(tmp_path: Path) -> None:
     """An empty lookup does not prove that the request will never take effect. Only a retry settles the outcome."""
     async with Psp(tmp_path, late_ms=600) as psp:
@@ -284,6 +287,7 @@ async def test_request_can_take_effect_after_caller_times_out(tmp_path: Path) ->
         assert len(await psp.provider.charges()) == 2
 
 
+@pytest.mark.idle_clock
 async def test_slow_token_delays_response_but_not_charge(tmp_path: Path) -> None:
     async with Psp(tmp_path, slow_ms=60_000) as psp:
         payment = payment_request("tok_slow")

@@ -29,6 +29,7 @@ from services.orders.providers.provider import (
     Void,
 )
 from services.shared.serving.serve import CannotServe
+from tests.demo.test_sandbox_psp import wait_for_result
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import until
 from tests.support.rig.shop import SandboxProcess
@@ -249,13 +250,18 @@ async def test_real_process_resets_and_holds_connections(tmp_path: Path) -> None
     """Shutdown must not wait for held connections."""
     psp = SandboxProcess(tmp_path)
     async with psp, aiohttp.ClientSession() as session:
-        short_timeout_provider = SandboxProvider(session, psp.url, API_KEY, [WEBHOOK_SECRET], timeout_s=0.3)
-        for failure in ("reset_after", "timeout_after"):
-            payment = payment_request(f"tok_{failure}")
-            with pytest.raises(ProviderUnknown):
-                await short_timeout_provider.authorise(payment)
-            assert isinstance(await short_timeout_provider.find(Lookup(payment.key)), Succeeded)
-        provider = SandboxProvider(session, psp.url, API_KEY, [WEBHOOK_SECRET])
+        provider = SandboxProvider(session, psp.url, API_KEY, [WEBHOOK_SECRET], timeout_s=PATIENCE_S)
+        payment = payment_request("tok_reset_after")
+        with pytest.raises(ProviderUnknown):
+            await provider.authorise(payment)
+        assert isinstance(await provider.find(Lookup(payment.key)), Succeeded)
+
+        payment = payment_request("tok_timeout_after")
+        abandoned_request = asyncio.ensure_future(provider.authorise(payment))
+        assert isinstance(await wait_for_result(provider, payment.key), Succeeded)
+        with pytest.raises(TimeoutError):
+            await asyncio.wait_for(abandoned_request, 0.3)
+
         held_request = asyncio.ensure_future(provider.authorise(payment_request("tok_timeout_after")))
 
         async def is_held() -> bool:

@@ -92,18 +92,23 @@ async def test_tokens_can_duplicate_or_drop_webhooks(tmp_path: Path) -> None:
 
 
 async def test_tokens_can_delay_or_reorder_webhooks(tmp_path: Path) -> None:
-    async with Psp(tmp_path, late_ms=400) as psp:
+    async with Psp(tmp_path, late_ms=600_000) as psp:
         overtaken = payment_request("tok_webhook_reordered")
         late = payment_request("tok_webhook_late")
         normal = payment_request()
-        started = time.monotonic()
         for payment in (overtaken, late):
             await psp.authorise(payment)
         await psp.wait_for_webhooks(waiting=2)
         await psp.authorise(normal)
+        await psp.merchant.wait_for_deliveries(2)
+
+        await psp.request("PUT", "/control/failures", json={"late_ms": 400})  # `late` keeps its long delay
+        slightly_late = payment_request("tok_webhook_late")
+        started = time.monotonic()
+        await psp.authorise(slightly_late)
         await psp.merchant.wait_for_deliveries(3)
-        assert [key for _, key in psp.merchant.events] == [normal.key, overtaken.key, late.key]
-        assert time.monotonic() - started >= 0.4
+        assert [key for _, key in psp.merchant.events] == [normal.key, overtaken.key, slightly_late.key]
+        assert time.monotonic() - started >= 0.39  # uvloop's timers are rounded to milliseconds
 
 
 async def test_reordered_webhook_is_sent_even_if_none_follows(tmp_path: Path) -> None:

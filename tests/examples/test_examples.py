@@ -34,7 +34,7 @@ def documented_command(example: str, prefix: str) -> list[str]:
     """Return the argv of the first line in `example` that starts with `prefix`."""
     lines = (line.strip() for line in (EXAMPLES / example).read_text(encoding="utf-8").splitlines())
     command = next(line for line in lines if line.startswith(prefix)).partition("#")[0]
-    return shlex.split(command.replace("examples", str(EXAMPLES)))
+    return [word.replace("examples", str(EXAMPLES)) for word in shlex.split(command)]
 
 
 def example_process(argv: list[str], directory: Path, **environment: str) -> Process:

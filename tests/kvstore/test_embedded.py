@@ -140,6 +140,7 @@ async def test_using_a_store_that_is_not_open_raises(tmp_path: Path) -> None:
     await store.close()
 
 
+@pytest.mark.idle_clock
 async def test_every_write_reports_a_full_disk_until_space_is_freed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

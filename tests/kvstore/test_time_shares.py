@@ -31,6 +31,8 @@ from kvstore.work import _JobGreenlet
 from tests.kvstore.server.listeners.test_relay import NAMES, SECRET, Cluster, use_virtual_loop
 from tests.support.fakes.gateway import InProcessSandbox, RedisClient
 
+pytestmark = pytest.mark.integration
+
 # Counted work takes this many times longer, which makes small requests costly and keeps the tests short.
 SLOWDOWN = 10
 WINDOW_S = 3.0

@@ -28,6 +28,7 @@ from tests.campaigns.simulation.faults.nemesis import FAULTS
 from tests.campaigns.simulation.report.campaign import Summary, campaign, nodes_for_seed
 from tests.campaigns.simulation.report.outcome import Counts, Options, Outcome
 from tests.campaigns.simulation.report.pool import RUN_RAISED, WORKER_DIED, WORKER_HUNG, run_in_pool
+from tests.support.patience import PATIENCE_S
 
 pytestmark = pytest.mark.slow
 
@@ -124,9 +125,13 @@ def hanging_run(options: Options) -> Outcome:
         time.sleep(0.01)
 
 
+@pytest.mark.integration
 def test_hung_run_is_reported_with_its_stack() -> None:
+    def timeout_for(options: Options) -> float:
+        return 2.0 if options.seed == 2 else PATIENCE_S  # the worker must have time to reach `hanging_run`
+
     run = with_seed(2, hanging_run)
-    with closing(run_in_pool(run, build_runs(4), 2, timeout_for=lambda _options: 0.5)) as results:
+    with closing(run_in_pool(run, build_runs(4), 2, timeout_for=timeout_for)) as results:
         by_seed = {outcome.options.seed: outcome for outcome in results}
     assert [by_seed[seed].rule for seed in (1, 2, 3, 4)] == ["", WORKER_HUNG, "", ""]
     assert "hanging_run" in by_seed[2].story

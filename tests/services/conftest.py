@@ -3,20 +3,50 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Iterator
+from contextlib import nullcontext
+from datetime import UTC, datetime
 from pathlib import Path
 from unittest.mock import patch
 
 import pytest
+import time_machine
 from argon2 import PasswordHasher
 
 import kvstore
 from tests.campaigns.security.run_options import get_run_options
+from tests.support.length import IS_LONG_RUN
 from tests.support.rig.cluster import Cluster
 from tests.support.shop.caches import cache_startup_work
 from tests.support.shop.paid_shop import PaidShop
 from tests.support.shop.programs import service_clients
 from tests.support.shop.shop import Person, Shop
 from tests.support.stores import embedded_store
+from tests.support.tiers import is_integration
+
+# Far from the end of an hour or a day, when budgets, invoice dates and the like change.
+_START_TIME = datetime(2027, 3, 10, 8, 10, tzinfo=UTC)
+# After these timeouts of a second or less, a service continues without a result. A busy machine must not trigger them.
+_SHORT_TIMEOUTS = (
+    "services.orders.catalogue.search.search._PARTIAL_TIMEOUT_S",
+    "services.orders.records.stock._ALERT_TIMEOUT_S",
+    "services.shared.serving.app.READY_TIMEOUT_S",
+    "services.shared.store.alarms._NODE_TIMEOUT_S",
+    "services.shared.store.clocks._STATUS_TIMEOUT_S",
+)
+_RELAXED_TIMEOUT_S = 5.0  # tests of outages wait this long
+
+
+@pytest.fixture(autouse=not IS_LONG_RUN)
+def _fixed_start_time(request: pytest.FixtureRequest) -> Iterator[None]:
+    """Start each quick test at the same time. Integration tests use the real time, like the processes they start."""
+    with nullcontext() if is_integration(request.node) else time_machine.travel(_START_TIME.timestamp()):
+        yield
+
+
+@pytest.fixture(autouse=True)
+def _relaxed_timeouts(monkeypatch: pytest.MonkeyPatch) -> None:
+    for name in _SHORT_TIMEOUTS:
+        monkeypatch.setattr(name, _RELAXED_TIMEOUT_S)
 
 
 @pytest.fixture

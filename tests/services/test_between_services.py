@@ -65,6 +65,8 @@ from tests.support.shop.paid_shop import ADDRESS, PaidShop
 from tests.support.shop.shop import PASSWORD, Clock, Person, Shop, bearer_header, problem, sync_erased_list
 from tests.support.stores import embedded_store
 
+pytestmark = pytest.mark.integration
+
 CUP = {"name": "A cup", "price": 0, "currency": "EUR"}
 
 

@@ -40,6 +40,8 @@ from tests.support.shop.paid_shop import PaidShop
 from tests.support.shop.programs import client_for
 from tests.support.shop.shop import Person, Shop
 
+pytestmark = pytest.mark.integration
+
 OWNERS = {"users": Service.USERS, "orders": Service.ORDERS, "worker": Service.ORDERS, "pages": None}
 _TOKEN = re.compile(r"eyJ[\w-]+\.[\w-]+\.[\w-]+")
 

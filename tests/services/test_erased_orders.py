@@ -25,6 +25,8 @@ from tests.support.shop.psp import API_KEY
 from tests.support.shop.shop import PASSWORD, Person, problem, sync_erased_list
 from tests.support.stores import embedded_store
 
+pytestmark = pytest.mark.integration
+
 __all__ = ["short_intervals"]
 DAY_MS = 24 * 3_600_000
 CUP = [{"sku": "cup", "quantity": 1}]

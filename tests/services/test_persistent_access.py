@@ -27,6 +27,8 @@ from tests.support.patience import until
 from tests.support.shop.shop import PASSWORD, Person, Shop, bearer_header, problem
 from tests.support.stores import embedded_store
 
+pytestmark = pytest.mark.integration
+
 SUBSCRIPTION = {"name": "Books"}
 URL = {"url": "https://books.example/hook"}
 

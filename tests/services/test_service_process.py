@@ -16,6 +16,8 @@ from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import Cluster, free_ports, until
 from tests.support.rig.shop import ServiceProcess, command
 
+pytestmark = pytest.mark.integration
+
 PASSWORD = "correct horse battery staple"
 
 

@@ -35,6 +35,8 @@ from tests.support.shop.paid_shop import PaidShop
 from tests.support.shop.psp import API_KEY, WEBHOOK_SECRET
 from tests.support.time_limits import TEST_TIME_LIMIT_S
 
+pytestmark = pytest.mark.integration
+
 DOCS = ROOT / "docs/shop"
 # The curl examples run in this page order.
 PAGES = ("services", "users", "orders", "events", "programs", "prices", "invoices")

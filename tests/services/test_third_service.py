@@ -6,6 +6,7 @@ from functools import partial
 from pathlib import Path
 
 import aiohttp
+import pytest
 
 import kvstore
 from services.shared.store.owners import Service
@@ -16,6 +17,8 @@ from tests.support.rig.cluster import Cluster, free_ports, until
 from tests.support.rig.process import Process, python
 from tests.support.shop.paid_shop import PaidShop
 from tests.support.shop.shop import Person
+
+pytestmark = pytest.mark.integration
 
 ORDERS_PER_CUSTOMER = 12
 SECRET = "a-secret-that-only-this-test-has"

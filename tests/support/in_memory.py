@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import os
 import tempfile
+from typing import Any
 
 _RAM_DISK = "/dev/shm"  # pytest creates a private subdirectory
 # Four workers keep several stores open, and failed tests leave their files behind. Containers often have only 64 MiB.
@@ -32,6 +33,14 @@ def use_small_stores() -> None:
     if tempfile.gettempdir() == _RAM_DISK:
         vars(Wal)["open"].__func__.__kwdefaults__["segment_bytes"] = _SEGMENT_BYTES
         vars(storage)["_BLOCK_CACHE_BYTES"] = _BLOCK_CACHE_BYTES
+        default_options = storage._options
+
+        def options_without_threads(open_files_max: int) -> Any:
+            options = default_options(open_files_max)
+            options.set_max_file_opening_threads(1)  # RocksDB starts 15 threads by default, even if it has no files
+            return options
+
+        vars(storage)["_options"] = options_without_threads
 
 
 if __name__ == "__main__":

@@ -6,7 +6,8 @@ import os
 from typing import TypeVar
 
 T = TypeVar("T")
+IS_LONG_RUN = bool(os.environ.get("LONG_TESTS"))
 
 
 def length(*, short: T, long: T) -> T:
-    return long if os.environ.get("LONG_TESTS") else short
+    return long if IS_LONG_RUN else short

@@ -1,4 +1,4 @@
-"""A one-seed campaign that runs in every `make test`.
+"""A one-seed campaign that runs in every `make test-integration`.
 
 The slow tests check determinism, and add seeds until every fault and statistic has occurred. `make sim SEEDS=1000` runs
 a full campaign.
@@ -28,7 +28,7 @@ RUNS = [Options(seed=seed, nodes=nodes_for_seed(seed)) for seed in range(1, 1 + 
 SEED_MAX = 40
 EXTRA_RUN_DURATION_S = length(short=30.0, long=60.0)  # virtual seconds
 
-_CAMPAIGN_SCRIPT = """
+CAMPAIGN_SCRIPT = """
 import os, sys
 import msgspec
 from tests.campaigns.simulation.report.campaign import campaign
@@ -96,7 +96,7 @@ def format_violations(reports: list[dict[str, Any]]) -> str:
 
 @pytest.fixture(scope="module")
 def report() -> dict[str, Any]:
-    return read_result(start(_CAMPAIGN_SCRIPT, RUNS))
+    return read_result(start(CAMPAIGN_SCRIPT, RUNS))
 
 
 @pytest.fixture
@@ -117,7 +117,7 @@ def reports(report: dict[str, Any]) -> list[dict[str, Any]]:
                 Options(seed=seed, nodes=nodes_for_seed(seed), duration_s=EXTRA_RUN_DURATION_S, without=without)
             )
         print(f"running seeds {first} and {first + 1} to cover {faults + others}")
-        all_reports.append(read_result(start(_CAMPAIGN_SCRIPT, extra_runs)))
+        all_reports.append(read_result(start(CAMPAIGN_SCRIPT, extra_runs)))
     return all_reports
 
 

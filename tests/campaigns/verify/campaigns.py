@@ -43,7 +43,10 @@ def _timed_campaign(name: str, module: str, minutes: int, size: int) -> Campaign
 # These two test the store as well as the shop.
 _SECURITY = _timed_campaign("security", "security", 4, 1)._replace(unit="min of malformed input")
 _TEST_LONG = Campaign(
-    "test-long", "PYTEST_ADDOPTS=--hypothesis-seed={seed} LONG_TESTS=1 make test", 20, needs=("chromium",)
+    "test-long",
+    "PYTEST_ADDOPTS=--hypothesis-seed={seed} LONG_TESTS=1 make test test-integration",
+    20,
+    needs=("chromium",),
 )
 
 # In each group, the quick campaigns come first.

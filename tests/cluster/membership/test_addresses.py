@@ -30,9 +30,8 @@ async def test_cluster_restarts_with_all_ports_changed(tmp_path: Path) -> None:
     async def has_started() -> bool:
         return (data / "cluster.json").exists()
 
-    base = 0
     for start in (1, 2):
-        base = free_base_port(other_than=base)
+        base = free_base_port()
         async with running_command(tmp_path, "dev", "--nodes", "3", "--data-dir", str(data), "--base-port", str(base)):
             await until(has_started, PATIENCE_S, "all nodes to start")
             endpoints = json.loads((data / "cluster.json").read_text())["endpoints"]

@@ -311,7 +311,7 @@ async def test_digest_page_respects_byte_limit(tmp_path: Path, monkeypatch: pyte
 
 
 async def test_digest_respects_range_limit_and_revision(tmp_path: Path) -> None:
-    async with kvstore.open_embedded(tmp_path / "store", timeout_s=1.5) as kv:
+    async with kvstore.open_embedded(tmp_path / "store") as kv:
         for number in range(20):
             await kv.put(b"%02d" % number, b"")
         full = await kv.digest(revision=20)

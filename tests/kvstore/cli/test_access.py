@@ -119,4 +119,4 @@ def test_malformed_admin_key_file_is_rejected_without_echoing_it(
     assert run(["serve", *arguments, "--cluster-token", "t", "--admin-key", str(file)]) == 2
     stderr = capsys.readouterr().err
     assert "NAME:SECRET" in stderr
-    assert content not in stderr.replace("NAME:SECRET", "")
+    assert content not in stderr.replace("NAME:SECRET", "").replace(str(file), "")

@@ -84,11 +84,13 @@ def test_signing_warns_if_ca_expires_soon_and_fails_if_expired(
     directory: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """The new certificate would otherwise look valid although no peer accepts it."""
+    started_at = datetime.now(UTC)
     assert run(["certs", "init", "--days", "7"]) == 0
+    expiries = [now + timedelta(days=7) for now in (started_at, datetime.now(UTC))]  # midnight may have passed
     capsys.readouterr()
     assert run(["certs", "node", "n1"]) == 0
     output = capsys.readouterr()
-    assert f"valid until {datetime.now(UTC) + timedelta(days=7):%Y-%m-%d}" in output.out
+    assert any(f"valid until {expiry:%Y-%m-%d}" in output.out for expiry in expiries)
     assert "renew it with `kvstore certs init`" in output.err
     old = new_authority(7, key=(directory / "ca.key").read_bytes(), now=datetime.now(UTC) - timedelta(days=8))
     (directory / "ca.pem").write_bytes(old.certificate)

@@ -69,5 +69,5 @@ def test_invalid_write_key_leaves_no_file(
     assert run(["backup", str(tmp_path / "file"), option, value]) == code
     error = capsys.readouterr().err
     assert message in error
-    assert "555" not in error
+    assert "555" not in error.replace(str(tmp_path), "")
     assert list(tmp_path.iterdir()) == []

@@ -451,7 +451,7 @@ def test_invalid_arguments_are_usage_errors(arguments: list[str], capsys: pytest
 
 async def test_lock_kills_command_after_grace_period(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(locks, "_GRACE_PERIOD_S", 0.2)
-    command = ("sh", "-c", f"trap '' TERM; echo $$ > {tmp_path}/pid; exec sleep 30")
+    command = ("sh", "-c", f"trap '' TERM; echo $$ > '{tmp_path}/pid'; exec sleep 30")
     for is_lost in (True, False):
         lost, forwarder = asyncio.Event(), locks._SignalForwarder()
         forwarder.waiting_task = None

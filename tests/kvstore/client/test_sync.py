@@ -117,6 +117,7 @@ def test_failed_close_still_stops_thread() -> None:
     assert client_threads() == []
 
 
+@pytest.mark.integration
 def test_calls_racing_with_close_do_not_hang() -> None:
     for number in range(40):
         kv = SyncClient(lambda: Client(DEAD_ENDPOINTS))

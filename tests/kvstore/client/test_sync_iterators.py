@@ -48,7 +48,10 @@ def kv(tmp_path: Path) -> Iterator[SyncClient]:
 
 
 @pytest.mark.parametrize("name", ITERATORS)
-def test_page_is_read_without_crossing_threads_until_client_closes(kv: SyncClient, name: str) -> None:
+def test_page_is_read_without_crossing_threads_until_client_closes(
+    kv: SyncClient, name: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("kvstore.server.reads.watch.SLICE_S", PATIENCE_S)  # send the history in one frame
     items = ITERATORS[name](kv)
     next(items)
     with mock.patch.object(kv._thread(), "submit", wraps=kv._thread().submit) as submit:

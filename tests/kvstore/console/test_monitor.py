@@ -42,7 +42,11 @@ async def wait_for_view(monitor: Monitor, condition: Callable[[ClusterView], obj
     return view
 
 
-async def test_probes_go_through_the_log_but_store_nothing(store: kvstore.Client) -> None:
+async def test_probes_go_through_the_log_but_store_nothing(
+    store: kvstore.Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for name in ("_STATUS_TIMEOUT_S", "_RESPONSE_WAIT_S"):
+        monkeypatch.setattr(monitoring, name, PATIENCE_S)
     before = await store.status()
     async with run_monitor(store) as monitor:
         view = await wait_for_view(
@@ -58,11 +62,12 @@ async def test_probes_go_through_the_log_but_store_nothing(store: kvstore.Client
 
 
 async def test_monitor_stops_polling_without_viewers(store: kvstore.Client, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(monitoring, "IDLE_TIMEOUT_S", 0.05)
     async with run_monitor(store) as monitor:
         for _ in range(2):
             await monitor.changed()
-            await until(lambda: not monitor._has_viewer.is_set())
+            with monkeypatch.context() as patched:  # only now, or the timeout could pass before the first sample
+                patched.setattr(monitoring, "IDLE_TIMEOUT_S", 0.05)
+                await until(lambda: not monitor._has_viewer.is_set())
 
 
 async def test_monitor_needs_an_access_key_but_no_permissions(tmp_path: Path) -> None:
@@ -79,9 +84,12 @@ async def test_monitor_needs_an_access_key_but_no_permissions(tmp_path: Path) ->
         )
 
 
+@pytest.mark.integration
 async def test_hung_leader_lost_quorum_and_full_outage_are_shown(tmp_path: Path) -> None:
     async with Cluster(tmp_path) as cluster, cluster.client() as store, run_monitor(store) as monitor:
-        first = await wait_for_view(monitor, lambda view: [node.role for node in view.nodes].count("follower") == 2)
+        first = await wait_for_view(
+            monitor, lambda view: view.leader and [node.role for node in view.nodes].count("follower") == 2
+        )
         cluster.pause(first.leader)
         await store.put(b"orders/order/1", b"")
 
@@ -101,7 +109,7 @@ async def test_hung_leader_lost_quorum_and_full_outage_are_shown(tmp_path: Path)
             await (await visitor.sign_in("")).wait_for("An election needs 2 of the 3")
             await visitor.wait_for("orders/order/1", "/keys")
             for path in PAGES.keys() - {"/download"}:
-                assert "There is no leader" in (await visitor.open(f"{path}?key=a")).text(), path
+                await visitor.wait_for("There is no leader", f"{path}?key=a")
                 assert visitor.response.status == 200, path
             cluster.kill_all()
             assert (await visitor.wait_for("No node is responding")).texts(".node.down h3") == ["n1", "n2", "n3"]

@@ -16,6 +16,8 @@ from tests.kvstore.raft.fixtures import Outcome
 from tests.support.fakes.files import FaultyFiles
 from tests.support.fakes.network import VirtualTime
 
+pytestmark = pytest.mark.integration
+
 HANG_DURATION_S = 50.0
 
 

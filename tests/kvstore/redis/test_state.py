@@ -307,6 +307,7 @@ def test_new_command_requires_a_new_cluster_version() -> None:
         "INCRBYFLOAT large 1",
     ],
 )
+@pytest.mark.integration
 def test_short_commands_cannot_exhaust_memory_or_cpu_time(node: Node, command: str) -> None:
     node.run(block("SETRANGE large 1000000 x"))
     (response,) = node.run(block(*[command.format(number) for number in range(300)]))

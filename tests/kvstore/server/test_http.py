@@ -74,6 +74,7 @@ async def wait_closed(stream: Stream) -> None:
             return
 
 
+@pytest.mark.idle_clock
 async def test_slow_first_request_times_out(listener: Listener, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(http_module, "HEADERS_TIMEOUT_S", 0.3)
     silent = await listener.connect()

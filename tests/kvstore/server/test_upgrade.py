@@ -18,6 +18,8 @@ from kvstore.system.env import SystemFiles
 from tests.compatibility.archive import RELEASES, unpack
 from tests.support.patience import PATIENCE_S
 
+pytestmark = pytest.mark.integration
+
 FILES = SystemFiles()
 APPLIED_INDEX = 331
 REVISION = 286

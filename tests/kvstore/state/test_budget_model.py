@@ -10,6 +10,7 @@ from contextlib import ExitStack, contextmanager
 from typing import Any
 from unittest.mock import patch
 
+import pytest
 from hypothesis import event, given, settings
 from hypothesis import strategies as st
 
@@ -23,6 +24,8 @@ from kvstore.state.storage.layout import HEADER_BYTES
 from tests.kvstore.state.model import decode_results, encode_entry, error_code, in_range
 from tests.support.fakes.storage import MemoryDisk
 from tests.support.length import length
+
+pytestmark = pytest.mark.integration
 
 LARGE_RECORD_BYTES = HEADER_BYTES + 20
 KEYS = [b"%02d" % number for number in range(24)]

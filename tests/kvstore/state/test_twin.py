@@ -202,6 +202,7 @@ def leader() -> Iterator[Leader]:
 
 
 @pytest.mark.parametrize("seed", range(SEED_COUNT))
+@pytest.mark.integration
 def test_random_log(leader: Leader, twin: Twin, seed: int) -> None:
     workload = Workload(leader, seed)
     for _ in range(ENTRIES_PER_LOG):

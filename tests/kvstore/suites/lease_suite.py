@@ -11,8 +11,9 @@ from tests.kvstore.suites.client_suite import ClientSuite, KvFactory, assert_rej
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import until
 
-# The minimum TTL, and an allowance for late expiry: the leader checks once a second and must then commit an entry.
-TTL_S = 1.0
+# Short enough to wait for, yet a lease that is being renewed survives a stall of almost two seconds.
+TTL_S = 3.0
+# An allowance for late expiry: the leader checks once a second and must then commit an entry.
 EXPIRY_SLACK_S = 3.0
 
 
@@ -47,6 +48,7 @@ class LeaseSuite(ClientSuite):
         assert (await kv.revoke_lease(lease)).count == 1
         assert await kv.get(prefix + b"n") is None
 
+    @pytest.mark.integration
     async def test_lease_expires_without_keep_alives(self, kv: Client, prefix: bytes) -> None:
         loop = asyncio.get_running_loop()
         started_at = loop.time()
@@ -61,11 +63,12 @@ class LeaseSuite(ClientSuite):
         async with assert_rejected("lease_not_found"):
             await kv.lease_status(lease)
 
+    @pytest.mark.integration
     async def test_context_manager_renews_and_revokes_lease(self, kv: Client, prefix: bytes) -> None:
         async with kv.lease(TTL_S) as lease:
             await kv.put(prefix + b"a", b"1", lease=lease.id)
             assert 0.0 < lease.valid_for_s <= TTL_S
-            await asyncio.sleep(2.5 * TTL_S)
+            await asyncio.sleep(TTL_S + 1.5)  # includes the leader's next check for expired leases
             assert not lease.lost
             assert await kv.get(prefix + b"a") is not None
         assert lease.lost

@@ -12,6 +12,7 @@ from kvstore.client.coordination.lock import lock_prefix
 from kvstore.protocol.model import LEASE_KEYS_MAX, TXN_OPERATIONS_MAX
 from kvstore.unstable import DoneResult
 from tests.kvstore.suites.client_suite import ClientSuite, KvFactory, assert_rejected, drop_connections, value_of
+from tests.kvstore.suites.lease_suite import TTL_S
 from tests.support.patience import PATIENCE_S
 
 
@@ -62,7 +63,7 @@ class LockSuite(ClientSuite):
     async def test_writes_are_fenced_after_lock_is_lost(self, kv: Client, kv_factory: KvFactory, prefix: bytes) -> None:
         lost = asyncio.Event()
         async with asyncio.timeout(PATIENCE_S):
-            async with kv.lock(prefix, ttl_s=1.0, on_lost=lost.set) as lock:
+            async with kv.lock(prefix, ttl_s=TTL_S, on_lost=lost.set) as lock:
                 result = await kv.txn(compare=[lock.held], success=[Put(prefix + b"a", b"1")])
                 assert result.succeeded
                 stale_fence = lock.held
@@ -78,15 +79,16 @@ class LockSuite(ClientSuite):
             assert caught.value.code == "lock_not_held"
         assert value_of(await kv.get(prefix + b"a")) == b"1"
 
+    @pytest.mark.integration
     async def test_dead_holder_keeps_lock_until_lease_expires(
         self, kv: Client, kv_factory: KvFactory, prefix: bytes
     ) -> None:
         loop = asyncio.get_running_loop()
         started_at = loop.time()
-        abandoned_grant = await kv.grant_lease(1.0)
+        abandoned_grant = await kv.grant_lease(TTL_S)
         await kv.put(b"_lock/" + prefix + b"\x00%016x" % abandoned_grant.lease, b"", lease=abandoned_grant.lease)
         async with asyncio.timeout(PATIENCE_S), kv.lock(prefix):
-            assert loop.time() - started_at > 0.9
+            assert loop.time() - started_at > 0.9 * TTL_S
 
     async def test_lock_works_with_more_waiters_than_fit_in_one_response(
         self, kv: Client, kv_factory: KvFactory, prefix: bytes
@@ -175,10 +177,14 @@ class LockSuite(ClientSuite):
                     await asyncio.sleep(0.01)
             await task
 
+    @pytest.mark.integration
     async def test_failure_to_release_lock_is_logged_not_raised(
         self, kv: Client, prefix: bytes, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
     ) -> None:
+        abandoned_names: list[bytes] = []
         for failure in (Unavailable("gone", code="timeout"), OutcomeUnknown("injected failure")):
+            name = prefix + failure.code.encode()
+            abandoned_names += [name, name + b" raises"]
 
             async def fail_to_revoke(
                 lease: int, *, timeout: float | None = None, failure: KvError = failure
@@ -187,16 +193,16 @@ class LockSuite(ClientSuite):
 
             with monkeypatch.context() as patched:
                 patched.setattr(kv, "revoke_lease", fail_to_revoke)
-                async with kv.lock(prefix, ttl_s=1.0) as lock:
+                async with kv.lock(name, ttl_s=TTL_S) as lock:
                     assert lock.token
-                assert "within 1 s" in caplog.text
+                assert f"within {TTL_S:g} s" in caplog.text
                 with pytest.raises(ZeroDivisionError) as caught:
-                    # This waits for the previous holder's lease to expire.
-                    async with asyncio.timeout(PATIENCE_S), kv.lock(prefix, ttl_s=1.0):
+                    async with kv.lock(name + b" raises", ttl_s=TTL_S):
                         _ = 1 // 0
                 assert caught.value.__context__ is None
         async with asyncio.timeout(PATIENCE_S):
-            await self._acquire_and_release(kv, prefix)
+            for name in abandoned_names:
+                await self._acquire_and_release(kv, name)  # waits for the previous holder's lease to expire
 
     async def _acquire_and_release(self, kv: Client, prefix: bytes) -> None:
         async with kv.lock(prefix) as lock:

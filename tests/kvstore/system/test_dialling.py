@@ -114,8 +114,9 @@ def test_unresponsive_address_is_skipped(on_uvloop: bool) -> None:
     run(main, on_uvloop=on_uvloop)
 
 
-async def test_successive_connections_rotate_through_addresses() -> None:
+async def test_successive_connections_rotate_through_addresses(monkeypatch: pytest.MonkeyPatch) -> None:
     """An address may accept connections but never respond, for example if its process is stopped."""
+    monkeypatch.setattr(dialling, "ATTEMPT_DELAY_S", PATIENCE_S)  # the second address must not overtake the first
     async with run_greeters("127.0.0.2", "127.0.0.3") as port:
         dialler = Dialler(asyncio.get_running_loop(), resolve_two_addresses)
         assert [await dial_shop(dialler, port) for _ in range(3)] == ["127.0.0.2", "127.0.0.3", "127.0.0.2"]

@@ -123,6 +123,7 @@ class FakeWatches:
     ("error", "rule"),
     [(None, "watch_stalls"), (Refused("Junk was sent", code="bad_request"), "watch_refused")],
 )
+@pytest.mark.idle_clock
 async def test_detects_stalled_or_rejected_watch(
     error: Refused | None, rule: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:

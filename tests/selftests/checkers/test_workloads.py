@@ -56,6 +56,7 @@ ALL_KINDS = {
 MAX_ROUNDS = 12
 
 
+@pytest.mark.integration
 async def test_workloads_pass_on_the_embedded_store(tmp_path: Path) -> None:
     kinds: set[str] = set()
     for round_number in range(MAX_ROUNDS):
@@ -76,6 +77,7 @@ async def test_workloads_pass_on_the_embedded_store(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("seed", [1, 2, 3])
+@pytest.mark.idle_clock
 async def test_workloads_pass_when_responses_are_lost(seed: int) -> None:
     """One request in ten gets no response, and half of those take effect."""
     rng = Random(seed)

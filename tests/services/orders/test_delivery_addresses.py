@@ -25,6 +25,8 @@ from tests.support.shop.job_runs import job_put
 from tests.support.shop.paid_shop import ADDRESS, PaidShop
 from tests.support.shop.shop import PASSWORD, problem
 
+pytestmark = pytest.mark.integration
+
 HOUR_MS = 3_600_000
 
 

@@ -7,6 +7,8 @@ import time
 from typing import Any
 from urllib.parse import parse_qsl
 
+import pytest
+
 from services.orders.privacy.erasure import FORGET_CUSTOMER_JOB
 from services.shared.events.signatures import new_secret, sign
 from services.shared.store.owners import Service
@@ -16,6 +18,8 @@ from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import until
 from tests.support.shop.paid_shop import ADDRESS, PaidShop
 from tests.support.shop.shop import problem
+
+pytestmark = pytest.mark.integration
 
 
 async def test_forged_webhook_is_rejected(paid_shop: PaidShop) -> None:

@@ -40,12 +40,26 @@ FAILURE_RATES: Final = {
     "timeout_after": 0.01, "error_before": 0.05, "error_after": 0.05, "reset_before": 0.05, "reset_after": 0.05,
     "webhook_duplicate": 0.1, "webhook_reordered": 0.1, "webhook_lost": 0.1,
 }  # fmt: skip
-# `contended` is expected because actors constantly modify the same orders.
+# The errors that each command can correctly return in this workload. Any command may also be `contended`, because
+# actors constantly modify the same orders. `order_held` and `refund_amount_required` would be bugs, because no payment
+# is risky or changed at the provider, and staff neither refund single lines nor withdraw grants.
 EXPECTED_ERRORS: Final = {
-    "order_state", "payment_in_progress", "too_many_payments", "amount_too_large", "not_found", "not_paid",
-    "invalid_body", "not_in_order", "insufficient_stock", "contended", "too_many_refunds", "cart_ordered",
-    "cart_changed", "no_delivery_address", "unpaid_limit",
-}  # fmt: skip
+    "place": {"insufficient_stock", "unpaid_limit"},
+    "pay": {"order_state", "payment_in_progress", "too_many_payments", "insufficient_stock"},
+    "complete": {"not_found"},
+    "capture": {"order_state", "not_found"},
+    # A refund is outstanding once `tok_refund_fails` has made its payout fail.
+    "refund": {"order_state", "amount_too_large", "too_many_refunds", "refund_outstanding"},
+    "cancel": {"order_state"},
+    "cancel lines": {"order_state", "not_in_order", "too_many_refunds"},
+    "change address": {"order_state"},
+    "ship": {"order_state", "not_in_order", "not_paid", "no_delivery_address"},
+    "deliver": {"order_state", "not_found"},
+    "return": {"order_state", "not_in_order"},
+    "approve": {"order_state", "not_found"},
+    "receive": {"order_state", "not_found", "not_in_order", "too_many_refunds"},
+    "attend": set[str](),
+}
 
 
 class Workload:
@@ -133,7 +147,7 @@ class Workload:
         )
         bodies = [await response.json(content_type=None) for response in responses]
         codes = {body.get("code") for body, response in zip(bodies, responses, strict=True) if response.status >= 400}
-        assert codes <= EXPECTED_ERRORS, (name, bodies)
+        assert codes <= EXPECTED_ERRORS[name] | {"contended"}, (name, bodies)
         if "contended" not in codes:  # this error is not stored, so the duplicate may have succeeded
             assert all(body == bodies[0] for body in bodies if not codes), (name, bodies)
         return [] if codes else bodies
@@ -166,6 +180,7 @@ def _likely_commands(order: dict[str, Any]) -> list[str]:
     return ["ship", "change address"]
 
 
+@pytest.mark.integration
 async def test_concurrent_commands_leave_the_store_consistent(
     store: kvstore.Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -182,6 +197,7 @@ async def test_concurrent_commands_leave_the_store_consistent(
         late_ms=300,
         settle_ms=200,
     ) as paid_shop:
+        await paid_shop.shorten_provider_timeout()
         workload = Workload(paid_shop, SEED)
         # Coverage depends on timing, so repeat the race until every outcome has occurred.
         for _ in range(ROUNDS_MAX):

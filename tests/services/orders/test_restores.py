@@ -29,20 +29,21 @@ from tests.services.orders.staff.test_index import write_orders
 from tests.services.test_between_services import restore_backup
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import until
-from tests.support.shop.paid_shop import PaidShop
+from tests.support.shop.paid_shop import PaidShop, revoke_worker_leases
 from tests.support.shop.psp import API_KEY
 from tests.support.shop.shop import Outbox, Person, problem, sync_erased_list
 from tests.support.stores import embedded_store
+
+pytestmark = pytest.mark.integration
 
 
 @asynccontextmanager
 async def restored_shop(backup: Path, outbox: Outbox | None = None) -> AsyncIterator[PaidShop]:
     """Restore a backup and start a shop on it, reusing the provider's books in the backup's directory."""
-    async with (
-        embedded_store(await restore_backup(backup)) as store,
-        PaidShop(store, backup.parent, all_methods=True, mailer=outbox) as paid_shop,
-    ):
-        yield paid_shop
+    async with embedded_store(await restore_backup(backup)) as store:
+        await revoke_worker_leases(store)
+        async with PaidShop(store, backup.parent, all_methods=True, mailer=outbox) as paid_shop:
+            yield paid_shop
 
 
 @pytest.fixture
@@ -304,6 +305,7 @@ async def test_mistyped_email_revived_by_restore_receives_no_link(
 
     async with embedded_store(await restore_backup(tmp_path / "backup")) as store:
         await sync_erased_list(store, erasure_list)
+        await revoke_worker_leases(store)
         async with PaidShop(store, tmp_path, with_users=True, mailer=outbox) as paid_shop:
             old_headers = {"Authorization": f"Bearer {reverted_order['token']}"}
             await problem(await paid_shop.shop.orders.get(path, headers=old_headers), 401, "invalid_token")

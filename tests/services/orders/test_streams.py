@@ -29,6 +29,8 @@ from tests.support.rig.cluster import until
 from tests.support.shop.paid_shop import PaidShop
 from tests.support.shop.shop import problem
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.fixture
 async def paid_shop(store: kvstore.Client, tmp_path: Path) -> AsyncIterator[PaidShop]:

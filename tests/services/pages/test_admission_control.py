@@ -20,6 +20,8 @@ from services.users.app import create_app
 from tests.services.pages.conftest import Pages
 from tests.services.pages.visitor import ADDRESS
 
+pytestmark = pytest.mark.integration
+
 
 async def test_uploads_are_parsed_only_for_staff_browsers(pages: Pages, monkeypatch: pytest.MonkeyPatch) -> None:
     staff = await (await pages.staff()).open("/staff/new-product")

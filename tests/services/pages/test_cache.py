@@ -32,6 +32,8 @@ from tests.services.pages.visitor import ADDRESS, Visitor
 from tests.support.patience import PATIENCE_S, until
 from tests.support.shop.shop import PASSWORD
 
+pytestmark = pytest.mark.integration
+
 
 class CacheHarness:
     """Controls the cache's clock (`now_s`), and intercepts the storefront's calls to the services.

@@ -18,6 +18,8 @@ from tests.services.pages.conftest import Pages
 from tests.services.pages.visitor import ADDRESS, Visitor
 from tests.support.shop.shop import PASSWORD
 
+pytestmark = pytest.mark.integration
+
 ADA = "ada@example.com"
 BOB = "bob@example.com"
 SAME_ORIGIN = {"Sec-Fetch-Site": "same-origin"}

@@ -34,6 +34,8 @@ from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import ROOT
 from tests.support.shop.psp import API_KEY, WEBHOOK_SECRET
 
+pytestmark = pytest.mark.integration
+
 HOSTILE_STRINGS = [
     *(b"", b" ", b"\0", b"\xff", b"\xed\xa0\x80", b"..", b"/", b"%", b"{}", b"[", b'"', b"a\r\nb", b"-1", b"0", b"nan"),
     *(

@@ -10,6 +10,8 @@ from services.pages.visitor import deduplication
 from tests.services.pages.conftest import Pages
 from tests.support.shop.many_products import COOKIE_SKUS, SKUS
 
+pytestmark = pytest.mark.integration
+
 
 async def test_page_inflated_by_an_attackers_link_is_not_compressed(pages: Pages) -> None:
     """Pages reflect their URL, so the compressed size would reveal whether it matches a secret (BREACH)."""

@@ -18,6 +18,8 @@ from tests.services.pages.test_outages import set_clock_ahead
 from tests.services.pages.visitor import ADDRESS
 from tests.support.shop.shop import PASSWORD
 
+pytestmark = pytest.mark.integration
+
 
 def lose_responses(monkeypatch: pytest.MonkeyPatch, losses: dict[str, int]) -> Counter[str]:
     """Close the connection after handling a request, as often as `losses` says for its route. Count all requests."""

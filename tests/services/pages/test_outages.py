@@ -23,6 +23,8 @@ from tests.support.patience import PATIENCE_S, until
 from tests.support.rig.cluster import until as eventually
 from tests.support.shop.shop import PASSWORD
 
+pytestmark = pytest.mark.integration
+
 ACCOUNTS_UNAVAILABLE = "Accounts are temporarily unavailable"
 ORDERS_UNAVAILABLE = "carts and orders are temporarily unavailable"
 

@@ -25,6 +25,8 @@ from tests.services.pages.conftest import SECRET, Pages
 from tests.support.imports import ROOT
 from tests.support.patience import until
 
+pytestmark = pytest.mark.integration
+
 HOME_TEMPLATE = "templates/shop/products.html"
 PAID_EMAIL = "emails/order-paid.txt"
 FRENCH_CATALOGUE = "locale/fr.po"

@@ -31,6 +31,8 @@ from tests.support.imports import ROOT
 from tests.support.rig.cluster import free_ports
 from tests.support.rig.process import Process
 
+pytestmark = pytest.mark.integration
+
 _MOUNT = ROOT / "deploy/one-machine/run-shop-files.mount"
 needs_caddy = pytest.mark.skipif(shutil.which("caddy") is None, reason="caddy is not installed: apt install caddy")
 

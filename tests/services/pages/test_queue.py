@@ -23,6 +23,8 @@ from tests.services.pages.test_waiting_room import overloaded, resubmit
 from tests.services.pages.visitor import ADDRESS, Visitor
 from tests.support.patience import until
 
+pytestmark = pytest.mark.integration
+
 __all__ = ["queue"]
 ORDER = {**ADDRESS, "email": "ada@example.com", "way": "sandbox:tok_ok"}
 SHOWN = "section:not([hidden])"

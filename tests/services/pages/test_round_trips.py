@@ -16,6 +16,8 @@ from tests.services.pages.visitor import ADDRESS, Visitor
 from tests.support.shop.programs import client_for
 from tests.support.shop.round_trips import BUYER_AGENT, round_trips
 
+pytestmark = pytest.mark.integration
+
 
 class Cost(NamedTuple):
     sequential_quorum_trips: int

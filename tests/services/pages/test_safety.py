@@ -25,6 +25,8 @@ from tests.support.patience import PATIENCE_S
 from tests.support.rig.shop import command
 from tests.support.shop.shop import PASSWORD
 
+pytestmark = pytest.mark.integration
+
 SCRIPT = '"><script>alert(1)</script>%(x)s{{7*7}}'
 
 

@@ -28,6 +28,8 @@ from tests.support.rig.cluster import until
 from tests.support.shop.paid_shop import PaidShop
 from tests.support.shop.shop import PASSWORD
 
+pytestmark = pytest.mark.integration
+
 ENDPOINT_VARIABLE = "OTEL_EXPORTER_OTLP_ENDPOINT"
 StartRecording = Callable[..., None]
 

@@ -19,6 +19,8 @@ from tests.services.pages.visitor import ADDRESS, Visitor
 from tests.support.patience import until
 from tests.support.shop.shop import PASSWORD
 
+pytestmark = pytest.mark.integration
+
 ADA_HEADERS = {"X-Forwarded-For": "192.0.2.1"}
 
 

@@ -19,7 +19,7 @@ ADDRESS = {"name": "Zoë O'Neil", "line1": "12 Bell Yard", "city": "London", "po
 
 @lru_cache(maxsize=4)  # tests query the same page repeatedly, and use only a few visitors
 def _parse_html(html: str) -> BeautifulSoup:
-    return BeautifulSoup(html, "html.parser")
+    return BeautifulSoup(html, "lxml")
 
 
 @dataclass

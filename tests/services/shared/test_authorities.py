@@ -16,6 +16,8 @@ from services.shared.http.connections import create_connector
 from tests.services.shared.emails.test_mail import MAIL, EmailServer, NotSent, with_password
 from tests.support.fakes.pki import Pki
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.mark.filterwarnings("ignore:Session.login_data is deprecated")
 @pytest.mark.parametrize("issuer", ["issuing", "sibling"])

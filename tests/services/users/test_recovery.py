@@ -147,6 +147,7 @@ async def wait_for_empty_queue(store: kvstore.Client) -> bool:
 
 
 async def test_emailed_token_expires_and_is_bound_to_its_purpose(shop: Shop, ada: Person) -> None:
+    shop.clock.stop()
     token = await get_reset_token(shop, ada.email)
     user_id, _, secret = token.partition(".")
     for invalid in ("x", f"{user_id}.x", f"{int(user_id) + 1}.{secret}", f"0.{secret}", secret, "."):

@@ -91,6 +91,7 @@ async def test_only_hashes_of_refresh_tokens_are_stored(shop: Shop, ada: Person)
 
 
 async def test_refresh_retried_within_grace_period_returns_the_same_token(shop: Shop, ada: Person) -> None:
+    shop.clock.stop()
     first = await sign_in(shop, ada.email)
     second = await refresh_ok(shop, first["refresh_token"])
     shop.clock.ahead_s = REUSE_GRACE_S - 1

@@ -129,6 +129,7 @@ async def sign_in(shop: Shop, email: str, password: str, address: str) -> Any:
 
 async def exhaust_throttle(shop: Shop, rule: Any, subject: str) -> None:
     """Use up a rule's free attempts directly, which is faster than sending requests."""
+    shop.clock.stop()  # the resulting delay may be as short as a second
     throttle = Throttle(shop.store, shop.clock.now_ms)
     with contextlib.suppress(Problem):
         for _ in range(rule.free + 2):
@@ -215,6 +216,7 @@ async def test_registrations_are_throttled_per_address(shop: Shop) -> None:
 
 @pytest.mark.parametrize("email", ["known", "nobody@example.com", "no email"])
 async def test_reset_requests_are_throttled_per_email(shop: Shop, email: str) -> None:
+    shop.clock.stop()
     recipient = (await shop.register()).email if email == "known" else email
     responses = [
         await shop.users.post("/v1/password-resets", json={"email": recipient})
@@ -227,6 +229,7 @@ async def test_reset_requests_are_throttled_per_email(shop: Shop, email: str) ->
 
 async def test_password_confirmation_is_throttled_like_a_sign_in(shop: Shop, ada: Person) -> None:
     """An attacker with a stolen access token must not be able to brute-force the password."""
+    shop.clock.stop()
     headers = {**ada.account_headers, "X-Forwarded-For": "203.0.113.66"}
     body = {"old_password": "guess", "new_password": "a new password"}
     responses = [

@@ -35,6 +35,7 @@ from kvstore.system.tls.certificates import CertificateFiles, client_context
 from kvstore.unstable import NodeStatus
 from tests.support.environment import working_directory
 from tests.support.patience import PATIENCE_S
+from tests.support.rig.forks import can_fork
 from tests.support.rig.process import Process, launch, python
 
 ROOT = Path(__file__).parents[3]
@@ -43,6 +44,10 @@ _POLL_INTERVAL_S = 0.02
 HELLO_FRAME = codec.encode_frame(codec.Hello(1, codec.PROTOCOL_VERSION))
 # A file size limit that simulates a full disk.
 _FULL_DISK_LIMIT_BYTES = 1
+# Two disjoint ranges, above the ports of `make run` and below Linux's ephemeral ports.
+_SINGLE_PORTS = range(10_000, 26_000)
+_BASE_PORTS = range(26_000, 32_000, 40)
+_HASH_SEED_COUNT = 3  # each seed needs its own fork server, which takes a second to start
 
 Main = str
 """The module that a node runs: the real CLI, or a variant that takes the same arguments."""
@@ -50,18 +55,15 @@ CLI_MODULE: Main = "kvstore.cli.main"
 
 
 @functools.cache
-def _port_sequence(pid: int) -> Iterator[int]:
-    """Return this process's candidate ports as a shuffled cycle.
+def _port_sequence(pid: int, ports: range) -> Iterator[int]:
+    """Return this process's share of `ports` as a shuffled cycle.
 
     A port looks free until its program has started, so neither this process nor another pytest worker may reuse it
     soon.
     """
-    first_ephemeral_port = int(Path("/proc/sys/net/ipv4/ip_local_port_range").read_text().split()[0])
     worker = int(os.environ.get("PYTEST_XDIST_WORKER", "gw0").removeprefix("gw"))
-    ports = range(
-        10_000 + worker, max(first_ephemeral_port, 20_000), int(os.environ.get("PYTEST_XDIST_WORKER_COUNT", "1"))
-    )
-    return itertools.cycle(random.SystemRandom().sample(ports, len(ports)))
+    share = ports[worker :: int(os.environ.get("PYTEST_XDIST_WORKER_COUNT", "1"))]
+    return itertools.cycle(random.SystemRandom().sample(share, len(share)))
 
 
 def free_ports(count: int) -> list[int]:
@@ -70,7 +72,7 @@ def free_ports(count: int) -> list[int]:
     With an ephemeral port, a client redialling a dead node could be assigned that same port, connect to itself, and
     prevent the node from restarting.
     """
-    candidates = itertools.islice(_port_sequence(os.getpid()), 1000)
+    candidates = itertools.islice(_port_sequence(os.getpid(), _SINGLE_PORTS), 1000)
     sockets: list[socket.socket] = []
     try:
         for port in candidates:
@@ -88,14 +90,13 @@ def free_ports(count: int) -> list[int]:
             sock.close()
 
 
-def free_base_port(other_than: int = 0) -> int:
+def free_base_port() -> int:
     """Return a base port, below the ephemeral range, at which `kvstore dev` can run three nodes."""
-    for base in random.SystemRandom().sample(range(20_000, 30_000, 40), 50):
+    for base in itertools.islice(_port_sequence(os.getpid(), _BASE_PORTS), 50):
         with ExitStack() as sockets, suppress(OSError):
             for offset in (0, 1, 2, 10, 11, 12, 30, 31, 32):  # for peers, clients and metrics
                 sockets.enter_context(socket.socket()).bind(("127.0.0.1", base + offset))
-            if base != other_than:
-                return base
+            return base
     raise AssertionError("found no free base port in 50 attempts")
 
 
@@ -122,6 +123,9 @@ class NodeProcess(Process):
         self.command = python(main, *arguments)
         self.directory = root
         self.environment = {"KVSTORE_CLUSTER_TOKEN": TOKEN, **environment}
+        if can_fork(self.command, root):
+            # Forks share their server's hash seed, but replicas that depend on hash order must diverge.
+            self.environment.setdefault("PYTHONHASHSEED", str(1 + sum(self.name.encode()) % _HASH_SEED_COUNT))
         self.start()
 
 

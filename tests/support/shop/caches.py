@@ -4,24 +4,43 @@ from __future__ import annotations
 
 import os
 import ssl
+from functools import cache
 from pathlib import Path
 from types import CodeType
 from typing import Any
 
 import jinja2
 import pytest
+from aiohttp import web_app, web_urldispatcher
 
 from services.shared import tls
+from services.shared.api import endpoints
+from services.shared.http.bodies import BodyReader
 from services.shared.tls import client_tls_context
 
 _compile = jinja2.Environment.compile
 _compiled_templates: dict[tuple[object, ...], CodeType] = {}
 _tls_contexts: dict[bytes, ssl.SSLContext] = {}
+_with_signature = endpoints._with_signature
+_inspected_endpoints: dict[endpoints.Handler, endpoints.Endpoint] = {}
+_shared_body_reader = cache(BodyReader)
+_requote_once = cache(web_urldispatcher._requote_path)
 
 
 def cache_startup_work(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(jinja2.Environment, "compile", _compile_once)
     monkeypatch.setattr(tls, "client_tls_context", _shared_tls_context)
+    monkeypatch.setattr(endpoints, "BodyReader", _shared_body_reader)
+    monkeypatch.setattr(endpoints, "_with_signature", _inspect_once)
+    monkeypatch.setattr(web_urldispatcher, "_requote_path", _requote_once)
+    # This cache would keep hundreds of closed shops alive, for the garbage collector to traverse again and again.
+    web_app._cached_build_middleware.cache_clear()
+
+
+def _inspect_once(endpoint: endpoints.Endpoint) -> endpoints.Endpoint:
+    if endpoint.handler not in _inspected_endpoints:
+        _inspected_endpoints[endpoint.handler] = _with_signature(endpoint)
+    return _inspected_endpoints[endpoint.handler]
 
 
 def _compile_once(

@@ -43,6 +43,15 @@ from tests.support.shop.psp import API_KEY, WEBHOOK_SECRET, psp_options
 from tests.support.shop.shop import CREDIT_SECRETS, Person, Shop
 
 ADDRESS = {"name": "Ada", "line1": "1 Street", "postal_code": "12345", "city": "Town", "country": "DE"}
+_SHORT_TIMEOUT_S = 0.5
+_HOLD_MS = 1000  # how long the sandbox simulates a timeout before it resets the connection; above `_SHORT_TIMEOUT_S`
+
+
+async def revoke_worker_leases(store: kvstore.Client) -> None:
+    """Free the partitions of workers that were running during a backup, instead of waiting for their long leases."""
+    leases = {record.lease async for record in store.scan(prefix=queue_of(Service.ORDERS).workers_prefix)}
+    for lease in leases - {0}:
+        await store.revoke_lease(lease)
 
 
 class PaidShop:
@@ -50,6 +59,9 @@ class PaidShop:
 
     Extra keyword arguments configure the sandbox's fault injection. `all_methods` adds the sandbox's hosted page and QR
     code, bank transfer, and cash on delivery. `worker` is the most recently started worker.
+
+    The provider timeout and the workers' leases are too long to expire by chance. To test timeouts, call
+    `shorten_provider_timeout`.
     """
 
     def __init__(
@@ -78,8 +90,7 @@ class PaidShop:
         self._with_users = with_users
         self._accounts_store = accounts_store
         self._erased_list = erased_list
-        self._psp_settings = failures.Settings(**psp_settings)
-        self._lease_s = 2.0
+        self._psp_settings = failures.Settings(**{"hold_ms": _HOLD_MS, **psp_settings})
         self.mailer = mailer
         self._declined_cards = declined_cards
         self._extra_providers: list[ProviderFactory] = list(extra_providers)
@@ -119,7 +130,7 @@ class PaidShop:
             await stack.enter_async_context(self.shop)
             self.session = await stack.enter_async_context(aiohttp.ClientSession())
             self.provider = self.open_provider(self.session)
-            # A client with a long timeout, so that tests can read the provider's ledger even on a busy machine.
+            # A separate client for reading the provider's ledger, because tests may replace `provider`.
             url = str(self.psp.make_url(""))
             self.books = SandboxProvider(self.session, url, API_KEY, [WEBHOOK_SECRET], timeout_s=PATIENCE_S)
             self.start_workers(self._workers)
@@ -136,11 +147,19 @@ class PaidShop:
 
     def open_provider(self, session: aiohttp.ClientSession, method: Method = CARD) -> Provider:
         return SandboxProvider(
-            session, str(self.psp.make_url("")), API_KEY, [WEBHOOK_SECRET], timeout_s=0.5, method=method
+            session, str(self.psp.make_url("")), API_KEY, [WEBHOOK_SECRET], timeout_s=PATIENCE_S, method=method
         )
 
     def open_credit(self, session: aiohttp.ClientSession) -> StoreCredit:
         return StoreCredit(session, str(self.shop.users.make_url("")), CREDIT_SECRETS.copy)
+
+    async def shorten_provider_timeout(self) -> None:
+        """Restart the workers with a timeout that the sandbox's delays exceed. Any other call may then time out too."""
+        count = len(self._worker_tasks)
+        await self.stop_workers()
+        url = str(self.psp.make_url(""))
+        self.provider = SandboxProvider(self.session, url, API_KEY, [WEBHOOK_SECRET], timeout_s=_SHORT_TIMEOUT_S)
+        self.start_workers(count)
 
     def capture_separately(self) -> None:
         """Stop the provider from advertising immediate capture."""
@@ -155,7 +174,7 @@ class PaidShop:
             store,
             queue_of(Service.ORDERS),
             order_jobs.handlers,
-            lease_s=self._lease_s,
+            lease_s=PATIENCE_S,
             stop_s=0,
             rng=random.Random(seed),
             on_dead_letter=order_jobs.on_dead_letter,
@@ -163,9 +182,8 @@ class PaidShop:
         return asyncio.create_task(self.worker.run())
 
     def start_patient_worker(self) -> None:
-        """Start a worker with a long provider timeout and lease, so that a busy machine cannot cause retries."""
+        """Start a worker that calls the provider through `books`, even if the test has replaced `provider`."""
         self.provider = self.books
-        self._lease_s = PATIENCE_S
         self.start_workers(1)
 
     def start_workers(self, count: int) -> None:

@@ -37,6 +37,8 @@ from tests.kvstore.client.queue.test_typed import run_typed_worker, wait_for_cou
 from tests.kvstore.client.queue.test_workers import OWNERS_PREFIX, GatedHandler, put, record_requests, wait_for_shares
 from tests.support.patience import PATIENCE_S
 
+pytestmark = pytest.mark.integration
+
 MEMBERS_PREFIX = QUEUE.workers_prefix + b"member/"
 
 

@@ -342,6 +342,7 @@ class FlakyClient:
 
 
 @pytest.mark.parametrize("lossy", [False, True])
+@pytest.mark.integration
 async def test_effects_apply_once_despite_rebalancing_and_network_faults(store: kvstore.Client, lossy: bool) -> None:
     rng = random.Random(1)
     queue = unstable.Queue(b"queue/", partitions=3)

@@ -15,6 +15,8 @@ from kvstore.client.transport.pool import Link, LinkState
 from tests.support.fakes.server import FakeCluster, FakeStore, apply_without_reply
 from tests.support.patience import PATIENCE_S, until
 
+pytestmark = pytest.mark.idle_clock
+
 
 @pytest.fixture
 async def cluster() -> AsyncIterator[FakeCluster]:

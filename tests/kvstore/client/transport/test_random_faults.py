@@ -32,6 +32,7 @@ ACTIONS = (
 
 
 @pytest.mark.parametrize("seed", range(12))
+@pytest.mark.integration
 async def test_increments_apply_at_most_once_under_random_faults(seed: int) -> None:
     rng = random.Random(seed)
     outcomes: list[object] = []

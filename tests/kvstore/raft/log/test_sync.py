@@ -205,6 +205,7 @@ def test_fast_syncs_do_not_read_cpu_wait_time(harness: Harness, monkeypatch: pyt
         harness.append_and_sync()
 
 
+@pytest.mark.integration
 def test_system_clock_reports_cpu_wait_time() -> None:
     """Two processes share one CPU, so each waits about half of the time."""
     if not os.path.exists("/proc/thread-self/schedstat"):

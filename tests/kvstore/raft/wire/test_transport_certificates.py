@@ -17,6 +17,8 @@ from tests.kvstore.raft.fixtures import NullPeerHandler
 from tests.support.fakes.network import FakeNetwork, VirtualTime, run
 from tests.support.fakes.pki import Pki
 
+pytestmark = pytest.mark.integration
+
 
 class Node(NullPeerHandler):
     def __init__(self, cluster: Cluster, name: str, tls: Tls | None) -> None:

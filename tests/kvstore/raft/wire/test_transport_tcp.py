@@ -103,6 +103,7 @@ async def test_peer_restarted_on_same_port_is_reconnected(env: Environment, pair
     await until(lambda: not restarted.transport._connections)
 
 
+@pytest.mark.integration
 async def test_peers_connect_despite_slow_dns(env: Environment) -> None:
     """Both lookups outlast the handshake grace period and finish together. A third name never resolves."""
     loop = asyncio.get_running_loop()

@@ -27,6 +27,8 @@ from tests.support.fakes.pki import Pki
 from tests.support.patience import PATIENCE_S, until
 from tests.support.stores import embedded_store
 
+pytestmark = pytest.mark.integration
+
 INCR = b"INCR n\r\n"
 SCRIPT = b"EVAL \"redis.call('INCR', 'n')\" 0\r\n"
 

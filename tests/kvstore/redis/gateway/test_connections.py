@@ -22,6 +22,8 @@ from tests.support.idle_connections import idle_connections
 from tests.support.patience import PATIENCE_S
 from tests.support.stores import embedded_store
 
+pytestmark = pytest.mark.integration
+
 
 async def test_gateway_enables_tcp_keepalive(tmp_path: Path) -> None:
     """A worker that died during BLPOP would otherwise stay connected and swallow the next job."""

@@ -26,6 +26,8 @@ from tests.kvstore.server.access.test_access import ADMIN_KEY, SECRET, running_c
 from tests.support.fakes.gateway import InProcessSandbox, _encode
 from tests.support.patience import PATIENCE_S, until
 
+pytestmark = pytest.mark.integration
+
 CHUNK_BYTES = 256 * 1024
 
 

@@ -81,6 +81,7 @@ async def test_command_is_not_sent_close_to_its_deadline() -> None:
     assert (await late)[0].startswith(b"-LOADING the command was not sent: no leader")
 
 
+@pytest.mark.idle_clock
 async def test_short_deadline_does_not_affect_other_commands() -> None:
     client = ManualClient()
     store = Store(cast(Client, cast(Any, client)), b"", Random(1))

@@ -17,6 +17,8 @@ from kvstore.protocol.model import REQUEST_BYTES_MAX, Block, RunCommands
 from kvstore.redis.protocol.block_replies import DEFERRED
 from tests.kvstore.server.listeners.test_relay import NAMES, SECRET, Cluster, use_virtual_loop
 
+pytestmark = pytest.mark.integration
+
 A = b"bank/a"
 B = b"bank/b"
 

@@ -29,6 +29,8 @@ from kvstore.work import Slices
 from tests.kvstore.state.node import StateNode
 from tests.support.fakes.storage import MemoryStorage
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.fixture
 def count_skipped(monkeypatch: pytest.MonkeyPatch) -> Callable[[], int]:

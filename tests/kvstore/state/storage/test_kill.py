@@ -11,6 +11,8 @@ from pathlib import Path
 from random import Random
 from threading import Timer
 
+import pytest
+
 from kvstore.server.assembly import open_machine
 from kvstore.state.machine import DATA
 from kvstore.state.storage.storage import RocksStorage
@@ -24,6 +26,7 @@ ENTRY_COUNT = 30_000  # more than the process can apply before it is killed
 LIFETIME_MAX_S = 0.6
 
 
+@pytest.mark.integration
 def test_killed_process_recovers_to_entry_boundary(tmp_path: Path) -> None:
     seed = 20_261_122
     rng = Random(seed)

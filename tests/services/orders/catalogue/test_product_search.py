@@ -21,6 +21,8 @@ from services.orders.records.products import product_key
 from services.shared.problems import Problem
 from tests.support.shop.shop import Shop, problem
 
+pytestmark = pytest.mark.integration
+
 
 async def add_product(catalogue: Catalogue, name: str, *variants: VariantInput, stock: int = 0, **fields: Any) -> None:
     """Create a product, and assign `stock` to its last variant."""

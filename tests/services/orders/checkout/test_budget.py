@@ -30,6 +30,8 @@ from tests.services.orders.fulfilment.test_withdrawals import configure_eu_shop
 from tests.support.shop.paid_shop import ADDRESS, PaidShop
 from tests.support.shop.shop import Outbox, Person, problem
 
+pytestmark = pytest.mark.integration
+
 TRANSFER, CASH, PAGE = ({"provider": name} for name in ("bank_transfer", "cash_on_delivery", "sandbox_page"))
 CARD = {"token": "tok_ok"}
 Body = dict[str, Any]

@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Any
 
 import aiohttp
+import pytest
 
 from services.shared.auth.tokens import Role
 from tests.support.rig.cluster import Cluster
@@ -90,6 +91,7 @@ async def buy_until_sold_out(sale: Sale, session: aiohttp.ClientSession, token: 
             return
 
 
+@pytest.mark.integration
 async def test_exactly_the_available_units_of_a_hot_product_are_sold(tmp_path: Path) -> None:
     async with (
         Cluster(tmp_path, nodes=3) as cluster,

@@ -36,6 +36,8 @@ from tests.support.shop.job_runs import decode_job, decode_parked
 from tests.support.shop.paid_shop import PaidShop
 from tests.support.shop.shop import Outbox
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.fixture
 async def order_id(store: kvstore.Client, tmp_path: Path) -> int:

@@ -29,6 +29,8 @@ from tests.support.shop.job_runs import decode_job
 from tests.support.shop.paid_shop import PaidShop
 from tests.support.shop.shop import Outbox, Person, problem
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.fixture
 def outbox() -> Outbox:

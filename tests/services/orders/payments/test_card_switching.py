@@ -16,6 +16,8 @@ from tests.support.shop.paid_shop import PaidShop
 from tests.support.shop.psp import API_KEY, WEBHOOK_SECRET
 from tests.support.shop.shop import problem
 
+pytestmark = pytest.mark.integration
+
 
 async def _assert_paid_once(paid_shop: PaidShop, order: dict[str, Any]) -> None:
     await paid_shop.wait_for_order(order, state="confirmed", payment_status="paid", captured=2500, refunded=0)
@@ -51,6 +53,7 @@ async def test_last_of_several_cards_is_charged(paid_shop: PaidShop) -> None:
     "token", ["tok_pending", "tok_timeout_after", "tok_timeout_before", "tok_acts_late", "tok_error_after", "tok_slow"]
 )
 async def test_new_card_supersedes_payment_in_progress(paid_shop: PaidShop, token: str) -> None:
+    await paid_shop.shorten_provider_timeout()
     order = await paid_shop.place_order()
     await paid_shop.pay(order, token)
     response = await paid_shop.post(paid_shop.buyer, f"/v1/orders/{order['id']}/payments", {"token": "tok_ok"})

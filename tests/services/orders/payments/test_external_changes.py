@@ -22,6 +22,8 @@ from tests.support.shop.paid_shop import PaidShop
 from tests.support.shop.psp import API_KEY, WEBHOOK_SECRET
 from tests.support.shop.shop import problem
 
+pytestmark = pytest.mark.integration
+
 QUEUE = jobs.queue_of(Service.ORDERS)
 SHIPMENT = {"lines": [{"sku": "cup", "quantity": 2}], "carrier": "Post", "tracking": "P"}
 

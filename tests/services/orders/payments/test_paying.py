@@ -30,6 +30,8 @@ from tests.support.shop.paid_shop import PaidShop
 from tests.support.shop.psp import WEBHOOK_SECRET
 from tests.support.shop.shop import problem
 
+pytestmark = pytest.mark.integration
+
 
 async def authorised_order(paid_shop: PaidShop) -> dict[str, Any]:
     order = await paid_shop.place_order()
@@ -218,7 +220,7 @@ async def test_payment_and_refund_stay_pending_while_api_key_is_invalid(paid_sho
     app.router.add_route("*", "/{path:.*}", reject)
     async with TestServer(app) as server:
         paid_shop.provider = SandboxProvider(
-            paid_shop.session, str(server.make_url("")), "sk_wrong", [WEBHOOK_SECRET], timeout_s=0.5
+            paid_shop.session, str(server.make_url("")), "sk_wrong", [WEBHOOK_SECRET], timeout_s=PATIENCE_S
         )
         paid_shop.start_workers(1)
         await paid_shop.post_ok(paid_shop.staff, f"/v1/orders/{order['id']}/refunds", {"reason": "late", "amount": 10})
@@ -270,6 +272,7 @@ async def test_cancelling_paid_order_refunds_or_voids_the_charge(
 
 @pytest.mark.parametrize("token", ["tok_ok", "tok_timeout_after", "tok_timeout_before", "tok_pending", "tok_acts_late"])
 async def test_cancelling_during_payment_leaves_nothing_charged_or_held(paid_shop: PaidShop, token: str) -> None:
+    await paid_shop.shorten_provider_timeout()
     order = await paid_shop.place_order()
     await paid_shop.pay(order, token)
     await paid_shop.post_ok(paid_shop.buyer, f"/v1/orders/{order['id']}/cancel", {"reason": "changed my mind"})
@@ -321,9 +324,11 @@ async def test_cancellation_completes_once_staff_settle_the_failed_refund(paid_s
     path = f"/v1/orders/{order['id']}"
     settlement = {"via": "outside", "note": "by transfer"}
     await problem(await paid_shop.post(paid_shop.staff, f"{path}/grants/1/pay", settlement), 404, "not_found")
+    await paid_shop.stop_workers()  # keeps the refund pending
     await paid_shop.post_ok(paid_shop.buyer, f"{path}/cancel", {"reason": "no"})
     response = await paid_shop.post(paid_shop.staff, f"{path}/grants/1/pay", settlement)
     await problem(response, 409, "order_state")
+    paid_shop.start_workers(1)
 
     async def has_failed() -> bool:
         return bool((await paid_shop.get(f"{path}/refunds/1"))["state"] == "failed")
@@ -457,6 +462,7 @@ async def test_payment_in_progress_at_deadline_still_counts(store: kvstore.Clien
     ],
 )
 async def test_customer_is_charged_once_despite_provider_faults(paid_shop: PaidShop, token: str) -> None:
+    await paid_shop.shorten_provider_timeout()
     if token.startswith("tok_capture_"):
         paid_shop.capture_separately()
     order = await paid_shop.place_order()

@@ -50,6 +50,8 @@ from tests.support.shop.paid_shop import PaidShop
 from tests.support.shop.shop import CREDIT_SECRETS, problem
 from tests.support.stores import embedded_store
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.fixture
 async def paid_shop(store: kvstore.Client, second_store: kvstore.Client, tmp_path: Path) -> AsyncIterator[PaidShop]:

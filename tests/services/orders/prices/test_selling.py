@@ -25,6 +25,8 @@ from services.shared.problems import Problem
 from services.shared.store.ids import timestamp
 from tests.support.shop.shop import UNLIMITED_BUDGET, Person, Shop, problem
 
+pytestmark = pytest.mark.integration
+
 TABLES: dict[str, Any] = {
     "home": "DE",
     "tax_rates": [

@@ -28,6 +28,8 @@ from tests.support.shop.paid_shop import PaidShop
 from tests.support.shop.psp import API_KEY
 from tests.support.shop.shop import problem
 
+pytestmark = pytest.mark.integration
+
 Body = dict[str, Any]
 PARCEL = {"lines": [{"sku": "cup", "quantity": 2}], "carrier": "Post", "tracking": "P"}
 TOTAL = 2000

@@ -32,7 +32,6 @@ def test_rules_agree_with_the_money_model(batch: int) -> None:
         max_examples=length(short=15, long=1000),
         stateful_step_count=20,
         deadline=None,
-        derandomize=length(short=True, long=False),
         suppress_health_check=list(HealthCheck),
     )
     run_state_machine_as_test(RefundStateMachine, settings=run_settings)

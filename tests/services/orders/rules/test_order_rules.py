@@ -29,12 +29,12 @@ def run_rules(examples: int = 150) -> None:
             max_examples=examples,
             stateful_step_count=40,
             deadline=None,
-            derandomize=length(short=True, long=False),  # `make verify NAME=test-long` searches for new cases
             suppress_health_check=list(HealthCheck),
         ),
     )
 
 
+@pytest.mark.integration
 def test_random_commands_preserve_order_invariants() -> None:
     run_rules(length(short=50, long=150))
 

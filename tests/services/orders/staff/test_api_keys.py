@@ -30,6 +30,8 @@ from tests.support.shop.paid_shop import PaidShop
 from tests.support.shop.shop import Person, Shop, problem
 from tests.support.stores import embedded_store
 
+pytestmark = pytest.mark.integration
+
 KEY_REQUEST = {"name": "Warehouse", "scopes": list(Scope)}
 DELIVERY = {"delta": 1, "reason": "delivery"}
 

@@ -16,6 +16,8 @@ from tests.services.orders.providers.test_methods import PARCEL, TOTAL, Body, pa
 from tests.support.shop.paid_shop import ADDRESS, PaidShop
 from tests.support.shop.shop import Person, problem
 
+pytestmark = pytest.mark.integration
+
 RECEIPT = {"amount": TOTAL, "reference": "statement 1"}
 AS_CREDIT = {"reason": "x", "to_credit": True}
 CUP = [{"sku": "cup", "quantity": 1}]

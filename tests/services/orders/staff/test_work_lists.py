@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
+import pytest
+
 from services.orders.records.orders import OPEN_RETURNS
 from services.orders.staff.search import CANDIDATES_MAX, WaitsFor
 from services.shared.store.ids import now_ms
@@ -12,6 +14,8 @@ from tests.services.orders.staff.test_order_search import Search, assert_query_r
 from tests.services.orders.test_delivery_addresses import order_path, parcel
 from tests.support.shop.paid_shop import PaidShop
 from tests.support.shop.shop import Shop, problem
+
+pytestmark = pytest.mark.integration
 
 
 async def lists_containing(paid_shop: PaidShop, order: dict[str, Any], **filters: Any) -> set[str]:

@@ -9,6 +9,8 @@ from demo.seed.prices import INVOICING
 from tests.services.pages.conftest import Pages
 from tests.services.pages.visitor import ADDRESS, Visitor
 
+pytestmark = pytest.mark.integration
+
 
 async def buy_now(visitor: Visitor, sku: str, quantity: int = 1, status: int = 200) -> Visitor:
     await visitor.open(f"/products/{sku}")

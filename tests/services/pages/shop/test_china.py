@@ -15,6 +15,8 @@ from tests.services.pages.conftest import Pages
 from tests.support.shop.paid_shop import PaidShop
 from tests.support.shop.shop import Outbox
 
+pytestmark = pytest.mark.integration
+
 BEIJING = {"name": "收件人", "country": "CN", "region": "北京市", "city": "北京市", "line1": "建国路1号"}
 PHONE = {"phone": "13800138000"}
 

@@ -12,6 +12,8 @@ from services.shared.store.records import encode
 from tests.services.pages.conftest import Pages
 from tests.services.pages.shop.test_china import BEIJING, PHONE
 
+pytestmark = pytest.mark.integration
+
 KOWLOON = {**BEIJING, **PHONE, "region": "香港", "city": "九龙"}
 
 

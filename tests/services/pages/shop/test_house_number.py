@@ -7,6 +7,8 @@ from services.pages.serving.waiting_room import WaitingRoom
 from tests.services.pages.conftest import Pages
 from tests.services.pages.visitor import ADDRESS
 
+pytestmark = pytest.mark.integration
+
 
 def test_missing_house_number_is_detected() -> None:
     for line2 in ("", "12. OG", "2nd floor", "Wohnung 3"):

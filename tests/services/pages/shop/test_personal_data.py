@@ -28,6 +28,8 @@ from tests.support.rig.cluster import until
 from tests.support.shop.paid_shop import ADDRESS
 from tests.support.shop.shop import PASSWORD
 
+pytestmark = pytest.mark.integration
+
 __all__ = ["endpoints"]
 MARKER = "call-0171"
 CUP = [{"sku": "cup", "quantity": 1}]

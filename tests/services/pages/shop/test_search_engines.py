@@ -19,6 +19,8 @@ from tests.services.orders.catalogue.test_product_search import seed_catalogue
 from tests.services.pages.conftest import Pages
 from tests.services.pages.visitor import Visitor
 
+pytestmark = pytest.mark.integration
+
 ORIGIN = "https://shop.example"
 HOSTILE_TEXT = "\"></script><!--<script>alert('1')</script>&\\"
 WOOCOMMERCE = f"""\

@@ -13,6 +13,8 @@ from tests.services.pages.conftest import Pages
 from tests.services.pages.visitor import ADDRESS, Visitor
 from tests.support.shop.shop import problem
 
+pytestmark = pytest.mark.integration
+
 BERLIN_ADDRESS = {**ADDRESS, "country": "DE", "postal_code": "10115", "city": "Berlin"}
 
 

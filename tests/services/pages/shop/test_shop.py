@@ -14,6 +14,8 @@ from tests.services.pages.visitor import ADDRESS
 from tests.support.shop.many_products import COOKIE_SKUS, stock_all
 from tests.support.shop.shop import PASSWORD
 
+pytestmark = pytest.mark.integration
+
 
 async def list_orders(pages: Pages) -> list[dict[str, object]]:
     return list((await pages.paid_shop.get("/v1/orders", pages.paid_shop.staff))["data"])

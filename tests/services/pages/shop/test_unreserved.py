@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+import pytest
+
 from tests.services.orders.checkout.test_budget import CASH, PAGE, TRANSFER, mark_paid, place_order, set_budget
 from tests.services.pages.conftest import Pages
 from tests.services.pages.visitor import ADDRESS
+
+pytestmark = pytest.mark.integration
 
 
 async def test_customer_is_warned_when_items_are_unreserved_or_sold_out(pages: Pages) -> None:

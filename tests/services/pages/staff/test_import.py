@@ -18,6 +18,8 @@ from tests.services.pages.conftest import Pages
 from tests.services.pages.visitor import Visitor
 from tests.support.shop.paid_shop import PaidShop
 
+pytestmark = pytest.mark.integration
+
 
 async def upload(staff: Visitor, content: str | bytes, **extra_fields: str) -> None:
     form = aiohttp.FormData(staff.fields("import") | extra_fields)
@@ -41,7 +43,7 @@ async def test_file_can_be_checked_imported_and_exported(pages: Pages) -> None:
     assert "import" not in staff.forms()
     await staff.submit("stop")
     await staff.submit("start")
-    pages.paid_shop.start_worker()
+    pages.paid_shop.start_workers(1)
     await staff.wait_for_text("Import complete")
     assert "4 new" in staff.text("#counts")
     assert "Refresh" not in (staff.headers or {})

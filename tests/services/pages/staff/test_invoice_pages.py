@@ -1,8 +1,12 @@
 from __future__ import annotations
 
+import pytest
+
 from services.shared.auth.tokens import Role
 from tests.services.pages.conftest import Pages
 from tests.services.pages.visitor import ADDRESS
+
+pytestmark = pytest.mark.integration
 
 
 async def test_small_business_invoice_has_no_tax_columns(pages: Pages) -> None:

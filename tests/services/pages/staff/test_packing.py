@@ -21,6 +21,8 @@ from tests.services.pages.conftest import Pages
 from tests.services.pages.visitor import Visitor
 from tests.support.shop.paid_shop import ADDRESS
 
+pytestmark = pytest.mark.integration
+
 
 async def test_staff_can_ship_from_packing_list_and_correct_tracking_number(pages: Pages) -> None:
     paid_shop = pages.paid_shop

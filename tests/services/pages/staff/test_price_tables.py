@@ -1,6 +1,10 @@
 from __future__ import annotations
 
+import pytest
+
 from tests.services.pages.conftest import Pages
+
+pytestmark = pytest.mark.integration
 
 
 async def test_edited_rates_and_coupons_apply_to_quotes(pages: Pages) -> None:

@@ -6,12 +6,15 @@ from collections.abc import Mapping
 from xml.etree import ElementTree
 
 import aiohttp
+import pytest
 
 from demo.seed.drawings import image_for
 from services.admin.audit.run import audit
 from services.shared.auth.tokens import Role
 from tests.services.pages.conftest import Pages
 from tests.services.pages.visitor import ADDRESS, Visitor
+
+pytestmark = pytest.mark.integration
 
 ODD_SKU = '茶 a/b%2F|c:1;"d"?#&+'
 

@@ -9,6 +9,8 @@ from tests.services.pages.visitor import Visitor
 from tests.services.test_erased_orders import simulate_bank_action
 from tests.support.shop.shop import problem
 
+pytestmark = pytest.mark.integration
+
 
 async def open_paid_order(pages: Pages, cups: int = 1, card: str = "tok_ok") -> tuple[Visitor, Visitor]:
     """Return a customer and a staff member, both viewing a paid order. Each cup costs €12.50."""

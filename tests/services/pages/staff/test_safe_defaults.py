@@ -12,6 +12,8 @@ from tests.services.pages.conftest import Pages
 from tests.services.pages.staff.test_refunds import open_paid_order
 from tests.services.pages.visitor import ADDRESS
 
+pytestmark = pytest.mark.integration
+
 
 async def test_cancelled_items_are_restocked_unless_damaged_or_lost(pages: Pages) -> None:
     _, staff = await open_paid_order(pages, cups=6)

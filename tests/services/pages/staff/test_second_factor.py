@@ -11,6 +11,8 @@ from tests.services.pages.visitor import Visitor
 from tests.support.shop import paid_shop
 from tests.support.shop.shop import PASSWORD, Shop
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.fixture(autouse=True)
 def require_second_factor(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -18,6 +18,8 @@ from tests.services.pages.conftest import Pages
 from tests.support.fakes.mail_server import SMTP_OK, EmailServer
 from tests.support.shop.shop import Shop, problem
 
+pytestmark = pytest.mark.integration
+
 
 async def test_admin_can_set_name_logo_and_legal_pages(pages: Pages) -> None:
     admin = await pages.staff(Role.ADMIN)

@@ -21,6 +21,8 @@ from tests.support.shop.programs import service_clients
 from tests.support.shop.shop import PASSWORD, Shop
 from tests.support.stores import embedded_store
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.fixture
 async def store(tmp_path: Path, cheap_hashes: None) -> AsyncIterator[kvstore.Client]:

@@ -23,6 +23,8 @@ from tests.support.fakes.pki import Pki
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import until
 
+pytestmark = pytest.mark.integration
+
 EXAMPLES = ORDER_EXAMPLES | USER_EXAMPLES
 TEMPLATES = Templates()
 MAIL = EmailMessage(

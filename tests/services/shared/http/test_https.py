@@ -11,6 +11,8 @@ from services.shared.http.connections import BoundedRunner
 from services.shared.serving.serve import CannotServe, ServeOptions, listening
 from tests.support.fakes.pki import Pki
 
+pytestmark = pytest.mark.integration
+
 
 async def echo_scheme(request: web.Request) -> web.Response:
     return web.Response(text=request.scheme)

@@ -20,6 +20,8 @@ from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import free_ports
 from tests.support.rig.shop import SandboxProcess, ServiceProcess
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.mark.slow
 @pytest.mark.parametrize("service", ["orders", "sandbox-psp"])

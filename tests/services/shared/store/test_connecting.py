@@ -13,6 +13,8 @@ from services.__main__ import main
 from services.shared.store.connecting import connect_service
 from tests.support.fakes.server import FakeCluster
 
+pytestmark = pytest.mark.integration
+
 
 async def test_restarted_service_rejects_a_different_cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)

@@ -19,6 +19,8 @@ from services.shared.work.worker import Worker
 from tests.support.patience import PATIENCE_S, block_until, until
 from tests.support.rig.process import Process
 
+pytestmark = pytest.mark.integration
+
 
 async def test_jobs_drain_concurrently_with_requests_on_shutdown(store: kvstore.Client) -> None:
     started = asyncio.Event()

@@ -30,6 +30,8 @@ from tests.support.rig.cluster import Cluster, free_ports, until
 from tests.support.rig.shop import WorkerProcess, command
 from tests.support.shop.shop import problem
 
+pytestmark = pytest.mark.integration
+
 KINDS = ("kind", "other")
 CODES = ("provider_unknown", "void_refused", "store_refused", "unreadable")
 

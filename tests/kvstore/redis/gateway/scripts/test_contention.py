@@ -22,6 +22,8 @@ from kvstore.redis.storage import table as tables
 from tests.kvstore.server.listeners.test_relay import NAMES, SECRET, Cluster, use_virtual_loop
 from tests.support.fakes.gateway import Command, InProcessGateway, InProcessSandbox
 
+pytestmark = pytest.mark.integration
+
 POP = (b"EVAL", b"return redis.call('LPOP', KEYS[1])", b"1", b"jobs")
 POP_UNDECLARED = (b"EVAL", b"return redis.call('LPOP', 'jobs')", b"0")
 PUSH = (b"RPUSH", b"jobs", b"job")

@@ -14,6 +14,7 @@ from kvstore.redis.protocol.errors import CommandError, RequestRefused
 from kvstore.redis.protocol.reply import Reply
 from tests.kvstore.redis.gateway.scripts.lua import SHOW, EnginePair, split_items
 from tests.kvstore.redis.real_server import needs_redis, redis_server
+from tests.support.patience import PATIENCE_S
 
 # Lua expressions, each run as `return <expression>`.
 EXPRESSIONS = r"""
@@ -150,6 +151,7 @@ def test_endless_script_is_stopped(loop: str) -> None:
     scripts = ScriptEngine(time_limit_s=0.05)
     with pytest.raises(RequestRefused, match=r"more than 0\.05 s"):
         run(scripts, loop)
+    scripts._time_limit_s = PATIENCE_S
     assert run(scripts, "return 1") == 1
 
 

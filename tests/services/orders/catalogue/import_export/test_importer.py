@@ -31,6 +31,8 @@ from tests.services.orders.catalogue.import_export.files import (
 )
 from tests.support.shop.shop import Shop
 
+pytestmark = pytest.mark.integration
+
 
 def png(colour: str) -> bytes:
     file = io.BytesIO()

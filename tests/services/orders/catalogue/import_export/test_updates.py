@@ -22,6 +22,8 @@ from tests.services.orders.catalogue.import_export.test_importer import export_c
 from tests.support.shop.paid_shop import PaidShop
 from tests.support.shop.shop import Shop, problem
 
+pytestmark = pytest.mark.integration
+
 SUBSET_COUNT = int(os.environ.get("SUBSETS", "20"))
 SHOPIFY = """\
 Handle,Title,Body (HTML),Vendor,Type,Tags,Status,Option1 Name,Option1 Value,Option2 Name,Option2 Value,Variant SKU,Variant Grams,Variant Inventory Tracker,Variant Inventory Qty,Variant Price,Variant Compare At Price,Variant Requires Shipping,Variant Taxable,Variant Barcode,Image Src,Image Position,Image Alt Text,Variant Image

@@ -1,0 +1,1 @@
+"""One short test of each kind that needs real processes, so that `make test` covers the whole system."""
