@@ -119,13 +119,20 @@ SHARED := --dist loadfile --no-loadscope-reorder --max-worker-restart 0 $(SELECT
 PYTEST := $(if $(LONG_TESTS),,PYTHONHASHSEED=0) $(BIN)/python -m pytest -n 4 $(SHARED)
 IN_MEMORY := TMPDIR="$$($(BIN)/python -m tests.support.in_memory)"
 
+# In a fresh clone, compile the code once, instead of in every pytest worker.
+$(VENV)/tests-compiled: $(VENV)/installed-to-test
+	@echo "Compiling the tests"
+	@$(BIN)/python -m compileall -q -j 0 kvstore services
+	@$(BIN)/python -m pytest --collect-only -qq > $(VENV)/collect.log 2>&1 || { cat $(VENV)/collect.log; exit 1; }
+	@touch $@
+
 # tests/support/tiers.py assigns each test to one of the next two targets.
-test: _ruff
+test: _ruff $(VENV)/tests-compiled
 	@echo "pytest (4 workers): the quick tests"
 	@$(IN_MEMORY) $(PYTEST) --tier quick
 	@echo "Not run: mypy, and the tests that take longer or need other programs. To run them: make test-integration"
 
-test-integration: $(VENV)/installed-to-test
+test-integration: $(VENV)/tests-compiled
 	@$(MAKE) --no-print-directory -j 2 _mypy _clusters
 	@echo "pytest (4 workers): the other integration tests"
 	@$(IN_MEMORY) $(PYTEST) --tier integration --ignore=tests/cluster --ignore=tests/campaigns/simulation

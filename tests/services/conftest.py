@@ -13,6 +13,8 @@ import time_machine
 from argon2 import PasswordHasher
 
 import kvstore
+from services.orders.app import create_app as create_orders
+from services.users.app import create_app as create_users
 from tests.campaigns.security.run_options import get_run_options
 from tests.support.length import IS_LONG_RUN
 from tests.support.rig.cluster import Cluster
@@ -59,6 +61,14 @@ def target_cluster(request: pytest.FixtureRequest) -> Cluster | None:
 def _short_invoice_window(monkeypatch: pytest.MonkeyPatch) -> None:
     """Shorten the invoice batch window, because many tests wait for the job queue to drain."""
     monkeypatch.setattr("services.orders.records.invoices._BATCH_WINDOW_MS", 250)
+
+
+@pytest.fixture(scope="session", autouse=True)
+def _resolved_annotations() -> None:
+    """Build both services before any test patches a limit, because msgspec evaluates each annotation only once."""
+    unused_store = kvstore.connect("127.0.0.1:1")
+    create_orders(unused_store)
+    create_users(unused_store)
 
 
 @pytest.fixture(autouse=True)
