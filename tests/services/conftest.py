@@ -40,8 +40,9 @@ _RELAXED_TIMEOUT_S = 5.0  # tests of outages wait this long
 
 @pytest.fixture(autouse=not IS_LONG_RUN)
 def _fixed_start_time(request: pytest.FixtureRequest) -> Iterator[None]:
-    """Start each quick test at the same time. Integration tests use the real time, like the processes they start."""
-    with nullcontext() if is_integration(request.node) else time_machine.travel(_START_TIME.timestamp()):
+    """Start each quick test at the same time. Tests that may talk to other processes keep the real time."""
+    uses_real_time = is_integration(request.node) or get_run_options(request.config).nodes
+    with nullcontext() if uses_real_time else time_machine.travel(_START_TIME.timestamp()):
         yield
 
 
