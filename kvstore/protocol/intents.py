@@ -7,13 +7,13 @@ The requests are sent to the leader in an `Intent` frame and never enter the log
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import Annotated, Union
+from typing import Annotated, Union, assert_never
 
 import msgspec
 from msgspec import Meta, Raw, Struct
 
 from kvstore.protocol.errors import Refused
-from kvstore.protocol.model import Add, Append, Delete, Put, Txn
+from kvstore.protocol.model import Add, Append, ControlRequest, Delete, Mutation, Put, Range, RunCommands, Txn
 
 # Writes that wait for an intent must still complete within the default timeout of 5 s.
 HOLD_MS_MAX = 2_000
@@ -77,7 +77,7 @@ def decode_intent(request: Raw) -> IntentRequest:
         raise Refused(f"not a valid write intent request: {error}") from None
 
 
-def written_keys(request: object) -> Iterator[bytes]:
+def written_keys(request: Mutation) -> Iterator[bytes]:
     """Yield the individual keys that a request may write. For an `Append`, yield a key at the end of its prefix."""
     if isinstance(request, Txn):
         for operation in (*request.success, *request.failure):
@@ -86,5 +86,8 @@ def written_keys(request: object) -> Iterator[bytes]:
         yield request.key
     elif isinstance(request, Append):
         yield request.prefix + b"\xff"
-    elif isinstance(request, Delete) and request.end is None:
-        yield request.start
+    elif isinstance(request, Delete):
+        if request.end is None:
+            yield request.start
+    elif not isinstance(request, (Range, RunCommands, ControlRequest)):  # for commands, see `Extension.written_keys`
+        assert_never(request)

@@ -52,7 +52,7 @@ def check_mutation(request: model.Mutation, size_bytes: int) -> None:
     kind = type(request)
     if type(request) is Txn:
         _check_txn(request, (), 1)
-    elif kind in (Put, Delete, Range, Add, Append):
+    elif kind in model.OPERATION_TYPES:
         _check_operation(request, ())  # type: ignore[arg-type]
     elif kind is Compact and request.revision < 1:  # type: ignore[union-attr]
         raise Refused("revision must be at least 1", code="invalid_request")

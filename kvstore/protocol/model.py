@@ -1,8 +1,11 @@
 """Data types shared by all packages: records, requests, results, events and members.
 
 Requests and results are msgspec structs, encoded as tagged msgpack arrays so that a single C call both decodes and
-validates them (`codec.py`). Tags and field positions never change. New fields go at the end and must have a default. A
-struct with unknown fields is rejected, because replicas must never interpret an entry differently.
+validates them (`codec.py`). Tags and field positions never change. A struct with unknown fields is rejected, because
+replicas must never interpret an entry differently.
+
+**A released write and its result never change, not even by a trailing field with a default.** Defaults are encoded too,
+so older nodes would exit on the first such log entry. Add a request type with a new tag instead (`versions.py`).
 
 Keys and values are bytes. Operations and compares also accept strings and tuples, which they encode on construction
 (`keys.py`). Their `__init__` stubs exist only for type checkers.
@@ -17,7 +20,7 @@ The **revision** is a store-wide counter, incremented by every transaction that 
 from __future__ import annotations
 
 from enum import IntEnum
-from typing import TYPE_CHECKING, NamedTuple, Union
+from typing import TYPE_CHECKING, NamedTuple, Union, get_args
 
 from msgspec import Struct
 from msgspec.structs import force_setattr
@@ -432,6 +435,7 @@ class Txn(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=F
 
 
 Operation = Union[Put, Delete, Range, Add, Append, Txn]
+OPERATION_TYPES: frozenset[type] = frozenset(get_args(Operation))
 
 
 # --- other requests ---------------------------------------------------------------------------------------------------
@@ -719,27 +723,28 @@ Read = Union[
 ]
 """A read-only request. A `Txn` qualifies if all its operations are ranges, and `RunCommands` if no command writes."""
 
-Mutation = Union[
-    Operation,
-    OpenSession,
-    CloseSession,
-    KeepSession,
-    ExpireSessions,
-    Compact,
-    GrantLease,
-    RevokeLease,
-    KeepLease,
-    ExpireLeases,
-    RaiseVersion,
-    SkipRevisions,
-    SetAccess,
-    RemoveAccess,
-    AddSecret,
-    EndSecret,
-    RevokeCertificates,
-    NoteBackup,
-    RunCommands,
-]
+ControlRequest = (
+    OpenSession
+    | CloseSession
+    | KeepSession
+    | ExpireSessions
+    | Compact
+    | GrantLease
+    | RevokeLease
+    | KeepLease
+    | ExpireLeases
+    | RaiseVersion
+    | SkipRevisions
+    | SetAccess
+    | RemoveAccess
+    | AddSecret
+    | EndSecret
+    | RevokeCertificates
+    | NoteBackup
+)
+"""A write that manages sessions, leases, access or the cluster. It never creates or updates a record."""
+
+Mutation = Union[Operation, ControlRequest, RunCommands]
 """A request that may appear in a log entry. This includes `Range`, for transactions that both read and write. The
 leader serves a standalone `Range` as a read."""
 

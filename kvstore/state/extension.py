@@ -17,7 +17,7 @@ from collections.abc import Callable, Iterable
 from typing import Any, Literal, NamedTuple, Protocol
 
 from kvstore.protocol.codec import ClockStamp
-from kvstore.protocol.model import Block, RunCommands
+from kvstore.protocol.model import Block, Mutation, RunCommands
 from kvstore.state.access.rights import Rights
 from kvstore.state.feed import Feed
 from kvstore.state.mvcc import Overlay, ReadView, Records
@@ -77,7 +77,7 @@ class Extension(Protocol):
 
     # --- request inspection -------------------------------------------------------------------------------------------
 
-    def authorize(self, request: object, rights: Rights, *, is_screening: bool = False) -> bytes | None:
+    def authorize(self, request: Mutation, rights: Rights, *, is_screening: bool = False) -> bytes | None:
         """Return an encoded error if a write of any type could corrupt the extension's records.
 
         With `is_screening`, also reject a request whose commands are all denied, to keep it out of the log.

@@ -41,11 +41,11 @@ from kvstore.protocol import codec, model, versions
 from kvstore.protocol.errors import InternalError, Refused, StartupError, Unavailable
 from kvstore.protocol.limits import is_read_only
 from kvstore.protocol.model import (
+    OPERATION_TYPES,
     Checkpoint,
     CloseSession,
     Compact,
     CompactResult,
-    Delete,
     DescribeLease,
     DoneResult,
     ExpireLeases,
@@ -56,7 +56,6 @@ from kvstore.protocol.model import (
     LeaseResult,
     ListLeases,
     OpenSession,
-    Put,
     Range,
     RevokeLease,
     RunCommands,
@@ -141,7 +140,6 @@ UNAUTHENTICATED = txn.encode_error(
     Refused("this request needs a valid access key; the key that it was sent with is revoked", code="unauthenticated")
 )
 _SESSION_REQUESTS = frozenset({KeepSession, CloseSession})
-_OPERATIONS = frozenset({Put, Delete, Range, model.Add, model.Append, Txn})
 
 
 class ScrubScan(msgspec.Struct, frozen=True):
@@ -440,7 +438,7 @@ class Machine:
             is_allowed = rights.is_admin or rights is allowed_by
             if not is_allowed and (denied := _authorize(rights, request) or self.extension.authorize(request, rights)):
                 response = denied
-            elif kind in _OPERATIONS:
+            elif kind in OPERATION_TYPES:
                 response = execute(view, request)  # type: ignore[arg-type]
             elif kind is RunCommands:
                 changed_before = len(changes)

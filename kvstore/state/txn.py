@@ -19,7 +19,7 @@ from __future__ import annotations
 from bisect import bisect_left
 from collections.abc import Callable
 from itertools import chain
-from typing import NamedTuple
+from typing import NamedTuple, assert_never
 
 from kvstore.protocol import codec, model
 from kvstore.protocol.counter import apply_add, parse_number
@@ -502,7 +502,9 @@ def _operation_write_set(operation: Operation, charge: Callable[[int], None], de
         return _WriteSet(set(), [(operation.start, end)])
     if isinstance(operation, Txn):
         return _txn_write_set(operation, charge, depth + 1)
-    return _WriteSet(set(), [])
+    if isinstance(operation, (Range, Append)):
+        return _WriteSet(set(), [])
+    assert_never(operation)
 
 
 # --- compares -------------------------------------------------------------------------------------------------------

@@ -10,12 +10,13 @@ import itertools
 import os
 from pathlib import Path
 from random import Random
+from typing import get_args
 
 import pytest
 
-from kvstore import Client, OutcomeUnknown, Unavailable
+from kvstore import Client, OutcomeUnknown, Refused, Unavailable
 from kvstore.backup.format import FORMAT, BackupWriter, Header
-from kvstore.protocol import versions
+from kvstore.protocol import model, versions
 from kvstore.protocol.model import Record
 from tests.support import patience
 from tests.support.length import length
@@ -31,6 +32,11 @@ SCRUB_INTERVAL_S = 1
 WRITER_COUNT = 4
 # Keeps the writers from saturating the CPU.
 WRITE_INTERVAL_S = length(short=0.01, long=0.0)
+# The cluster stays open to anonymous clients, so every node decodes these writes from the log and then rejects them.
+EXPECTED_ERRORS = {
+    model.SetAccess: "admin_key_needed",
+    **dict.fromkeys((model.AddSecret, model.EndSecret, model.RemoveAccess), "access_key_unknown"),
+}
 
 
 class MixedCluster(Cluster):
@@ -146,6 +152,86 @@ class Load:
         assert not lost, f"{len(lost)} of {len(self.acknowledged)} acknowledged writes were lost"
 
 
+def build_writes(revision: int) -> list[model.Mutation]:
+    """Return a write of every kind. `revision` is a recent revision, which also serves as a unique lease id."""
+    operations = (
+        model.Put(b"kinds/put", b"v", lease=revision, prev=True),
+        model.Add(b"kinds/add", 1, min=0),
+        model.Append(b"kinds/append/", b"v", lease=-model.LEASE_TTL_MS_MIN),  # the leader proposes `ExpireLeases`
+        model.Range(b"kinds/add"),  # reaches the log only inside the transaction
+        model.Delete(b"kinds/start", prev=True),
+    )
+    block = model.Block(0, 2, ((b"INCR", b"counter"),), (model.WatchedKey(0, b"absent", 0),))
+    return [
+        model.KeepSession(),
+        model.GrantLease(model.LEASE_TTL_MS_MAX, revision),
+        *operations,
+        model.Txn((model.absent(b"kinds/absent"),), operations),
+        model.KeepLease(revision),
+        model.RevokeLease(revision),
+        model.RunCommands(b"redis/", (block,)),
+        model.Compact(revision),
+        model.NoteBackup(revision, 0, False),
+        model.SetAccess("reader", True, read=(b"kinds/",)),
+        model.AddSecret("reader", bytes(32), 1000),
+        model.EndSecret("reader", 2),
+        model.RemoveAccess("reader"),
+        model.RevokeCertificates("reader", revision),
+    ]
+
+
+class UpgradeLoad(Load):
+    """Adds rounds of every kind of write that the cluster version allows, each round in a new session."""
+
+    def __init__(self, cluster: MixedCluster, kv: Client) -> None:
+        super().__init__(kv)
+        self._cluster = cluster
+        self._round_count = 0
+        self.tasks.append(asyncio.ensure_future(self._write_rounds()))
+
+    async def _write_rounds(self) -> None:
+        while True:
+            async with self._cluster.client() as kv:
+                await self._write_round(kv)
+            self._round_count += 1
+
+    async def _write_round(self, kv: Client) -> None:
+        revision = (await kv.put(b"kinds/start", b"")).revision
+        cluster_version = (await kv.status()).cluster_version
+        for write in build_writes(revision):
+            if versions.required_version(write) > cluster_version:
+                continue
+            try:
+                await kv._write(write, PATIENCE_S)
+            except Refused as error:
+                if error.code != EXPECTED_ERRORS.get(type(write)):
+                    raise
+            await asyncio.sleep(WRITE_INTERVAL_S)
+
+    async def wait_for_round(self) -> None:
+        """Wait until every node has applied a round that started after this call."""
+        target = self._round_count + 2
+
+        def is_finished() -> bool:
+            for task in self.tasks:
+                if task.done():
+                    task.result()
+            for name, node in self._cluster.nodes.items():
+                assert node.running, f"{name} exited: {node.log()[-1000:]}"
+            return self._round_count >= target
+
+        await patience.until(is_finished)
+        for name in self._cluster.nodes:
+            await self._cluster.wait_until_caught_up(name)
+
+
+def test_load_sends_every_kind_of_write() -> None:
+    sent = {model.OpenSession, model.CloseSession, *map(type, build_writes(1))}
+    internal = {model.ExpireSessions, model.ExpireLeases, model.RaiseVersion, model.SkipRevisions}
+    missing = [kind.__name__ for kind in get_args(model.Mutation) if kind not in sent | internal]
+    assert not missing, f"add {', '.join(missing)} to `build_writes`"
+
+
 async def assert_upgrade_pending(kv: Client) -> None:
     async def is_rejected() -> bool:
         with pytest.raises((Unavailable, OutcomeUnknown)) as caught:
@@ -156,9 +242,10 @@ async def assert_upgrade_pending(kv: Client) -> None:
 
 
 @pytest.mark.slow
-async def test_rolling_upgrade_to_next_version_under_load(tmp_path: Path) -> None:
+async def test_rolling_upgrade_to_next_version_under_load(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(versions.SINCE, model.RevokeCertificates, NEXT_VERSION)  # as on the upgraded nodes
     async with MixedCluster(tmp_path) as cluster, cluster.client() as kv:
-        load = Load(kv)
+        load = UpgradeLoad(cluster, kv)
         first, second, third = cluster.nodes
         await cluster.restart_as(first, new=True)
         # A downgrade is still possible, because the cluster version has not increased.
@@ -169,6 +256,7 @@ async def test_rolling_upgrade_to_next_version_under_load(tmp_path: Path) -> Non
         if leader == third:  # make sure that an upgraded node leads the mixed cluster
             await kv.transfer_leader(first)
             await cluster.leader(other_than=third)
+        await load.wait_for_round()
         await assert_upgrade_pending(kv)
         await wait_for_version(cluster, versions.VERSION)
         await cluster.restart_as(third, new=True)
@@ -192,7 +280,7 @@ async def test_rolling_upgrade_to_next_version_under_load(tmp_path: Path) -> Non
 @pytest.mark.skipif(not CHECKOUT_2_0_0, reason="run with `make verify NAME=upgrade`")
 async def test_rolling_upgrade_from_2_0_0_under_load(tmp_path: Path) -> None:
     async with ReleaseCluster(tmp_path) as cluster, cluster.client() as kv:
-        load = Load(kv)
+        load = UpgradeLoad(cluster, kv)
         await cluster.restart_from_snapshot(kv, "n1", new=True, sender="n3")  # from old to new
         await cluster.restart_as("n2", new=True)
         await cluster.restart_from_snapshot(kv, "n3", new=False, sender="n1")  # from new to old
@@ -206,6 +294,7 @@ async def test_rolling_upgrade_from_2_0_0_under_load(tmp_path: Path) -> None:
         await cluster.restart_from_snapshot(kv, "n2", new=True, sender="n1")
         await cluster.restart_as("n1", new=True)
         await cluster.make_leader(kv, "n1")
+        await load.wait_for_round()
         # The cluster version never decreases, so this covers all the steps above.
         assert await cluster_versions(cluster) == {CLUSTER_VERSION_2_0_0}
 
@@ -230,14 +319,17 @@ async def test_rolling_upgrade_from_2_0_0_under_load(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 @pytest.mark.skipif(not CHECKOUT_2_0_0, reason="run with `make verify NAME=upgrade`")
-@pytest.mark.parametrize("release", ["3_0_0", "3_1_0"])
+@pytest.mark.parametrize("release", ["3_0_0", "3_1_0", "3_2_0"])
 async def test_rolling_upgrade_from_version_3_under_load(tmp_path: Path, release: str) -> None:
     cluster = ReleaseCluster(tmp_path)
     cluster.checkout = os.environ[f"KVSTORE_{release}"]
     cluster.old_arguments = (f"--scrub-interval={SCRUB_INTERVAL_S}",)
     async with cluster, cluster.client() as kv:
-        load = Load(kv)
+        load = UpgradeLoad(cluster, kv)
         await cluster.restart_from_snapshot(kv, "n1", new=True, sender="n3")
+        for leader in ("n1", "n3"):  # each release applies the entries of the other
+            await cluster.make_leader(kv, leader)
+            await load.wait_for_round()
         damage = TableDamage(cluster, "n1", Random(1), SCRUB_INTERVAL_S)
         await damage.flip()
         await damage.wait_for_repair()  # repaired from an old node
@@ -248,10 +340,12 @@ async def test_rolling_upgrade_from_version_3_under_load(tmp_path: Path, release
         await wait_for_version(cluster, versions.VERSION)
         # A state from a snapshot gets this note once its checksum has matched those of both peers.
         await patience.until(lambda: any(cluster.nodes["n3"].data_dir.glob("state/state-*/COMPARED")))
+        await load.wait_for_round()
         await load.stop()
         await load.check()
         await cluster.converged()
-        assert not any("malformed" in node.log() for node in cluster.nodes.values())
+        for error in ("malformed", "replicas_differ"):
+            assert not any(error in node.log() for node in cluster.nodes.values())
 
 
 async def test_older_version_cannot_join(tmp_path: Path) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import base64
 import binascii
 import json
-from typing import Any, Union
+from typing import Any, Union, assert_never
 from uuid import UUID
 
 import click
@@ -243,8 +243,10 @@ def result_lines(result: model.TxnResult, encoding: str, indent: str = "  ") -> 
             lines.append(f"{indent}add: now {part.value}")
         elif isinstance(part, model.AppendResult):
             lines.append(f"{indent}append: {format_key(part.key, encoding)}")
+        elif isinstance(part, model.DeleteResult):
+            lines.append(f"{indent}delete: {part.deleted}")
+        elif isinstance(part, model.PutResult):
+            lines.append(f"{indent}put: done")
         else:
-            lines.append(
-                f"{indent}delete: {part.deleted}" if isinstance(part, model.DeleteResult) else f"{indent}put: done"
-            )
+            assert_never(part)
     return lines

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from kvstore.protocol.codec import ClockStamp
 from kvstore.protocol.errors import Refused
-from kvstore.protocol.model import EFFECTS, Block, RunCommands
+from kvstore.protocol.model import EFFECTS, Block, Mutation, RunCommands
 from kvstore.redis.arguments.registry import COMMANDS, UPLOAD, UPLOADED, frees_space, may_grow
 from kvstore.redis.node import counts, time
 from kvstore.redis.node.clock import RedisClock
@@ -59,7 +59,7 @@ class RedisExtension:
         now_ms = None if context.now_ms is None else max(context.now_ms, committed.now_ms)
         return run_reads(view, request, rights, Environment(now_ms, committed, at.command_counts, False, context))
 
-    def authorize(self, request: object, rights: Rights, *, is_screening: bool = False) -> bytes | None:
+    def authorize(self, request: Mutation, rights: Rights, *, is_screening: bool = False) -> bytes | None:
         if get_redis_access(rights).commands_only and could_forge(request):
             return _GATEWAY_REQUIRED
         return _FORBIDDEN if is_screening and type(request) is RunCommands and is_forbidden(request, rights) else None

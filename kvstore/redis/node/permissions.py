@@ -12,9 +12,22 @@ some.
 from __future__ import annotations
 
 from functools import lru_cache
-from typing import NamedTuple
+from typing import NamedTuple, assert_never
 
-from kvstore.protocol.model import ACCESS_KEYS_MAX, Add, Append, Put, RunCommands, Txn, append_key, prefix_end
+from kvstore.protocol.model import (
+    ACCESS_KEYS_MAX,
+    Add,
+    Append,
+    ControlRequest,
+    Delete,
+    Mutation,
+    Put,
+    Range,
+    RunCommands,
+    Txn,
+    append_key,
+    prefix_end,
+)
 from kvstore.redis.storage.database import REDIS_ROOT
 from kvstore.state.access.rights import Rights
 from kvstore.work import pace
@@ -43,7 +56,7 @@ def get_redis_access(rights: Rights) -> RedisAccess:
     )
 
 
-def could_forge(request: object) -> bool:
+def could_forge(request: Mutation) -> bool:
     """Return whether a request could write arbitrary bytes to the record of a Redis key."""
     if isinstance(request, Txn):
         pace(len(request.success) + len(request.failure))
@@ -52,7 +65,11 @@ def could_forge(request: object) -> bool:
         return _is_redis_key(request.root)
     if isinstance(request, Append):
         return _is_redis_key(append_key(request.prefix, 0))  # the appended digits could form a database number
-    return isinstance(request, (Put, Add)) and _is_redis_key(request.key)
+    if isinstance(request, (Put, Add)):
+        return _is_redis_key(request.key)
+    if isinstance(request, (Delete, Range, ControlRequest)):
+        return False
+    assert_never(request)
 
 
 def _is_redis_key(key: bytes) -> bool:

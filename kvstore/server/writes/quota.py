@@ -20,7 +20,7 @@ the quota:
 from __future__ import annotations
 
 from collections.abc import Callable, Set
-from typing import Final
+from typing import Final, assert_never
 
 from kvstore.protocol import model
 from kvstore.protocol.errors import Refused
@@ -71,7 +71,7 @@ class Quota:
         """Raise `Refused(quota_exceeded)` if the alarm is active and the request is not exempt."""
         if not self.exceeded:
             return
-        if type(mutation) is model.RunCommands:
+        if isinstance(mutation, model.RunCommands):
             growth = self._machine().extension.growth(mutation)
             may_grow = growth != "none"
             only_adds = growth == "only"
@@ -87,13 +87,17 @@ class Quota:
             )
 
 
-def _may_grow(operation: object) -> bool:
+def _may_grow(operation: model.Operation | model.ControlRequest) -> bool:
     if isinstance(operation, model.Txn):
         return any(_may_grow(inner) for branch in (operation.success, operation.failure) for inner in branch)
-    return isinstance(operation, (model.Put, model.Add, model.Append, model.GrantLease))
+    if isinstance(operation, (model.Put, model.Add, model.Append, model.GrantLease)):
+        return True
+    if isinstance(operation, (model.Delete, model.Range, model.ControlRequest)):
+        return False
+    assert_never(operation)
 
 
-def _only_adds(operation: object) -> bool:
+def _only_adds(operation: model.Operation | model.ControlRequest) -> bool:
     """Return whether the request may add permanent records without deleting or replacing any."""
     if isinstance(operation, model.Txn):
         existing_keys = {
@@ -106,7 +110,11 @@ def _only_adds(operation: object) -> bool:
         return _branch_only_adds(operation.success, existing_keys) or _branch_only_adds(operation.failure, frozenset())
     if isinstance(operation, (model.Put, model.Append)):
         return not operation.lease
-    return isinstance(operation, model.Add)
+    if isinstance(operation, model.Add):
+        return True
+    if isinstance(operation, (model.Delete, model.Range, model.ControlRequest)):
+        return False
+    assert_never(operation)
 
 
 def _branch_only_adds(branch: tuple[model.Operation, ...], existing_keys: Set[bytes]) -> bool:
@@ -114,6 +122,8 @@ def _branch_only_adds(branch: tuple[model.Operation, ...], existing_keys: Set[by
     for operation in branch:
         if isinstance(operation, model.Delete) or (isinstance(operation, model.Put) and operation.key in existing_keys):
             return False
+        if not isinstance(operation, (model.Put, model.Add, model.Append, model.Range, model.Txn)):
+            assert_never(operation)
     return any(map(_only_adds, branch))
 
 
