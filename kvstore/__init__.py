@@ -44,6 +44,7 @@ from kvstore.embedded import open_embedded, open_embedded_sync
 from kvstore.protocol import defaults
 from kvstore.protocol.errors import (
     AccessDenied,
+    ConditionFailed,
     Conflict,
     InternalError,
     KvError,
@@ -106,6 +107,7 @@ __all__ = [
     "Collection",
     "CollectionWatch",
     "Compare",
+    "ConditionFailed",
     "Conflict",
     "DeadLetter",
     "Delete",

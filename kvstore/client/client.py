@@ -28,6 +28,7 @@ from msgspec.structs import replace
 
 from kvstore.client.checks.arguments import (
     Level,
+    check_awaited,
     check_callback,
     check_callback_result,
     check_int,
@@ -37,6 +38,7 @@ from kvstore.client.checks.arguments import (
     resolve_lease,
     resolve_range,
     ttl_ms,
+    validate_conditions,
     validate_timeout,
 )
 from kvstore.client.checks.forks import register_for_forks
@@ -45,6 +47,7 @@ from kvstore.client.collections.pages import PAGE_RECORDS, Page, cursor_after, p
 from kvstore.client.coordination.lease import Lease
 from kvstore.client.coordination.lock import LOCK_TTL_S, Election, Lock
 from kvstore.client.coordination.watch import Stream, Watch, WatchOptions
+from kvstore.client.denials import explain_denial
 from kvstore.client.queue.jobs import ATTEMPTS_MAX, JOB_BACKOFF_MAX_S, JOB_BACKOFF_MIN_S
 from kvstore.client.queue.typed import QueueLayout, TypedQueue
 from kvstore.client.sizes import RECORDS_MAX, count_sizes
@@ -956,7 +959,7 @@ class Client(Traceable):
 
     # --- optimistic transactions --------------------------------------------------------------------------------------
 
-    def transaction(self, *, timeout: float | None = None) -> Transaction:
+    def transaction(self, *, compare: Sequence[Compare] = (), timeout: float | None = None) -> Transaction:
         """Return an optimistic, strictly serializable transaction. Unlike `run_transaction`, it is not retried.
 
             async with kv.transaction() as txn:
@@ -968,13 +971,20 @@ class Client(Traceable):
         All reads in the block see one MVCC snapshot, and the transaction's own writes. Leaving the block commits. If
         another client has changed something that was read, nothing is written, and the block raises `Conflict`. An
         exception in the block also writes nothing. `timeout` applies to each read and to the commit.
+
+        `compare` adds conditions to the commit, such as `[lock.held]`. If one is false, nothing is written, and the
+        block raises `ConditionFailed`. A transaction with conditions is validated even if it only reads, so it can
+        raise `Conflict` too, and each key that it reads counts towards the limit of 1,024 operations.
         """
-        return Transaction(self._transaction_read, self._transaction_commit, timeout, partial(find_changed_key, self))
+        find_changed = partial(find_changed_key, self)
+        conditions = validate_conditions(compare)
+        return Transaction(self._transaction_read, self._transaction_commit, timeout, find_changed, conditions)
 
     async def run_transaction(
         self,
         body: Callable[[Transaction], Awaitable[_T]],
         *,
+        compare: Sequence[Compare] = (),
         attempts: int = TRANSACTION_ATTEMPTS,
         timeout: float | None = None,
     ) -> _T:
@@ -990,17 +1000,19 @@ class Client(Traceable):
 
         `body` may run several times, up to `attempts`, so it must have no side effects outside `txn`. If it raises an
         exception, nothing is written. In `body`, this client's `put`, `add`, `append`, `delete`, `delete_prefix` and
-        `run_transaction` raise `RuntimeError`, even when called through a collection or queue.
+        `run_transaction` raise `RuntimeError`, even when called through a collection or queue. So does a nested
+        `transaction` block that writes.
 
         After a conflict, the transaction waits for a write intent, which clients get in FIFO order. While it holds the
         intent, other writes to the keys that it read block for up to 2 seconds. `timeout` applies to this wait, to
         each read, and to the commit.
 
         Raises `Conflict` if the wait for an intent times out or all attempts fail. Raises `OutcomeUnknown`, without
-        a retry, if the commit may or may not have taken effect.
+        a retry, if the commit may or may not have taken effect. Raises `ConditionFailed`, without a retry, if a
+        condition in `compare` is false (see `transaction`).
         """
         check_not_in_transaction(self)
-        retries = RetryState(self, attempts, timeout)
+        retries = RetryState(self, attempts, timeout, compare)
         try:
             while True:
                 txn = retries.start_attempt()
@@ -1009,7 +1021,9 @@ class Client(Traceable):
                         with transaction_scope(self, txn):
                             result = body(txn)
                             check_callback_result("body", result, awaited=True)
-                            return await result
+                            value = await result
+                            check_awaited("body", value)
+                            return value
                 except Refused as error:
                     if not txn.conflicted:
                         raise
@@ -1388,6 +1402,7 @@ class Client(Traceable):
             raise
         except Refused as error:
             error.key = find_rejected_key(request, error)
+            explain_denial(request, error)
             raise
         revision: int = getattr(result, "revision", 0)
         if revision > self._revision:
@@ -1424,6 +1439,9 @@ class Client(Traceable):
             return expect(result, RangeResult)
 
     async def _transaction_commit(self, request: Txn, timeout: float | None) -> TxnResult:
+        if not request.success:
+            return await self.txn(request.compare, timeout=timeout)
+        check_not_in_transaction(self)
         return expect(await self._write(request, timeout), TxnResult)
 
     # --- event loops --------------------------------------------------------------------------------------------------

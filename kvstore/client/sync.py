@@ -27,7 +27,7 @@ from contextlib import closing
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Concatenate, Generic, ParamSpec, Protocol, TypeVar, overload
 
-from kvstore.client.checks.arguments import Level, check_callback, check_callback_result
+from kvstore.client.checks.arguments import Level, check_awaited, check_callback, check_callback_result
 from kvstore.client.checks.forks import register_for_forks
 from kvstore.client.client import TRANSACTION_ATTEMPTS, Client, client_closed_error
 from kvstore.client.collections.collection import (
@@ -60,7 +60,7 @@ from kvstore.client.transactions.intents import RetryState
 from kvstore.client.transactions.transaction import Transaction, check_not_in_transaction, transaction_scope
 from kvstore.protocol.errors import Refused, Unavailable
 from kvstore.protocol.keys import Key, Value
-from kvstore.protocol.model import Event, Fingerprint, Put, Record, TxnResult
+from kvstore.protocol.model import Compare, Event, Fingerprint, Put, Record, TxnResult
 
 if TYPE_CHECKING:  # bundled with type checkers
     from typing_extensions import TypeForm
@@ -68,6 +68,7 @@ if TYPE_CHECKING:  # bundled with type checkers
 P = ParamSpec("P")
 T = TypeVar("T")
 Default = TypeVar("Default")
+Reader = TypeVar("Reader", bound=Transaction | TransactionCollection[Any])
 Wrapped = TypeVar("Wrapped")
 Wrapped_co = TypeVar("Wrapped_co", covariant=True)
 Func = TypeVar("Func", bound=Callable[..., Any])
@@ -268,6 +269,21 @@ def _blocking(
     def call(self: _SupportsUnwrap[Wrapped], /, *args: P.args, **kwargs: P.kwargs) -> T:
         thread, wrapped = self._unwrap()
         return thread.run(lambda: method(wrapped, *args, **kwargs))
+
+    return call
+
+
+def _blocking_read(
+    method: Callable[Concatenate[Reader, P], Awaitable[T]],
+) -> Callable[Concatenate[_SupportsUnwrap[Reader], P], T]:
+    """Like `_blocking`, but the transaction counts the read as pending until the calling thread has its result."""
+
+    @_wraps(method)
+    def call(self: _SupportsUnwrap[Reader], /, *args: P.args, **kwargs: P.kwargs) -> T:
+        thread, reader = self._unwrap()
+        txn = reader if isinstance(reader, Transaction) else reader._txn
+        with txn._reading():
+            return thread.run(lambda: method(reader, *args, **kwargs))
 
     return call
 
@@ -498,7 +514,7 @@ class SyncClient(Traceable):
         """
         return SyncCollection(self, Layout(name, kind))
 
-    def transaction(self, *, timeout: float | None = None) -> SyncTransaction:
+    def transaction(self, *, compare: Sequence[Compare] = (), timeout: float | None = None) -> SyncTransaction:
         """Return an optimistic, strictly serializable transaction. Unlike `run_transaction`, it is not retried.
 
             with kv.transaction() as txn:
@@ -510,12 +526,13 @@ class SyncClient(Traceable):
         See `Client.transaction`.
         """
         thread = self._thread()
-        return SyncTransaction(thread, thread.client.transaction(timeout=timeout))
+        return SyncTransaction(thread, thread.client.transaction(compare=compare, timeout=timeout))
 
     def run_transaction(
         self,
         body: Callable[[SyncTransaction], T],
         *,
+        compare: Sequence[Compare] = (),
         attempts: int = TRANSACTION_ATTEMPTS,
         timeout: float | None = None,
     ) -> T:
@@ -525,7 +542,7 @@ class SyncClient(Traceable):
         """
         thread = self._thread()
         check_not_in_transaction(thread.client)
-        retries = RetryState(thread.client, attempts, timeout)
+        retries = RetryState(thread.client, attempts, timeout, compare)
 
         async def release_intent() -> None:
             retries.release_intent()
@@ -540,6 +557,7 @@ class SyncClient(Traceable):
                         # A returned generator means that the body never ran, unless the transaction was used.
                         if not (inspect.isgenerator(result) and attempt._is_used()):
                             check_callback_result("body", result)
+                        check_awaited("body", result)
                         return result
                 except Refused as error:
                     if not txn.conflicted:
@@ -782,8 +800,8 @@ class SyncTransaction(_SyncWrapper[Transaction]):
     delete = _delegate(Transaction.delete)
     add = _delegate(Transaction.add)
     append = _delegate(Transaction.append)
-    get_many = _blocking(Transaction.get_many)
-    range = _blocking(Transaction.range)
+    get_many = _blocking_read(Transaction.get_many)
+    range = _blocking_read(Transaction.range)
     delete_range = _blocking(Transaction.delete_range)
 
     if TYPE_CHECKING:
@@ -793,7 +811,7 @@ class SyncTransaction(_SyncWrapper[Transaction]):
         @overload
         def get(self, key: Key, default: Value) -> Record: ...
     else:
-        get = _blocking(Transaction.get)
+        get = _blocking_read(Transaction.get)
 
 
 class SyncTypedQueue(Generic[T]):
@@ -844,7 +862,9 @@ class SyncTypedQueue(Generic[T]):
         worker_tasks = set[asyncio.Task[Any]]()
 
         def handle(txn: Transaction, job: TypedJob[T]) -> None:
-            check_callback_result("handler", handler(SyncTransaction(thread, txn), job))
+            result = handler(SyncTransaction(thread, txn), job)
+            check_callback_result("handler", result)
+            check_awaited("handler", result)
 
         def call(txn: Transaction, job: TypedJob[T]) -> Awaitable[None]:
             return threads.call(lambda: handle(txn, job))
@@ -981,8 +1001,8 @@ class SyncTransactionCollection(_SyncWrapper[TransactionCollection[T]]):
     append = _delegate(TransactionCollection.append)
     add = _delegate(TransactionCollection.add)
     delete = _delegate(TransactionCollection.delete)
-    get_many = _blocking(TransactionCollection.get_many)
-    range = _blocking(TransactionCollection.range)
+    get_many = _blocking_read(TransactionCollection.get_many)
+    range = _blocking_read(TransactionCollection.range)
 
     if TYPE_CHECKING:
 
@@ -991,7 +1011,7 @@ class SyncTransactionCollection(_SyncWrapper[TransactionCollection[T]]):
         @overload
         def get(self, key: ItemKey, default: Default) -> T | Default: ...
     else:
-        get = _blocking(TransactionCollection.get)
+        get = _blocking_read(TransactionCollection.get)
 
 
 class SyncCollectionWatch(Generic[T]):

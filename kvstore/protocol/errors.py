@@ -22,6 +22,8 @@ from kvstore.protocol.keys import show_key
 
 # Keys in error messages are truncated to this many characters.
 _KEY_DISPLAY_MAX = 200
+# Keys in the store's `access_denied` messages are truncated to this many bytes.
+_DENIED_KEY_BYTES_MAX = 64
 
 
 class KvError(Exception):
@@ -72,6 +74,12 @@ class Conflict(Refused):
     """A transaction was aborted because another client changed data that it read. `key` is one of the changed keys."""
 
     default_code = "conflict"
+
+
+class ConditionFailed(Refused):
+    """A condition passed to `transaction` or `run_transaction` is false, for example because a lock was lost."""
+
+    default_code = "condition_failed"
 
 
 class OutOfRange(Refused):
@@ -216,6 +224,7 @@ REFUSED_CODES = frozenset(
         "too_many_sessions",
         "session_full",  # too many unacknowledged responses
         "conflict",  # data read by an optimistic transaction has since changed
+        "condition_failed",  # a condition of an optimistic transaction is false (raised by the client)
         "member_exists",
         "member_unknown",
         "node_identity_changed",  # a known member reconnected with a different node id
@@ -324,3 +333,16 @@ def error_for(code: str, message: str, operation: tuple[int, ...] = ()) -> KvErr
     if code == "internal":
         return InternalError(message, code=code)
     return Refused(message, code=code, operation=operation)
+
+
+def describe_denied_range(start: bytes, end: bytes | None) -> str:
+    """Describe a key or range for the store's `access_denied` message. Rewording it needs a new cluster version."""
+    if end is None:
+        return _short_repr(start)
+    if not start and not end:
+        return "all keys"
+    return f"all keys from {_short_repr(start)}" + (f" up to {_short_repr(end)}" if end else " on")
+
+
+def _short_repr(key: bytes) -> str:
+    return repr(key) if len(key) <= _DENIED_KEY_BYTES_MAX else f"{key[:_DENIED_KEY_BYTES_MAX]!r}…"

@@ -34,6 +34,9 @@ from uuid import UUID
 
 KEY_BYTES_MAX = 4 * 1024
 INTEGER_BYTES_MAX = 32  # enough for a UUID or a SHA-256 as a number
+# These cannot collide with collections, because no encoded tuple starts this way.
+LOCKS_PREFIX = b"_lock/"  # shared by locks and elections
+QUEUES_PREFIX = b"_queue/"
 
 
 class Position(NamedTuple):

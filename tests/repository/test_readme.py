@@ -66,3 +66,12 @@ def test_page_examples_print_documented_output(text: str, tmp_path: Path) -> Non
     path = tmp_path / "page.md"
     path.write_text(page, encoding="utf-8")
     assert run_python(["-m", "tests.reader", str(path)], tmp_path).splitlines() == expected_output(text)
+
+
+def test_guide_fixture_deletes_its_store(tmp_path: Path) -> None:
+    (example,) = (text for _, text in examples(GUIDE) if "@pytest.fixture" in text)
+    fixture = re.sub(r"from (sales|tickets) .*", "", example.partition("def test_")[0])
+    (tmp_path / "test_fixture.py").write_text(f"{fixture}def test_put(kv): kv.put('a', '1')", encoding="utf-8")
+    arguments = ["-m", "pytest", "--disable-plugin-autoload", "--basetemp=base", "test_fixture.py"]
+    assert "1 passed" in run_python(arguments, tmp_path)
+    assert [path for path in (tmp_path / "base").rglob("*") if path.is_file()] == []

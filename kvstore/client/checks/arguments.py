@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import asyncio
+import concurrent.futures
 import inspect
 from collections.abc import Callable, Iterable
 from typing import Any, Literal
 
 from kvstore.protocol.keys import Key, KeyPart, Value, key_bytes, value_bytes
-from kvstore.protocol.model import LEASE_TTL_MS_MAX, LEASE_TTL_MS_MIN, Record, prefix_end
+from kvstore.protocol.model import LEASE_TTL_MS_MAX, LEASE_TTL_MS_MIN, Compare, Record, prefix_end
 
 Level = Literal["linearizable", "local"]
 
@@ -77,6 +79,23 @@ def check_callback_result(name: str, result: object, *, awaited: bool = False) -
     if not awaited and inspect.iscoroutine(result):
         result.close()
         raise TypeError(f"{name} returned a coroutine, which would never run: await it, or use `def`, not `async def`")
+
+
+def check_awaited(name: str, value: object) -> None:
+    """Raise `TypeError` if a callback has returned unfinished work, as in `return helper()` without `await`."""
+    if inspect.iscoroutine(value):
+        value.close()
+        raise TypeError(f"{name} returned a coroutine, which would never run: await it")
+    if isinstance(value, (asyncio.Future, concurrent.futures.Future)) and not value.done():
+        raise TypeError(f"{name} returned a task or future that has not finished: wait for its result")
+
+
+def validate_conditions(compare: Iterable[Compare]) -> tuple[Compare, ...]:
+    if isinstance(compare, Iterable):
+        conditions = tuple(compare)
+        if all(isinstance(condition, Compare) for condition in conditions):
+            return conditions
+    raise TypeError("compare must be a list of conditions: compare=[lock.held]")
 
 
 def validate_timeout(timeout: float) -> float:

@@ -40,7 +40,7 @@ from kvstore.client.checks.async_with import AsyncOnlyContext
 from kvstore.client.coordination.lease import Lease, LeaseClient
 from kvstore.client.coordination.watch import Watch
 from kvstore.protocol.errors import KvError, Refused, Unavailable
-from kvstore.protocol.keys import Key, Value, key_bytes, show_key, value_bytes
+from kvstore.protocol.keys import LOCKS_PREFIX, Key, Value, key_bytes, show_key, value_bytes
 from kvstore.protocol.model import (
     Compare,
     Operation,
@@ -59,8 +59,6 @@ _T = TypeVar("_T")
 
 # Long enough to survive a Raft election and a lost keep-alive. Waiters are blocked this long if the holder dies.
 LOCK_TTL_S = 10.0
-# Shared by locks and elections.
-LOCKS_PREFIX = b"_lock/"
 # A waiter tracks several predecessors, so that it knows which to watch next when one gives up.
 _TRACKED_PREDECESSORS = 8
 _READ_RETRY_DELAY_S = 0.5

@@ -24,6 +24,7 @@ from itertools import takewhile
 from msgspec import Struct
 
 from kvstore.client.checks.async_with import AsyncOnlyContext
+from kvstore.client.denials import explain_denial
 from kvstore.client.transport.call import BACKOFF_MAX_S, BACKOFF_MIN_S
 from kvstore.client.transport.pool import Link, Pool, Route
 from kvstore.protocol.codec import (
@@ -39,7 +40,7 @@ from kvstore.protocol.codec import (
 )
 from kvstore.protocol.codec import Watch as WatchFrame
 from kvstore.protocol.errors import UNAVAILABLE_CODES, InternalError, KvError, Refused, Unavailable, error_for
-from kvstore.protocol.model import ErrorResult, Event, Fingerprint
+from kvstore.protocol.model import ErrorResult, Event, Fingerprint, Range
 from kvstore.system.timing.backoff import backoff_s
 from kvstore.system.timing.countdown import Countdown
 
@@ -350,7 +351,9 @@ class Stream:
             self._pool.report_failure(link, code, leader)
             self._resubscribe()
         else:
-            self._end(error_for(code, message))
+            error = error_for(code, message)
+            explain_denial(Range(self._options.start, self._options.end), error)
+            self._end(error)
 
     def _on_unexpected_response(self, description: str) -> None:
         """Fail the stream without retrying, because the node would send the same response again."""

@@ -15,7 +15,7 @@ from typing import Final
 from kvstore.client.queue.jobs import Job, Queue
 from kvstore.client.queue.store import Store
 from kvstore.client.transactions.transaction import Transaction
-from kvstore.protocol.errors import HANDSHAKE_CODES, Conflict, KvError, Refused
+from kvstore.protocol.errors import HANDSHAKE_CODES, ConditionFailed, Conflict, KvError, Refused
 from kvstore.protocol.model import Compare, Delete, Operation, Put, Record, TxnResult, unchanged
 
 # In-flight result operations per worker. The store applies this many in about 0.2 s.
@@ -192,10 +192,10 @@ class JobRun:
 
         async def run_and_delete_job(txn: Transaction) -> None:
             nonlocal call_count, elapsed_s
-            if call_count and not (await store.txn(ownership)).succeeded:  # losing the job caused the conflict
+            if call_count and not (await store.txn(ownership)).succeeded:  # lost while waiting for this retry
                 raise JobLost(f"{self.job.kind} {self.job.subject}")
-            call_count, started_at = call_count + 1, time()
-            txn._conditions += ownership
+            call_count += 1
+            started_at = time()
             for key in self._keys_to_delete():
                 txn.delete(key)
             try:
@@ -204,7 +204,9 @@ class JobRun:
                 # Only a failure of the transaction's own reads indicates an outage. Other errors, such as a held lock
                 # or another cluster being unavailable, must fail the attempt, or a few such jobs could occupy all of
                 # the worker's slots indefinitely.
-                if error is txn._read_error or (isinstance(error, Refused) and not error.is_transient):
+                is_permanent = isinstance(error, Refused) and not error.is_transient
+                # The handler's own failed condition must not be mistaken for the loss of the job.
+                if error in txn._read_errors or (is_permanent and not isinstance(error, ConditionFailed)):
                     raise
                 raise RuntimeError(f"the handler raised {type(error).__name__}: {error}") from error
             finally:
@@ -212,8 +214,10 @@ class JobRun:
 
         while not self.is_ended:
             try:
-                await store.run_transaction(run_and_delete_job, attempts=_SLOW_HANDLER_CONFLICTS_MAX)
+                await store.run_transaction(run_and_delete_job, compare=ownership, attempts=_SLOW_HANDLER_CONFLICTS_MAX)
                 self.is_ended = True
+            except ConditionFailed:
+                raise JobLost(f"{self.job.kind} {self.job.subject}") from None
             except Refused as error:
                 calls_max = _CONFLICTS_MAX if elapsed_s < _SLOW_HANDLER_THRESHOLD_S else _SLOW_HANDLER_CONFLICTS_MAX
                 if error.code not in CONFLICT_CODES or call_count >= calls_max:

@@ -11,14 +11,13 @@ import logging
 import math
 import re
 import secrets
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import AsyncIterator, Awaitable, Callable
 from dataclasses import dataclass
 from typing import Final, Generic, NamedTuple, TypeVar
 
 import msgspec
 
-from kvstore.client.checks.arguments import check_callback, check_callback_result
+from kvstore.client.checks.arguments import check_awaited, check_callback, check_callback_result
 from kvstore.client.collections.values import ValueCodec
 from kvstore.client.queue.attempts import DELAY_MAX_S, JobRun, Park
 from kvstore.client.queue.jobs import Job, Queue, position_after
@@ -28,7 +27,7 @@ from kvstore.client.queue.worker import LEASE_TTL_S, STOP_TIMEOUT_S, Worker
 from kvstore.client.tracing import Tracing
 from kvstore.client.transactions.transaction import Transaction
 from kvstore.protocol.errors import KvError, RecordMismatch, Refused
-from kvstore.protocol.keys import Key, KeyPart, key_bytes, key_parts, show_key
+from kvstore.protocol.keys import QUEUES_PREFIX, Key, KeyPart, key_bytes, key_parts, show_key
 from kvstore.protocol.model import VALUE_BYTES_MAX, Put, Record
 from kvstore.system.cancellation import clean_up
 
@@ -40,7 +39,6 @@ HANDLER_CONCURRENCY: Final = 16
 _VALUE_BYTES_MAX: Final = VALUE_BYTES_MAX - 16 * 1024
 _ID_CHARS_MAX: Final = 200  # an id must fit in both a key and a dead letter
 _KIND: Final = "job"
-QUEUES_PREFIX: Final = b"_queue/"  # cannot collide with collections, because no encoded tuple starts this way
 
 
 @dataclass(frozen=True, slots=True)
@@ -134,22 +132,6 @@ class QueueLayout(Generic[T]):
         traceparent = self._tracing.traceparent()
         return Job(_KIND, id, due_ms, now, traceparent=traceparent, value=msgspec.Raw(data), is_indexed=is_indexed)
 
-    @contextmanager
-    def explain_access_denied(self) -> Iterator[None]:
-        try:
-            yield
-        except Refused as error:
-            if error.code != "access_denied" or self.old_prefix is None:
-                raise
-            new_prefix = show_key(self.queue.prefix)
-            old_prefix = show_key(self.old_prefix)
-            raise Refused(
-                f"{error.message}. Since version 2.0.0, this queue is stored under {new_prefix}: grant the key "
-                f"--read-write '{new_prefix}' with `kvstore access change`. If the queue was used with version 1.0.0, "
-                f"also keep --read-write '{old_prefix}' until its jobs have been moved",
-                code=error.code,
-            ) from None
-
     def decode_value(self, key: bytes, job: Job) -> T:
         return self._values.decode(Record(key, bytes(job.value), 0, 0, 0))
 
@@ -193,11 +175,7 @@ class TypedQueue(Generic[T]):
         may add a duplicate.
         """
         id, put = self._layout.new_job(value, delay_s)
-        try:
-            await self._store.put(put.key, put.value)
-        except Refused:
-            with self._layout.explain_access_denied():
-                raise
+        await self._store.put(put.key, put.value)
         return id
 
     def put_op(self, value: T, *, delay_s: float = 0.0) -> Put:
@@ -278,7 +256,9 @@ class TypedQueue(Generic[T]):
                     raise Park(mismatch.code, mismatch.message) from mismatch
                 result = handler(txn, TypedJob(run.job.subject, value, run.job.attempt))
                 check_callback_result("handler", result, awaited=True)
-                check_callback_result("handler", await result)
+                returned = await result
+                check_awaited("handler", returned)
+                check_callback_result("handler", returned)
 
             await run._end_in_transaction(self._store, body)
 
@@ -289,8 +269,7 @@ class TypedQueue(Generic[T]):
         if old_prefix is None:
             return await worker.run()
         try:
-            with self._layout.explain_access_denied():
-                await store.delete(queue.prefix)  # a no-op that checks both read and write permission
+            await store.delete(queue.prefix)  # a no-op that checks both read and write permission
         except KvError as error:
             if error.code == "access_denied":  # the worker logs and retries all other errors
                 raise
@@ -345,8 +324,7 @@ class TypedQueue(Generic[T]):
     async def _upgrade(self) -> None:
         """Migrate any jobs written by version 1.0.0, so that the caller sees them. Raises `KvError`."""
         if self._layout.old_prefix is not None:
-            with self._layout.explain_access_denied():
-                await self._store.range(self._queue.prefix)
+            await self._store.range(self._queue.prefix)  # checks read permission
             try:
                 await move_old_jobs(self._store, self._layout.old_prefix, self._queue.prefix)
             except Refused as error:

@@ -18,7 +18,7 @@ from math import ceil
 from random import Random
 from typing import Protocol, cast
 
-from kvstore.client.checks.arguments import check_int
+from kvstore.client.checks.arguments import check_int, validate_conditions
 from kvstore.client.transactions.transaction import Transaction
 from kvstore.client.transport.call import Call, IntentCall, ReadCall
 from kvstore.client.transport.loop_state import LoopState
@@ -91,6 +91,7 @@ class RetryState:
         "_attempts_left",
         "_attempts_made",
         "_client",
+        "_conditions",
         "_failed_commit",
         "_first_read_at",
         "_intent",
@@ -99,11 +100,14 @@ class RetryState:
         "_wait_budget_s",
     )
 
-    def __init__(self, client: IntentClient, attempts: int, timeout: float | None) -> None:
+    def __init__(
+        self, client: IntentClient, attempts: int, timeout: float | None, compare: Iterable[Compare] = ()
+    ) -> None:
         check_int("attempts", attempts)
         if attempts < 1:
             raise ValueError("attempts must be at least 1")
         self._client = client
+        self._conditions = validate_conditions(compare)
         self._timeout = timeout
         self._wait_budget_s = client._timeout(timeout)
         self._attempts_left = attempts
@@ -122,7 +126,7 @@ class RetryState:
         self._attempts_left -= 1
         self._attempts_made += 1
         self._first_read_at = None
-        return Transaction(self._read, self._commit, self._timeout)
+        return Transaction(self._read, self._commit, self._timeout, conditions=self._conditions)
 
     async def wait_for_retry(self, error: Refused) -> None:
         """Wait until the next attempt may start, after the previous one raised `error`.
@@ -165,7 +169,7 @@ class RetryState:
         client = self._client
         if self._first_read_at is not None:
             self._last_duration_s = client._loop_state().loop.time() - self._first_read_at
-        if self._intent is None:
+        if self._intent is None or not request.success:
             result = await client._transaction_commit(request, timeout)
         else:
             with client.around_request(request) if client.around_request else nullcontext():

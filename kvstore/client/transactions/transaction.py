@@ -1,12 +1,16 @@
 """Optimistic transactions: read from an MVCC snapshot, buffer the writes, and validate the reads on commit.
 
-- The first read is linearizable, and fixes the snapshot revision R for all later reads.
+- The first read to complete is linearizable, and fixes the snapshot revision R for all others. A concurrent read that
+  saw another revision is repeated at R.
+- Reads may overlap each other, but not a write or the commit, because the task that is reading may be about to act on
+  a value that the write replaces.
 - Reads see the transaction's own writes, except appends, whose keys are assigned on commit.
 - The commit checks that the read set is unchanged since R. Each key must still have the same `mod_revision` (0 if
   absent). Each range must contain the same number of records and none newer than R, which detects inserts, updates and
   deletes, and so prevents phantoms. A range read with a limit is validated only as far as it was read.
 - Committed transactions are therefore strictly serializable, in commit order.
-- A read-only transaction needs no commit, because all its reads come from one linearizable snapshot.
+- A read-only transaction needs no commit, because all its reads come from one linearizable snapshot. If the caller gave
+  it conditions, one more read checks them together with the read set.
 - No writes are sent before the commit, so an abandoned transaction leaves no trace.
 
 This is backward validation, as in Kung and Robinson, "On Optimistic Methods for Concurrency Control" (1981). Validation
@@ -39,7 +43,7 @@ from kvstore.client.checks.arguments import (
 )
 from kvstore.client.checks.async_with import AsyncOnlyContext
 from kvstore.protocol.counter import apply_add, combine
-from kvstore.protocol.errors import Conflict, InternalError, KvError, Refused
+from kvstore.protocol.errors import ConditionFailed, Conflict, InternalError, KvError, Refused
 from kvstore.protocol.keys import Key, Value, key_bytes
 from kvstore.protocol.model import (
     INT64_MAX,
@@ -78,7 +82,9 @@ class _ReadRange(NamedTuple):
 class Transaction(AsyncOnlyContext):
     """One attempt at an optimistic transaction, returned by `Client.transaction` for an `async with` block.
 
-    Only one task at a time may use it. After the block, only `revision`, `result` and `conflicted` can be used.
+    Reads may run concurrently, but write from one task, after they have finished. Writing or committing while a read is
+    pending raises `RuntimeError`, and the transaction then writes nothing. The same applies if a read that follows a
+    write is cancelled. After the block, only `revision`, `result` and `conflicted` can be used.
     """
 
     __slots__ = (
@@ -86,26 +92,36 @@ class Transaction(AsyncOnlyContext):
         "_commit",
         "_conditions",
         "_find_changed",
+        "_has_raced",
+        "_pending_reads",
         "_point_reads",
         "_range_records",
         "_ranges",
         "_read",
-        "_read_error",
+        "_read_errors",
         "_snapshot",
         "_state",
         "_timeout",
+        "_unchecked_adds",
         "_writes",
         "conflicted",
         "result",
     )
 
     def __init__(
-        self, read: Read, commit: Commit, timeout: float | None, find_changed: FindChanged | None = None
+        self,
+        read: Read,
+        commit: Commit,
+        timeout: float | None,
+        find_changed: FindChanged | None = None,
+        conditions: tuple[Compare, ...] = (),
     ) -> None:
         """Create a transaction. `find_changed` identifies the key to report in a `Conflict`."""
         self._find_changed = find_changed
         self._read = read
-        self._read_error: KvError | None = None  # from the most recent failed read
+        self._read_errors: list[KvError] = []
+        self._pending_reads: list[None] = []  # a counter that threads can change atomically
+        self._has_raced = False  # whether a write or the commit overlapped a read
         self._commit = commit
         self._timeout = timeout
         self._snapshot: int | None = None
@@ -113,8 +129,9 @@ class Transaction(AsyncOnlyContext):
         self._point_reads: dict[bytes, Record | None] = {}  # validated key by key
         self._range_records: dict[bytes, Record] = {}  # validated through their ranges
         self._ranges: list[_ReadRange] = []
-        self._conditions: tuple[Compare, ...] = ()  # extra commit conditions, such as a worker's fence
+        self._conditions = conditions
         self._writes: dict[bytes, Put | Add | Delete] = {}
+        self._unchecked_adds: dict[bytes, Add] = {}  # bounded additions to keys that had not been read
         self._appends: list[Append] = []
         self.conflicted = False
         """True if the commit conflicted with another client, or if the snapshot was compacted. A retry may succeed."""
@@ -148,23 +165,13 @@ class Transaction(AsyncOnlyContext):
         if isinstance(write, Put):
             return _record_after_put(write, self._cached_record(key))
         base = await self._read_key(key)
-        write = self._writes.get(key)
         if isinstance(write, Add):
             return _record_after_add(write, base)
         return fallback if base is None else base
 
     async def get_many(self, keys: Iterable[Key]) -> list[Record | None]:
         """Return the result of `get` for each key, in order. The reads are sent concurrently."""
-        raw_keys = encode_keys("keys", keys)
-        records: list[Record | None] = []
-        while len(records) < len(raw_keys):
-            batch_size = 1 if self._snapshot is None else TXN_OPERATIONS_MAX  # the first read fixes the snapshot
-            reads = map(self.get, raw_keys[len(records) : len(records) + batch_size])
-            for record in await asyncio.gather(*reads, return_exceptions=True):  # leave no read running after an error
-                if isinstance(record, BaseException):
-                    raise record
-                records.append(record)
-        return records
+        return await self._read_all(self.get, encode_keys("keys", keys))
 
     async def range(
         self,
@@ -202,12 +209,12 @@ class Transaction(AsyncOnlyContext):
 
     def put(self, key: Key, value: Value, *, ttl: float | None = None, lease: int = 0) -> None:
         """Set `key` to `value` on commit. See `Client.put` for `ttl` and `lease`."""
-        self._check_open()
+        self._check_can_write()
         self._write(Put(key, value, resolve_lease(lease, ttl)))
 
     def delete(self, key: Key) -> None:
         """Delete one key on commit. A missing key is ignored."""
-        self._check_open()
+        self._check_can_write()
         self._write(Delete(key))
 
     async def delete_range(self, start: Key | None = None, end: Key | None = None, *, prefix: Key | None = None) -> int:
@@ -220,7 +227,7 @@ class Transaction(AsyncOnlyContext):
             prefix = encode_delete_prefix(b"" if prefix is None else prefix)
         result = await self.range(start, end, prefix=prefix, keys_only=True)
         for record in result.records:
-            self._write(Delete(record.key))
+            self.delete(record.key)
         return result.count
 
     def add(self, key: Key, delta: int, *, min: int | None = None, max: int | None = None) -> None:
@@ -228,8 +235,9 @@ class Transaction(AsyncOnlyContext):
 
         If the transaction has not read the key, this never conflicts, and the commit raises `Refused` with the code
         `out_of_range` if the sum violates `min` or `max`. If it has read the key, the bounds are checked immediately.
+        The bounds also apply if the transaction later puts or deletes the key, in which case the commit reads it.
         """
-        self._check_open()
+        self._check_can_write()
         key = key_bytes(key)
         for name, number in (("delta", delta), ("min", min), ("max", max)):
             if number is None:
@@ -249,6 +257,8 @@ class Transaction(AsyncOnlyContext):
             if self._is_cached(key):
                 _record_after_add(operation, self._cached_record(key))
             self._write(operation)
+            if (min is not None or max is not None) and not self._is_cached(key):
+                self._unchecked_adds[key] = operation
 
     def append(self, prefix: Key, value: Value, *, ttl: float | None = None, lease: int = 0) -> None:
         """Create a record on commit, keyed by `prefix` followed by the commit's revision. See `Client.append`.
@@ -256,7 +266,7 @@ class Transaction(AsyncOnlyContext):
         This never conflicts with other clients. The reads of this transaction do not see the record. After the commit,
         its key is in `result`.
         """
-        self._check_open()
+        self._check_can_write()
         self._check_write_limit()
         self._appends.append(Append(prefix, value, resolve_lease(lease, ttl)))
 
@@ -272,8 +282,16 @@ class Transaction(AsyncOnlyContext):
         self, exc_type: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
         self._state = "ended"
-        if error is None and (self._writes or self._appends):
+        if error is None and (self._writes or self._appends or self._conditions or self._has_raced):
+            self._check_no_race()
+            await self._check_replaced_adds()
             await self._try_commit()
+
+    async def _check_replaced_adds(self) -> None:
+        """Check the bounds of the additions that the store will not see, because a put or delete has replaced them."""
+        keys = [key for key in self._unchecked_adds if not isinstance(self._writes[key], Add)]
+        for key, record in zip(keys, await self._read_all(self._read_key, keys), strict=True):
+            _record_after_add(self._unchecked_adds[key], record)
 
     async def _try_commit(self) -> None:
         compares = [unchanged(key, record.mod_revision if record else 0) for key, record in self._point_reads.items()]
@@ -291,19 +309,55 @@ class Transaction(AsyncOnlyContext):
             )
         result = await self._commit(Txn(tuple(compares), writes), self._timeout)
         if not result.succeeded:
+            if self._conditions and await self._has_failed_condition():
+                raise ConditionFailed(
+                    "a condition of this transaction is false, so nothing was written: if it is `lock.held`, the lock "
+                    "was lost, and must be acquired again"
+                )
             self.conflicted = True
             raise Conflict(
                 "another client changed data that this transaction read, so nothing was written: retry it "
                 "(run_transaction does so automatically)",
                 key=await self._find_changed(compares, self._timeout) if self._find_changed else None,
             )
-        self.result = result
+        if writes:
+            self.result = result
+
+    async def _has_failed_condition(self) -> bool:
+        """Return whether a failed commit is due to the caller's conditions, rather than only to a conflict."""
+        if not self._point_reads and not self._ranges:
+            return True
+        return not (await self._commit(Txn(self._conditions), self._timeout)).succeeded
 
     # --- internals ----------------------------------------------------------------------------------------------------
 
     def _check_open(self) -> None:
         if self._state != "open":
             raise ValueError("this transaction is not open: use it inside its block (`async with` or `with`)")
+
+    @contextmanager
+    def _reading(self) -> Iterator[None]:
+        self._pending_reads.append(None)
+        try:
+            yield
+        except asyncio.CancelledError:
+            # A `TaskGroup` or a timeout may have stopped a helper between two of its writes.
+            self._has_raced |= bool(self._writes or self._appends)
+            raise
+        finally:
+            self._pending_reads.pop()
+
+    def _check_can_write(self) -> None:
+        self._check_open()
+        self._check_no_race()
+
+    def _check_no_race(self) -> None:
+        if self._pending_reads or self._has_raced:
+            self._has_raced = True  # the commit must fail even if the caller catches this error
+            raise RuntimeError(
+                "this transaction wrote or ended while one of its reads was pending or cancelled, so nothing will be "
+                "written: wait for all reads, and then write from one task or thread"
+            )
 
     def _write(self, operation: Put | Add | Delete) -> None:
         key = operation.start if isinstance(operation, Delete) else operation.key
@@ -330,6 +384,21 @@ class Transaction(AsyncOnlyContext):
         """Return the record that a `put` of `key` would replace, if the transaction has read it and not written it."""
         return None if key in self._writes else self._cached_record(key)
 
+    async def _read_all(
+        self, read: Callable[[bytes], Awaitable[Record | None]], keys: list[bytes]
+    ) -> list[Record | None]:
+        records: list[Record | None] = []
+        while len(records) < len(keys):
+            batch_size = 1 if self._snapshot is None else TXN_OPERATIONS_MAX  # the first read fixes the snapshot
+            reads = map(read, keys[len(records) : len(records) + batch_size])
+            with self._reading():  # `gather` lets other tasks run, even if all keys are cached
+                batch = await asyncio.gather(*reads, return_exceptions=True)  # leave no read running after an error
+            for record in batch:
+                if isinstance(record, BaseException):
+                    raise record
+                records.append(record)
+        return records
+
     async def _read_key(self, key: bytes) -> Record | None:
         if self._is_cached(key):
             return self._cached_record(key)
@@ -348,14 +417,17 @@ class Transaction(AsyncOnlyContext):
             request.start, request.end, request.limit, revision, request.keys_only, False, request.reverse
         )
         try:
-            result = await self._read(snapshot_request, self._timeout)
+            with self._reading():
+                result = await self._read(snapshot_request, self._timeout)
         except KvError as error:
-            self._read_error = error
+            self._read_errors.append(error)
             # Treat a compacted snapshot as a conflict, because a new attempt may succeed.
-            self.conflicted = revision > 0 and error.code == "revision_compacted"
+            self.conflicted |= revision > 0 and error.code == "revision_compacted"
             raise
         if self._snapshot is None:
             self._snapshot = result.revision
+        elif not revision and result.revision != self._snapshot:  # a concurrent read has fixed the snapshot
+            return await self._fetch(request)
         return result
 
     async def _read_range(

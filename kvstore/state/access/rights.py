@@ -27,7 +27,7 @@ from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
 
-from kvstore.protocol.errors import Refused
+from kvstore.protocol.errors import Refused, describe_denied_range
 from kvstore.protocol.model import (
     ANYBODY,
     AccessKey,
@@ -66,8 +66,6 @@ _ALWAYS_ALLOWED = frozenset(
 )
 _NEEDS_FULL_READ = frozenset({ListLeases, ListAccess, ListRevoked, Export, ReadChanges, NoteBackup})
 _DENIED_CODE = "access_denied"
-# Keys in error messages are truncated to this length.
-_KEY_DISPLAY_BYTES_MAX = 64
 
 
 class Prefixes:
@@ -228,18 +226,8 @@ class Rights:
                 raise
 
     def _denied_error(self, verb: str, start: bytes, end: bytes | None, detail: str = "") -> Refused:
-        if end is None:
-            target = _short_repr(start)
-        elif not start and not end:
-            target = "all keys"
-        else:
-            target = f"all keys from {_short_repr(start)}" + (f" up to {_short_repr(end)}" if end else " on")
-        return Refused(f"{self.name} may not {verb} {target}{detail}", code=_DENIED_CODE)
+        return Refused(f"{self.name} may not {verb} {describe_denied_range(start, end)}{detail}", code=_DENIED_CODE)
 
 
 FULL_ACCESS = Rights(AccessKey("", 0, (), (), True))
 """The permissions of the node itself, and of every client in a cluster without access keys."""
-
-
-def _short_repr(key: bytes) -> str:
-    return repr(key) if len(key) <= _KEY_DISPLAY_BYTES_MAX else f"{key[:_KEY_DISPLAY_BYTES_MAX]!r}…"

@@ -54,7 +54,7 @@ async def test_access_key_lifecycle(
         assert table.splitlines()[2].split() == ["shop", "user/", "order/", "order/", "1"]
         shell.use(shop_key["url"])
         await shell("put", "order/1", "one")
-        assert "may not write b'user/1'" in await shell("put", "user/1", "one", code=1)
+        assert "--write user/1 " in await shell("put", "user/1", "one", code=1)
         assert (await shell("health")).startswith("healthy")
 
         shell.use(line)

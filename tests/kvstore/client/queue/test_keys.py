@@ -68,7 +68,7 @@ async def test_access_error_names_missing_queue_permission(store: EmbeddedClient
     async with kvstore.Client(("embedded",), connector=connector, credentials=Credentials("mailer", secret)) as mailer:
         queue = mailer.queue("mails", int)
         for call in (lambda: queue.put(2), queue.counts, lambda: queue.work(mark_sent)):
-            with pytest.raises(kvstore.Refused, match="--read-write '_queue/mails/'"):
+            with pytest.raises(kvstore.Refused, match=r"--(read|write|read-write) _queue/mails/ in addition"):
                 await call()
         for expected_count, prefixes in enumerate(
             ([LEGACY_PREFIX, b"_queue/mails/", b"sent/"], [b"_queue/mails/", b"sent/"]), 1

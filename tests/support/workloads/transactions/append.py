@@ -7,6 +7,7 @@ exposes partially visible transactions.
 
 from __future__ import annotations
 
+import asyncio
 import itertools
 from collections.abc import Callable, Sequence
 from random import Random
@@ -35,6 +36,8 @@ from tests.support.workloads.base import retry, run_step_or_burst, try_call
 ELEMENTS_PER_LIST = 40
 # A realistic, low limit, so that retries do not mask a transaction that always conflicts.
 ATTEMPTS = 4
+# Gathered reads start up to this far apart: they overlap, but a write can commit between them.
+_READ_SPREAD_S = 0.003
 
 
 class _ListState(NamedTuple):
@@ -152,10 +155,17 @@ class AppendWorkload:
         entry = self.history.begin(worker, Steps(tuple(steps)))
         results: list[tuple[int, ...] | None] = []
         last_txn: list[Transaction] = []
+        gathers_reads = rng.random() < 0.3
+
+        async def prefetch(txn: Transaction, name: str) -> None:
+            await asyncio.sleep(rng.uniform(0.0, _READ_SPREAD_S))
+            await txn.range(self._key(name))
 
         async def body(txn: Transaction) -> None:
             results.clear()
             last_txn[:] = [txn]
+            if gathers_reads:
+                await asyncio.gather(*(prefetch(txn, step.key) for step in steps))
             for step in steps:
                 record = await txn.get(self._key(step.key))
                 elements = _decode_list(record.value) if record is not None else ()

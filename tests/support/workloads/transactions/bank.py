@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable, Sequence
 from random import Random
 
@@ -126,8 +127,9 @@ class BankWorkload:
         async def body(txn: Transaction) -> bool:
             last_txn[:] = [txn]
             balance = {}
-            for account in (transfer.source, transfer.target):
-                record = await txn.get(self._account_key(account))
+            accounts = (transfer.source, transfer.target)
+            records = await asyncio.gather(*(txn.get(self._account_key(account)) for account in accounts))
+            for account, record in zip(accounts, records, strict=True):
                 balance[account] = int(record.value) if record is not None else 0
             if balance[transfer.source] < transfer.amount:
                 return False

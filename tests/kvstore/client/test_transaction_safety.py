@@ -1,0 +1,237 @@
+"""Concurrent, nested and conditional transactions give a right result or a clear error."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from collections.abc import Iterator
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import kvstore
+from kvstore import Client, Put, Range, RangeResult, SyncClient, SyncTransaction, Transaction
+from kvstore.client import sync
+from tests.support.patience import PATIENCE_S, block_until
+
+
+@pytest.fixture
+def blocking_kv(tmp_path: Path) -> Iterator[SyncClient]:
+    with kvstore.open_embedded_sync(tmp_path, timeout_s=PATIENCE_S) as kv:
+        yield kv
+
+
+async def contents(kv: Client) -> dict[bytes, bytes]:
+    return {record.key: record.value async for record in kv.scan()}
+
+
+async def test_gathered_first_reads_are_concurrent_and_share_a_snapshot(
+    kv: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await kv.put("account/1", "100")
+    read = kv._transaction_read
+    has_deposited = asyncio.Event()
+    has_read_key = asyncio.Event()
+
+    async def read_around_a_deposit(request: Range, timeout: float | None) -> RangeResult:
+        """Serve the range before a deposit and the key after it, but deliver the key first."""
+        if request.end is None:
+            await has_deposited.wait()
+        result = await read(request, timeout)
+        if not has_deposited.is_set():
+            await kv.add("account/1", 10)
+            has_deposited.set()
+            await has_read_key.wait()
+        has_read_key.set()
+        return result
+
+    monkeypatch.setattr(kv, "_transaction_read", read_around_a_deposit)
+    async with asyncio.timeout(PATIENCE_S), kv.transaction() as txn:
+        accounts, _ = await asyncio.gather(txn.range(prefix="account/"), txn.get("rate"))
+        txn.put("account/1", str(int(accounts.records[0].value) + 1))
+    assert await contents(kv) == {b"account/1": b"111"}
+
+
+@pytest.mark.parametrize("ignores_errors", [False, True])
+async def test_gathered_helpers_cannot_spend_one_balance_repeatedly(kv: Client, ignores_errors: bool) -> None:
+    balances = kv.collection("balances", int)
+    await balances.put("ada", 100)
+
+    async def pay(txn: Transaction) -> None:
+        if (balance := await balances.within(txn).get("ada", 0)) >= 60:
+            balances.within(txn).put("ada", balance - 60)
+
+    with pytest.raises(RuntimeError, match="reads was pending"):
+        await kv.run_transaction(lambda txn: asyncio.gather(*map(pay, [txn] * 3), return_exceptions=ignores_errors))
+    assert await balances.get("ada") == 100
+
+
+def test_read_is_pending_until_its_thread_has_the_result(
+    blocking_kv: SyncClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    wait_for_result = sync._wait_for_result
+    barrier = threading.Barrier(2, timeout=PATIENCE_S)
+
+    def wake_late(queue: Any) -> object:
+        result = wait_for_result(queue)
+        if threading.current_thread().name.startswith("reader"):
+            barrier.wait()
+            barrier.wait()
+        return result
+
+    def body(txn: SyncTransaction) -> None:
+        with ThreadPoolExecutor(thread_name_prefix="reader") as threads:
+            threads.submit(blocking_kv.collection("balances").within(txn).get, "ada")
+            barrier.wait()
+            with suppress(RuntimeError):
+                txn.put("a", "1")
+            barrier.wait()
+
+    monkeypatch.setattr(sync, "_wait_for_result", wake_late)
+    with pytest.raises(RuntimeError, match="reads was pending"):
+        blocking_kv.run_transaction(body)
+    assert blocking_kv.get("a") is None
+
+
+async def test_commit_with_a_pending_read_writes_nothing(kv: Client) -> None:
+    helpers = []
+
+    async def transfer(txn: Transaction) -> None:
+        txn.add("source", -10)
+        await txn.get("target")
+        txn.add("target", 10)
+
+    async def body(txn: Transaction) -> None:
+        helpers.append(asyncio.create_task(transfer(txn)))
+        await asyncio.sleep(0)  # lets the helper start its read
+
+    with pytest.raises(RuntimeError, match="reads was pending"):
+        await kv.run_transaction(body)
+    with pytest.raises(ValueError, match="not open"):
+        await helpers[0]
+    assert await contents(kv) == {}
+
+
+async def test_helper_that_a_task_group_cancels_midway_writes_nothing(kv: Client) -> None:
+    async def transfer(txn: Transaction) -> None:
+        txn.add("source", -10)
+        await txn.get("target")
+        txn.add("target", 10)
+
+    async def fail() -> None:
+        raise LookupError
+
+    async def body(txn: Transaction) -> None:
+        with suppress(ExceptionGroup):
+            async with asyncio.TaskGroup() as group:
+                group.create_task(transfer(txn))
+                group.create_task(fail())
+
+    with pytest.raises(RuntimeError, match="cancelled"):
+        await kv.run_transaction(body)
+    assert await contents(kv) == {}
+
+
+def test_blocking_function_cannot_return_an_unfinished_future(blocking_kv: SyncClient) -> None:
+    with pytest.raises(TypeError, match="has not finished"):
+        blocking_kv.run_transaction(lambda _: Future())
+
+
+async def test_deleting_a_key_keeps_the_bounds_of_an_earlier_add(kv: Client) -> None:
+    async def redeem(txn: Transaction) -> None:
+        txn.add("voucher", -500, min=0)
+        txn.add("wallet", 500)
+        txn.delete("voucher")
+
+    await kv.put("voucher", "10")
+    with pytest.raises(kvstore.OutOfRange, match="key: voucher"):
+        await kv.run_transaction(redeem)
+    await kv.put("voucher", "500")
+    await asyncio.gather(kv.run_transaction(redeem), kv.run_transaction(redeem), return_exceptions=True)
+    assert await contents(kv) == {b"wallet": b"500"}
+
+
+async def test_nested_block_can_read_but_not_write(kv: Client) -> None:
+    async def body(txn: Transaction) -> None:
+        async with kv.transaction(compare=[kvstore.absent("a")]) as nested:
+            assert await nested.get("a") is None
+        with pytest.raises(RuntimeError, match="enclosing transaction"):
+            async with kv.transaction() as nested:
+                nested.put("a", "1")
+
+    await kv.run_transaction(body)
+    assert await contents(kv) == {}
+
+
+@pytest.mark.parametrize(("writes", "detail"), [(True, "enclosing transaction"), (False, "ConditionFailed")])
+def test_error_of_a_nested_block_fails_the_job(blocking_kv: SyncClient, writes: bool, detail: str) -> None:
+    def handle(txn: SyncTransaction, job: object) -> None:
+        with blocking_kv.transaction() if writes else blocking_kv.transaction(compare=[kvstore.present("a")]) as nested:
+            if writes:
+                nested.add("a", 1)
+        raise OSError("the job fails")
+
+    jobs = blocking_kv.queue("jobs", int, attempts_max=1)
+    jobs.put(1)
+    with ThreadPoolExecutor() as threads, blocking_kv:
+        threads.submit(jobs.work, handle)
+        block_until(lambda: jobs.counts().dead)
+        assert blocking_kv.get("a") is None
+        assert detail in next(jobs.dead_letters()).detail
+
+
+@pytest.mark.parametrize("wrap", [lambda coroutine: coroutine, asyncio.gather], ids=["coroutine", "future"])
+async def test_returning_unfinished_work_writes_nothing(kv: Client, wrap: Any) -> None:
+    async def body(txn: Transaction) -> object:
+        txn.add("source", -10)
+        return wrap(asyncio.sleep(0))
+
+    with pytest.raises(TypeError, match="body returned a"):
+        await kv.run_transaction(body)
+    assert await contents(kv) == {}
+
+
+@pytest.mark.parametrize("reads", [False, True])
+@pytest.mark.parametrize("writes", [False, True])
+def test_lost_lock_ends_the_transaction_without_a_retry(blocking_kv: SyncClient, reads: bool, writes: bool) -> None:
+    attempts = []
+
+    def body(txn: SyncTransaction) -> None:
+        attempts.append(txn)
+        if reads:
+            txn.get("a")
+        if writes:
+            txn.add("a", 1)
+
+    with blocking_kv.lock("report") as lock:
+        blocking_kv.run_transaction(body, compare=[lock.held])
+        blocking_kv.delete(lock.key)
+        with pytest.raises(kvstore.ConditionFailed):
+            blocking_kv.run_transaction(body, compare=[lock.held])
+        with pytest.raises(kvstore.ConditionFailed), blocking_kv.transaction(compare=[lock.held]) as txn:
+            body(txn)
+    assert len(attempts) == 3
+    assert int(blocking_kv.get("a", "0").value) == writes
+
+
+@pytest.mark.parametrize("writes", [False, True])
+async def test_conflict_is_retried_while_the_conditions_hold(kv: Client, writes: bool) -> None:
+    async def body(txn: Transaction) -> str:
+        record = await txn.get("a", "old")
+        if record.text == "old":
+            await kv.txn(success=[Put("a", "new")])
+        if writes:
+            txn.put("b", record.value)
+        return record.text
+
+    async with kv.lock("report") as lock:
+        assert await kv.run_transaction(body, compare=[lock.held]) == "new"
+
+
+@pytest.mark.parametrize("compare", [kvstore.absent("a"), [True], None])
+async def test_conditions_must_be_a_list_of_comparisons(kv: Client, compare: Any) -> None:
+    with pytest.raises(TypeError, match="list of conditions"):
+        kv.transaction(compare=compare)
