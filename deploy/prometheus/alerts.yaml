@@ -101,7 +101,7 @@ groups:
         labels: {severity: ticket}
         annotations:
           summary: "{{ $labels.instance }} has less than 20% free disk space"
-      # A compaction step needs up to 512 MiB, and a new log segment 64 MiB.
+      # A compaction step needs up to 512 MiB, and a new log segment 16 MiB.
       - alert: KvstoreDiskAlmostFull
         expr: kvstore_disk_free_bytes < 2^30
         for: 1m

@@ -14,13 +14,14 @@ import math
 from collections.abc import Callable
 from functools import partial
 
-from kvstore.raft.log.wal import Wal
+from kvstore.raft.log.wal import MEMORY_BYTES_MAX, Wal
 from kvstore.raft.membership.saved import SavedMembers
 from kvstore.raft.model.config import RaftConfig
 from kvstore.raft.model.fsm import Checkpoint, StateMachine
 from kvstore.system.env import Environment, Log
 
-# The amount of log that compaction retains, so that a briefly unavailable peer does not need a snapshot.
+# The amount of log that compaction retains, so that a briefly unavailable peer does not need a snapshot. It is
+# measured by `Wal.cost_bytes`, which limits an idle node to about 120,000 entries, but hardly affects large batches.
 LOG_TAIL_BYTES = 64 * 1024 * 1024
 
 
@@ -85,7 +86,9 @@ class StateFlusher:
         self._has_more_to_drop = False  # the last compaction stopped at its batch limit
         self.running = False
         self.started_at = math.inf  # when the running flush started, in monotonic seconds
-        self.is_requested = False  # set to flush before the threshold is reached
+        # Set to flush before the threshold is reached. An idle node would take hours to compact an oversized log, such
+        # as one that version 3.2.0 left.
+        self.is_requested = wal.cost_bytes > MEMORY_BYTES_MAX
         self.after_flush: Callable[[], None] | None = None  # runs once, in the thread of the next flush
 
     def step(self, machine: StateMachine) -> None:

@@ -169,7 +169,7 @@ class StateHealth:
 
     def lowest_needed(self, index: int) -> int:
         """Return the lowest log index to retain: `index`, or less if the replacement may need earlier entries."""
-        is_retained = self._min_index and self._wal.size_bytes < RETAINED_LOG_BYTES
+        is_retained = self._min_index and self._wal.cost_bytes < RETAINED_LOG_BYTES
         return min(index, self._min_index) if is_retained else index
 
     def check_replacement(self, peer: str, checkpoint: Checkpoint) -> KvError | None:

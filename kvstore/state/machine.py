@@ -109,6 +109,8 @@ MEMBERS = 17
 # Request a flush after at most this many requests or bytes, to limit the replay after a restart.
 FLUSH_REQUESTS = 50_000
 FLUSH_BYTES = 64 * 1024 * 1024
+# Flush after this many entries too, because each has a fixed cost, which dominates when requests are not batched.
+FLUSH_ENTRIES = 10_000
 # Flush after this many MVCC compactions too. Their range deletes overlap, which costs RocksDB quadratic time and memory
 # until the next flush.
 _FLUSH_AFTER_COMPACTIONS = 50
@@ -380,7 +382,7 @@ class Machine:
             self.charged_work.append((0, view.budget.work.done_us + _REQUEST_TOTAL_COST_US * len(results)))
         self._commit(index, term, log_time_ms, entry.clocks, view, None, results)
         self._stamped_index = index
-        self._unflushed_requests += len(results)
+        self._unflushed_requests += max(len(results), FLUSH_REQUESTS // FLUSH_ENTRIES)
         self._unflushed_bytes += 2 * len(payload)  # a value is written again when it becomes an old version
         return results
 

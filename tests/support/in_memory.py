@@ -26,7 +26,7 @@ def choose_temp_dir() -> str:
 
 
 def use_small_stores() -> None:
-    """Shrink log segments and caches when on the RAM disk, where allocating 64 MiB takes longer than most tests."""
+    """Shrink log segments and caches when on the RAM disk, where allocating them takes longer than most tests."""
     from kvstore.raft.log.wal import Wal
     from kvstore.state.storage import storage
 

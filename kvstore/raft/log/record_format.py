@@ -219,7 +219,7 @@ def read_records(
 
 
 def _used_bytes(data: bytes) -> int:
-    """Return the length of `data` without trailing zeroes, of which a new segment has 64 MiB."""
+    """Return the length of `data` without trailing zeroes, which fill most of a new segment."""
     end = len(data)
     while end >= len(_ZEROES) and data[end - len(_ZEROES) : end] == _ZEROES:
         end -= len(_ZEROES)

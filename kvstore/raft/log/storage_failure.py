@@ -6,12 +6,11 @@ import contextlib
 import errno
 
 from kvstore.protocol.errors import Unavailable
-from kvstore.raft.log.wal import SEGMENT_BYTES
 from kvstore.system.env import Files
 from kvstore.system.shortage import DISK_FULL_ERRNOS, exhausted_resource, is_io_error
 
 # Enough for the next log segment and one state flush. With less, the node would soon fail again.
-HEADROOM_BYTES = 2 * SEGMENT_BYTES
+HEADROOM_BYTES = 128 * 1024 * 1024
 # Opening the log and the state takes about ten descriptors. The first flush and peer connections need more.
 SPARE_DESCRIPTORS = 24
 # Leftover files in this directory are removed at startup.

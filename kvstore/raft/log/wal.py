@@ -57,7 +57,12 @@ from kvstore.raft.model.fsm import EntryKind
 from kvstore.system.env import File, Files
 from kvstore.system.shortage import exhausted_resource
 
-SEGMENT_BYTES = 64 * 1024 * 1024
+# Opening the log parses whole segments, including their dropped entries. This size holds about 200,000 lease renewals.
+SEGMENT_BYTES = 16 * 1024 * 1024
+# Version 2.0.0 did not record the size of a segment in its header.
+_UNRECORDED_SEGMENT_BYTES = 64 * 1024 * 1024
+# However small it is, an entry takes about 200 bytes of memory, and as long to parse as several kilobytes of payload.
+ENTRY_OVERHEAD_BYTES = 512
 # The log exceeds this size only while a peer catches up. Older payloads are then evicted from memory.
 MEMORY_BYTES_MAX = 256 * 1024 * 1024
 # Reading an entry from disk blocks the loop for about 10 µs.
@@ -157,6 +162,11 @@ class Wal:
     @property
     def last_term(self) -> int:
         return self.entries[-1][2] if self.entries else 0
+
+    @property
+    def cost_bytes(self) -> int:
+        """The size of the payloads, plus `ENTRY_OVERHEAD_BYTES` for each entry."""
+        return self.size_bytes + ENTRY_OVERHEAD_BYTES * len(self.entries)
 
     def term_at(self, index: int) -> int | None:
         """Return the term of an entry, or None if the entry is not in memory."""
@@ -263,7 +273,7 @@ class Wal:
         self._write(RecordKind.RESET, index, term, b"")
 
     def drop_before(self, index: int, keep_bytes: int) -> bool:
-        """Drop entries below `index`, oldest first, keeping at least `keep_bytes` of payload and the last entry.
+        """Drop entries below `index`, oldest first, keeping the last entry and at least `keep_bytes` of `cost_bytes`.
 
         The next sync removes obsolete segments. Return True if the call stopped at `DROP_BATCH_MAX` entries and should
         be repeated.
@@ -273,12 +283,12 @@ class Wal:
             return False
         limit = min(min(index, self.last_index) - entries[0][1], DROP_BATCH_MAX)
         count = 0
-        remaining_bytes = self.size_bytes
-        while count < limit and remaining_bytes - len(entries[count][0]) >= keep_bytes:
-            remaining_bytes -= len(entries[count][0])
+        excess_bytes = self.cost_bytes - keep_bytes
+        while count < limit and (payload_bytes := len(entries[count][0])) + ENTRY_OVERHEAD_BYTES <= excess_bytes:
+            excess_bytes -= payload_bytes + ENTRY_OVERHEAD_BYTES
+            self.size_bytes -= payload_bytes
             count += 1
         del entries[:count], self._positions[:count]
-        self.size_bytes = remaining_bytes
         self.member_entries = [entry for entry in self.member_entries if entry[1] >= entries[0][1]]
         segments = self._segments
         first_position = self._positions[0]
@@ -554,7 +564,7 @@ class Wal:
             newest = _read_segment(files, segments[-1], None, applied_index)
             # A node's initial log is small and empty, and is recreated here at full size.
             is_unused = not (newest.tail.position or newest.tail.torn_bytes) and newest.size_bytes > newest.body_start
-            allocated_bytes = newest.header.allocated_bytes or segment_bytes
+            allocated_bytes = newest.header.allocated_bytes or _UNRECORDED_SEGMENT_BYTES
             if newest.size_bytes < allocated_bytes and not is_unused:
                 reason = f"the file ends here, but {allocated_bytes} bytes were allocated"
                 raise _damage_error(segments[-1].path, newest.size_bytes, reason)

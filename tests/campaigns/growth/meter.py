@@ -43,7 +43,7 @@ class Meter:
 
     def record_memory(self) -> None:
         for role, process in self._shop.processes.items():
-            self.figures[f"{role} peak memory (MB)"] = _peak_memory_mb(process.pid)
+            self.figures[f"{role} peak memory (MB)"] = peak_memory_mb(process.pid)
 
     def record_size(self, name: str, path: Path) -> None:
         self.figures[f"{name} (MB)"] = sum(file.stat().st_size for file in (path, *path.rglob("*"))) / MB
@@ -58,7 +58,7 @@ class Meter:
         def has_exited() -> bool:
             # Poll, because the peak that `getrusage` reports includes our own memory at the time of the fork.
             nonlocal peak_mb
-            peak_mb = max(peak_mb, _peak_memory_mb(process.pid))
+            peak_mb = max(peak_mb, peak_memory_mb(process.pid))
             return not process.running
 
         with self.usage(), self.timing("wall time"), Process(log_path, command) as process:
@@ -81,7 +81,7 @@ def wait_until_settled(shop: GrowingShop) -> None:
     wait_until("the node to become idle", is_settled, [shop.node], TIMEOUT_S)
 
 
-def _peak_memory_mb(pid: int) -> float:
+def peak_memory_mb(pid: int) -> float:
     """Return the peak resident size of a child that has not been reaped, or 0 if it has exited."""
     match = re.search(r"VmHWM:\s*(\d+) kB", Path(f"/proc/{pid}/status").read_text())
     return int(match[1]) * 1024 / MB if match else 0.0

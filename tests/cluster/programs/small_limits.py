@@ -13,6 +13,7 @@ from typing import Any, NoReturn
 from kvstore.cli import main as command
 from kvstore.raft import flush, preflight
 from kvstore.raft import node as raft_node
+from kvstore.raft.log import wal
 from kvstore.raft.log.wal import Wal
 from kvstore.raft.snapshot import repair
 from kvstore.state import machine, sessions
@@ -35,6 +36,7 @@ class SmallWal(Wal):
 def use_small_limits(log_tail_bytes: int = LOG_TAIL_BYTES) -> None:
     _patch(machine, "FLUSH_REQUESTS", FLUSH_REQUESTS)
     _patch(flush, "LOG_TAIL_BYTES", log_tail_bytes)
+    _patch(wal, "ENTRY_OVERHEAD_BYTES", 0)  # it would leave hardly any entries in such a short tail
     _patch(raft_node, "Wal", SmallWal)
     _patch(preflight, "Wal", SmallWal)
     _patch(repair, "Wal", SmallWal)

@@ -81,6 +81,14 @@ def test_position_survives_restart(node: Node) -> None:
     assert (reopened.members, reopened.describe(False)["sessions"], reopened.log_time_ms) == (b"three of us", 1, 1000)
 
 
+def test_small_entries_are_flushed_before_the_request_limit(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(machine, "FLUSH_ENTRIES", 10)
+    for _ in range(10):
+        assert not node.machine.flush_due()
+        node.apply(Put(b"key", b""))
+    assert node.machine.flush_due()
+
+
 def test_log_time_is_monotonic(node: Node) -> None:
     node.apply(at_ms=500)
     node.apply(at_ms=400)

@@ -142,6 +142,7 @@ def _small_limits(rng: Random, overrides: Mapping[str, int]) -> Iterator[None]:
         (repair, "Wal", SmallWal),
         (write_ahead_log, "SEGMENT_BYTES", segment_bytes),
         (write_ahead_log, "MEMORY_BYTES_MAX", segment_bytes // 8),
+        (write_ahead_log, "ENTRY_OVERHEAD_BYTES", 0),  # it would leave hardly any entries in these short tails
         (write_ahead_log, "_ZERO_AHEAD_BYTES", segment_bytes // 4),
         (write_ahead_log, "DROP_BATCH_MAX", rng.choice([8, 8192])),
         (flush, "LOG_TAIL_BYTES", rng.choice([1, 4, 16]) * 1024),

@@ -7,7 +7,7 @@ import pytest
 
 from kvstore.protocol.errors import StartupError
 from kvstore.raft.log.record_format import FORMAT_VERSION, RecordKind, SegmentHeader, encode_segment_header
-from kvstore.raft.log.wal import Wal
+from kvstore.raft.log.wal import ENTRY_OVERHEAD_BYTES, Wal
 from tests.support.fakes.files import FaultyFiles, Stopped, keep_everything
 
 DIRECTORY = "data/wal"
@@ -275,13 +275,34 @@ def test_drop_before_keeps_entries_from_given_index() -> None:
         assert index - wal.first_index < 10  # each segment has only a few entries
 
 
+@pytest.mark.parametrize("count", [3, 40, 100])
+@pytest.mark.parametrize(("old_bytes", "new_bytes"), [(4096, 1024), (1024, 4096)], ids=["upgrade", "rollback"])
+def test_segment_size_may_change(files: FaultyFiles, count: int, old_bytes: int, new_bytes: int) -> None:
+    append_and_sync_each(open_wal(files, old_bytes), 1, count)
+    append_and_sync_each(reopen(files, new_bytes), count + 1, 200)
+    wal = reopen(files, new_bytes)
+    assert (wal.first_index, wal.last_index) == (1, 200)
+    wal.drop_before(200, 0)
+    wal.sync()
+    assert {files.open(f"{DIRECTORY}/{name}").size() for name in segments(files)} == {new_bytes}
+
+
+def test_truncated_segment_is_rejected_even_if_new_segments_are_smaller(files: FaultyFiles) -> None:
+    append_and_sync_each(open_wal(files, 4096), 1, 60)
+    path = f"{DIRECTORY}/{segments(files)[0]}"
+    files.replace(path, files.read(path)[:2048])
+    with pytest.raises(StartupError, match="4096 bytes were allocated"):
+        open_wal(files, 1024)
+
+
 def test_drop_before_retains_tail_for_lagging_peers() -> None:
     wal = open_wal(FaultyFiles())
     append_entries(wal, 1, 100, size_bytes=10)
-    wal.drop_before(90, 500)
+    tail_bytes = 50 * (10 + ENTRY_OVERHEAD_BYTES)
+    wal.drop_before(90, tail_bytes)
     assert (wal.first_index, wal.size_bytes) == (51, 500)
-    wal.drop_before(90, 499)
-    assert wal.first_index == 51  # dropping another entry would leave only 490 bytes
+    wal.drop_before(90, tail_bytes - 1)
+    assert wal.first_index == 51  # dropping another entry would leave too little
     wal.drop_before(60, 0)
     assert wal.first_index == 60
     wal.drop_before(60, 0)

@@ -15,7 +15,7 @@ import hypothesis.strategies as st
 from hypothesis import HealthCheck, settings
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
-from kvstore.raft.log.wal import Wal
+from kvstore.raft.log.wal import ENTRY_OVERHEAD_BYTES, Wal
 from tests.support.fakes.files import (
     FaultyFiles,
     Keep,
@@ -121,7 +121,7 @@ class WalMachine(RuleBasedStateMachine):
         while (
             count + 1 < len(in_memory)
             and in_memory[count][1] < index
-            and sum(len(entry[0]) for entry in in_memory[count + 1 :]) >= keep_bytes
+            and sum(len(entry[0]) + ENTRY_OVERHEAD_BYTES for entry in in_memory[count + 1 :]) >= keep_bytes
         ):
             count += 1
         # This adds no new state, because dropped entries may or may not reappear after any crash.
