@@ -7,8 +7,8 @@ To detect this, each poll asks the cluster to verify the previous poll's fingerp
 verified too.
 
 A commit's time is its log time plus the lag of log time behind the wall clock. The lag grows while the whole cluster is
-down, and then shrinks slowly. If it has changed since the follower last caught up, the commits in between are given an
-earliest and a latest possible time.
+down, may turn negative when a clock is set back, and then slowly returns to zero. If it has changed since the follower
+last caught up, the commits in between are given an earliest and a latest possible time.
 """
 
 from __future__ import annotations

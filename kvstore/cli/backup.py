@@ -500,8 +500,8 @@ def _print_restore_warnings(restored: RestoreResult) -> None:
     ahead_s = restored.made_ms // 1000 - int(time.time())
     if ahead_s > _CLOCK_SKEW_S_MAX:
         echo(
-            f"warning: this machine's clock is {ahead_s} s behind the time of the backup; no lease will expire until "
-            "it catches up",
+            f"warning: this machine's clock is {ahead_s} s behind the time of the backup; check the clock. Leases "
+            "last 1 % longer until it catches up",
             err=True,
         )
     if restored.access_keys:

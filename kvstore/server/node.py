@@ -806,6 +806,7 @@ class ServerNode:
         self.leader_changes += 1
         self._log_clock.observe(self.machine.log_time_ms, self.machine.stamped_index)
         self._log_clock.discard_own_stamps()
+        self._log_clock.is_catching_up = is_leader and self.machine.applied_term != self._raft.term
         self._command_clock.leadership_changed()
         if is_leader:
             self._reads.followers.on_elected()
@@ -833,6 +834,8 @@ class ServerNode:
             self._log_clock.observe(machine.log_time_ms, machine.stamped_index)
         elif raft.is_leader and machine.applied_term == raft.term:
             self._log_clock.mark_empty()
+        if self._log_clock.is_catching_up and machine.applied_term == raft.term:
+            self._log_clock.is_catching_up = False
         self._command_clock.observe(machine.command_time)
         if machine.access is not self._access:
             self._access_changed(machine.access)

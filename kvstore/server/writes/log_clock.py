@@ -1,10 +1,11 @@
 """Log time: the timestamps that a leader assigns to log entries, by which leases and sessions expire.
 
 Log time never advances more than 1 % faster than real time, whichever node leads. Neither a new leader with a fast
-clock nor a forward clock jump can therefore expire a lease early. Log time may fall behind if a clock jumps back or the
-whole cluster is down, in which case leases last longer.
+clock nor a forward clock jump can therefore expire a lease early. Nor does it run more than 1 % slower, so leases still
+expire after a clock is set back. It stops while the whole cluster is down, in which case leases last longer.
 
-    stamp = max(last own stamp, min(wall clock, base + 1.01 x monotonic time since base))
+    elapsed = monotonic time since base
+    stamp = the wall clock, clamped between base + elapsed / 1.01 and base + elapsed x 1.01
 
 `base` is the newest log time known to this node, paired with a monotonic clock reading. The reading is taken when
 another leader's entry is applied, or when one of our own entries is stamped. (Using the apply time for our own entries
@@ -19,8 +20,8 @@ from __future__ import annotations
 
 from kvstore.system.env import Clock
 
-# The maximum speed of log time relative to the monotonic clock. This exceeds normal clock drift (crystals are accurate
-# to 0.01 %), but is negligible for a lease.
+# The factor by which log time may run faster or slower than the monotonic clock. This exceeds normal clock drift
+# (crystals are accurate to 0.01 %), but is negligible for a lease.
 _CLOCK_RATE_MAX = 1.01
 
 
@@ -34,6 +35,7 @@ class LogClock:
         "_clock",
         "_floor_ms",
         "_is_empty",
+        "is_catching_up",
     )
 
     def __init__(self, clock: Clock, log_time_ms: int, stamped_index: int = 0) -> None:
@@ -45,6 +47,9 @@ class LogClock:
         self._applied_index = stamped_index
         self._floor_ms = 0
         self._is_empty = False
+        # Set until a new leader has applied its predecessor's entries. Meanwhile it does not outrun its wall clock,
+        # because they may have granted a lease long after `base`, at much the same log time.
+        self.is_catching_up = False
 
     @property
     def is_known(self) -> bool:
@@ -58,13 +63,13 @@ class LogClock:
     def observe(self, log_time_ms: int, stamped_index: int) -> None:
         """Record the state's log time, as set by the entry at `stamped_index`, which may be our own.
 
-        When wall clocks are behind, many entries share one log time. We count from the last of them, because counting
-        from the first would make log time jump forward and shorten the leases granted by the later ones.
+        Up to version 3.2.0, a leader whose wall clock is behind gives many entries the same log time. We count from
+        the last of them, because counting from the first would shorten the leases granted by the later ones.
         """
         if stamped_index > self._applied_index:
             self._applied_index = stamped_index
             self._applied_ms, self._applied_at = float(log_time_ms), self._clock.monotonic()
-        # Our own stamps are usually newer than the applied log time, unless the local wall clock is behind.
+        # Our own stamps are usually newer than the applied log time, unless an earlier leader's were applied late.
         if not self._floor_ms or self._applied_ms > self._base_ms:
             self._base_ms, self._base_at = self._applied_ms, self._applied_at
 
@@ -91,4 +96,7 @@ class LogClock:
         wall_ms = float(self._clock.wall_ms())
         if not self._base_ms:
             return wall_ms if self._is_empty else 0.0
-        return min(wall_ms, self._base_ms + (now - self._base_at) * 1000.0 * _CLOCK_RATE_MAX)
+        elapsed_ms = (now - self._base_at) * 1000.0
+        earliest_ms = self._base_ms if self.is_catching_up else self._base_ms + elapsed_ms / _CLOCK_RATE_MAX
+        latest_ms = self._base_ms + elapsed_ms * _CLOCK_RATE_MAX
+        return min(max(wall_ms, earliest_ms), latest_ms)

@@ -167,6 +167,28 @@ async def test_restore_uses_commit_time_even_if_log_time_lags(site: Site, monkey
     assert [site.restore(at_ms=time_ms)[0].revision for time_ms in (at_ms - 1, at_ms)] == [2, 3]
 
 
+async def test_leases_and_restores_work_after_the_clock_is_set_back(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    lease = (await site.kv.grant_lease(600)).lease
+    wall_ms = SystemClock.wall_ms
+    monkeypatch.setattr(SystemClock, "wall_ms", staticmethod(lambda: wall_ms() - 8 * HOUR_MS))
+    await site.catch_up()
+    remaining_ms = (await site.kv.lease_status(lease)).remaining_ms
+
+    async def has_lease_aged() -> bool:
+        return (await site.kv.lease_status(lease)).remaining_ms < remaining_ms - 20
+
+    await until(has_lease_aged, PATIENCE_S, "log time to advance")
+    before_ms = SystemClock.wall_ms() - 10
+    revision = (await site.kv.txn(success=[Put(b"key", b"")])).revision
+    await site.catch_up()
+    at_ms = site.restore(revision=revision)[1].time_ms
+    assert before_ms <= at_ms <= SystemClock.wall_ms()
+    assert [site.restore(at_ms=time_ms)[0].revision for time_ms in (at_ms - 1, at_ms)] == [revision - 1, revision]
+    assert (await site.kv.status()).alarms == ()
+
+
 async def test_leases_and_access_keys_are_restored(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(machine, "RENEWALS_PER_PAGE", 2)
     kv = site.kv

@@ -180,7 +180,7 @@ def test_restore_warns_if_log_time_is_in_the_future(tmp_path: Path, capsys: pyte
             writer.write_leases(())
             writer.finish()
         assert run(["restore", str(tmp_path / "file"), "--name", "n1", "--data-dir", str(tmp_path / f"{number}")]) == 0
-        assert ("no lease will expire until" in capsys.readouterr().err) is (ahead_ms > 0)
+        assert ("Leases last 1 % longer" in capsys.readouterr().err) is (ahead_ms > 0)
 
 
 @pytest.mark.parametrize("arguments", [["restore", "FILE", "--name", "n1", "--data-dir", "NEW"], ["inspect", "DIR"]])

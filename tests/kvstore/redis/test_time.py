@@ -135,6 +135,14 @@ def test_keys_still_expire_after_all_clocks_have_gone_back() -> None:
     assert (cluster.ttl("lock"), cluster.time_s()) == (-2, ahead_s + 5)
 
 
+def test_keys_expire_on_time_if_log_time_is_ahead() -> None:
+    cluster = Cluster()
+    cluster.log_time_ms += 8 * HOUR_MS
+    cluster.write("SET key 1 EX 100")
+    cluster.wait(10)
+    assert (cluster.ttl("key"), cluster.time_s()) == (90, cluster.real_ms // 1000)
+
+
 def test_commands_wait_until_a_majority_has_reported_its_clocks() -> None:
     cluster = Cluster()
     cluster.write("SET lock 1 EX 15")

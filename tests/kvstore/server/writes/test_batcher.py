@@ -359,7 +359,7 @@ def test_log_time_does_not_jump_after_pause() -> None:
     clock = LogClock(world, 5_000)
     clock.observe(6_000, 1)
     world.advance(10.0)
-    clock.observe(6_000, 2)  # the leader's wall clock is behind
+    clock.observe(6_000, 2)  # the leader runs version 3.2.0, and its wall clock is behind
     world.advance(1.0)
     clock.observe(6_000, 2)  # no newly stamped entry has been applied
     assert clock.now_ms() == 7_010
@@ -367,30 +367,53 @@ def test_log_time_does_not_jump_after_pause() -> None:
     assert clock.now_ms() == 7_010
 
 
-def test_log_time_resumes_once_slow_clock_is_corrected() -> None:
-    """While its clock was slow, the leader issued timestamps that were behind log time. Using them as the baseline
-    would stop log time from advancing."""
+def test_log_time_does_not_jump_once_slow_clock_is_corrected() -> None:
     world = World()
     clock = LogClock(world, world.wall_ms())
     start_ms = world.wall_ms()
     world.wall_offset_ms -= 100_000
     for index in range(1, 11):
         world.advance(1.0)
-        clock.stamp()
-        clock.observe(start_ms, index)  # an entry with an earlier stamp does not change log time
+        clock.observe(clock.stamp(), index)
     world.wall_offset_ms += 100_000
     world.advance(1.0)
-    assert start_ms + 1_000 <= clock.stamp() <= start_ms + 1_020
+    assert clock.stamp() == start_ms + 9_900 + 1_010
 
 
-def test_backward_clock_jump_does_not_rewind_log_time() -> None:
+@pytest.mark.parametrize("interval_s", [0.0004, 2.0])
+def test_backward_clock_jump_slows_log_time_by_at_most_one_percent(interval_s: float) -> None:
     world = World()
     clock = LogClock(world, 0)
     clock.mark_empty()
     first = clock.stamp()
     world.wall_offset_ms -= 3_600_000
-    world.advance(5.0)
-    assert clock.stamp() == first
+    for index in range(round(2.0 / interval_s)):
+        world.advance(interval_s)
+        clock.observe(clock.stamp(), index + 1)
+    assert first + 1_979 <= clock.stamp() <= first + 2_000
+
+
+def test_log_time_that_is_ahead_advances_after_restart_until_wall_clock_catches_up() -> None:
+    world = World()
+    start_ms = world.wall_ms() + 8 * 3_600_000
+    clock = LogClock(world, start_ms)
+    world.advance(10.0)
+    assert clock.now_ms() == clock.stamp() == start_ms + 9_900
+    world.advance(101 * 8 * 3600.0)
+    assert clock.stamp() == world.wall_ms()
+
+
+def test_new_leader_with_slow_clock_does_not_shorten_a_lease_that_it_has_not_applied() -> None:
+    world = World()
+    start_ms = world.wall_ms() + 3_600_000
+    clock = LogClock(world, start_ms)
+    world.advance(60.0)  # now a leader on version 3.2.0 grants a lease, still at `start_ms`, and crashes
+    clock.is_catching_up = True
+    assert clock.stamp() == start_ms
+    clock.observe(start_ms, 1)
+    clock.is_catching_up = False
+    world.advance(1.0)
+    assert clock.stamp() == start_ms + 990
 
 
 def test_stamps_from_earlier_term_are_discarded() -> None:

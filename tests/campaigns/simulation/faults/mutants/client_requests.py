@@ -82,9 +82,15 @@ def send_buffer_growth_resets_timeout(patches: Patches) -> None:
     )
 
 
+def _stamp_like_version_3_2(patches: Patches) -> None:
+    """Let stamps follow a wall clock that is behind, as in a mixed cluster. X5a and X5d make that safe."""
+    patches.rewrite(LogClock, "_limit_ms", ("max(wall_ms, earliest_ms)", "wall_ms"))
+
+
 @mutant("X5a")
 def non_monotonic_log_time(patches: Patches) -> None:
     """Log time follows the last entry's timestamp, even if that moves it backwards."""
+    _stamp_like_version_3_2(patches)
     patches.rewrite(
         Machine,
         "_apply_batch",
@@ -95,11 +101,7 @@ def non_monotonic_log_time(patches: Patches) -> None:
 @mutant("X5b")
 def unclamped_entry_timestamps(patches: Patches) -> None:
     """A leader stamps entries with its wall clock, however far ahead that is."""
-    patches.rewrite(
-        LogClock,
-        "_limit_ms",
-        ("return min(wall_ms, self._base_ms + (now - self._base_at) * 1000.0 * _CLOCK_RATE_MAX)", "return wall_ms"),
-    )
+    patches.rewrite(LogClock, "_limit_ms", ("return min(max(wall_ms, earliest_ms), latest_ms)", "return wall_ms"))
 
 
 @mutant("X5c", aim="writes after a power loss")
@@ -112,6 +114,7 @@ def timestamp_before_log_replay(patches: Patches) -> None:
 @mutant("X5d", aim="leases and wrong clocks")
 def log_time_jumps_after_a_pause(patches: Patches) -> None:
     """A new leader measures elapsed time from the first entry with the latest log time instead of the last."""
+    _stamp_like_version_3_2(patches)
     patches.rewrite(
         LogClock, "observe", ("if stamped_index > self._applied_index:", "if log_time_ms > self._applied_ms:")
     )
