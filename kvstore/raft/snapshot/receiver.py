@@ -139,9 +139,8 @@ class SnapshotReceiver:
         directory: StateDirectory,
         handler: SnapshotHandler,
         log: Log,
-        resume_timeout_s: float = RESUME_TIMEOUT_S,
     ) -> None:
-        self._resume_timeout_s = resume_timeout_s
+        self._resume_timeout_s = RESUME_TIMEOUT_S
         self._env = env
         self._inspect = inspect
         self._directory = directory
@@ -154,6 +153,15 @@ class SnapshotReceiver:
 
     def accept(self, peer: str) -> _InboundStream:
         return _InboundStream(self, peer)
+
+    def shorten_resume_timeout(self, timeout_s: float) -> None:
+        """From now on, wait at most `timeout_s` for a sender to reconnect, even if it is already disconnected."""
+        if timeout_s >= self._resume_timeout_s:
+            return
+        self._resume_timeout_s = timeout_s
+        transfer = self._transfer
+        if transfer is not None and transfer.state is _State.RECEIVING and transfer.inbound is None:
+            transfer.countdown.start(timeout_s, self._on_resume_timeout, transfer)
 
     def stop(self) -> None:
         """Stop receiving. Any partial snapshot is removed at the next startup."""

@@ -65,6 +65,7 @@ class SnapshotRequester:
 
     def send(self, now: float, min_index: int, *, wants_snapshot: bool) -> None:
         """Send one round of requests. Call it every `REQUEST_TIMEOUT_MIN_S`."""
+        self._receiver.shorten_resume_timeout(RECONNECT_TIMEOUT_S)
         roster = self._roster
         peers = [peer for peer in sorted(roster.voters) if roster.version_of(peer, "") >= messages.REPAIR_VERSION]
         peers = list(filter(self._transport.connected, peers))
@@ -146,7 +147,7 @@ class Repair:
         self._transport = Transport(env, roster.own, config.listen_address, self, log)
         self._transport.identity_for = lambda peer: key.sign_identity(roster.own, peer)
         self._transport.on_refused = self._on_refused
-        self._receiver = SnapshotReceiver(env, inspect, self._directory.for_repair(), self, log, RECONNECT_TIMEOUT_S)
+        self._receiver = SnapshotReceiver(env, inspect, self._directory.for_repair(), self, log)
         self._transport.accept_streams(Purpose.SNAPSHOT, self._receiver.accept)
         self._requests = SnapshotRequester(roster, self._transport, self._receiver)
         self._request_timer = Countdown(env.scheduler.call_later)

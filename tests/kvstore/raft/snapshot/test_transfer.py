@@ -385,6 +385,20 @@ def test_abandoned_partial_snapshot_is_removed(world: World, pair: tuple[Node, N
     assert_nothing_changed(receiver)
 
 
+def test_shorter_resume_timeout_applies_to_a_disconnected_sender(world: World, pair: tuple[Node, Node]) -> None:
+    sender, receiver = pair
+    tap = WireTap(world)
+    sender.send("n2")
+    world.time.run_until(lambda: tap.sent_bytes > SIZE_BYTES // 2)
+    world.network.cut("n1", "n2")
+    world.run_until_sent("n2", within_s=120)
+    for _ in range(2):  # repeating the call must not restart the timeout
+        assert receiver.snapshots.receiver.is_active
+        receiver.snapshots.receiver.shorten_resume_timeout(3.0)
+        world.time.advance(2.0)
+    assert_nothing_changed(receiver)
+
+
 def test_newer_snapshot_replaces_partial_one() -> None:
     world = World("n1", "n2", "n3", bytes_per_s=MIB)
     first, receiver, second = (world.nodes[name] for name in ("n1", "n2", "n3"))
