@@ -5,10 +5,10 @@ from __future__ import annotations
 DISK_STALLED = "disk_stalled"
 STATE_DAMAGED = "state_damaged"
 REPLICAS_DIFFER = "replicas_differ"
+FOLLOWER_TOO_SLOW = "follower_too_slow"
 # Only the leader raises these.
 FOLLOWER_STALLED = "follower_stalled"
 ENTRIES_LOST = "entries_lost"
-FOLLOWER_TOO_SLOW = "follower_too_slow"
 SNAPSHOT_FAILED = "snapshot_failed"
 
 ADVICE = {

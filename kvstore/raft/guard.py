@@ -28,7 +28,6 @@ from msgspec import Struct
 
 from kvstore.raft.elections import Elections
 from kvstore.raft.engine import Engine
-from kvstore.raft.lag import LagTracker
 from kvstore.raft.log.wal import Wal
 from kvstore.raft.model.fsm import EntryKind
 from kvstore.raft.model.members import Configuration, MalformedConfiguration
@@ -137,7 +136,6 @@ class Guard:
         self.applied_members = Configuration()
         self.last_applied = (0, 0)
         self.was_member = False
-        self.lag = LagTracker()
         self.dropped: Counter[str] = Counter()
         self._acked_indexes: dict[str, int] = {}  # highest index that each peer has acknowledged in this term
         self._heard_at: dict[str, float] = {}  # when each peer last responded in this term
@@ -198,7 +196,6 @@ class Guard:
             return self._drop("malformed")
         if not self._accept_leader(peer, request.term):
             return self._drop("two_leaders")
-        self.lag.on_append(request.commit_index, self.last_applied[1], self.elections.heard_at)
         self.elections.on_leader_contact(now)
         commit = engine.commit_index
         prev_index = request.prev_index
@@ -444,7 +441,6 @@ class Guard:
         if not self._accept_leader(peer, probe.term):
             return self._drop("two_leaders")
         self.elections.on_leader_contact(now)
-        self.lag.awaits_snapshot |= not probe.round
         adopt: list[Action] = [AdoptTerm(probe.term)] if probe.term > self.engine.term else []
         return [*adopt, Send(peer, ReadAck(probe.term, probe.round))]
 

@@ -51,6 +51,7 @@ from contextlib import ExitStack
 from functools import partial
 from typing import Any
 
+from kvstore.protocol.alarms import FOLLOWER_TOO_SLOW
 from kvstore.protocol.errors import InternalError, KvError, Refused, StartupError, Unavailable
 from kvstore.protocol.model import Member, PeerStatus
 from kvstore.raft import guard as actions
@@ -151,6 +152,7 @@ class RaftNode:
         self._elections: Elections
         self._guard: Guard
         self._reads: ReadIndex
+        self._lag: LagTracker
         self._changes: MembershipChanges
         self._replicas: Replicas
         self._transport: Transport
@@ -254,6 +256,7 @@ class RaftNode:
         self.clocks = ClockPoller(self, env.clock, self._roster, self._transport)
         election_s = config.election_min_ms / 1000, config.election_max_ms / 1000
         self._elections = Elections(env.rng, *election_s, env.clock.monotonic())
+        self._lag = LagTracker(env.clock.monotonic())
         self._stalls = StallMonitor(
             self, config.name, self._wal, self._sync, self._flusher, self._elections, self._log, self._fail
         )
@@ -390,6 +393,8 @@ class RaftNode:
     def status(self) -> RaftStatus:
         engine = self._engine
         wal = self._wal
+        now = self._env.clock.monotonic()
+        is_following = not self._is_leading and self._elections.has_leader_contact(now)
         return RaftStatus(
             role=self._role(),
             leader=self.leader,
@@ -408,11 +413,20 @@ class RaftNode:
             receiving_bytes=self._snapshots.receiving_bytes,
             dropped=dict(self._guard.dropped),
             alarms=self._alarms(),
-            behind=self._guard.lag.describe(self.committed, self.machine.applied_index, self._env.clock.monotonic()),
+            behind=self._lag.describe(now) if is_following else "",
         )
 
     def _alarms(self) -> tuple[str, ...]:
-        return (*self._stalls.alarms(self._env.clock.monotonic()), *self.health.alarms(), *self._replicas.alarms)
+        alarms = (*self._stalls.alarms(self._env.clock.monotonic()), *self.health.alarms(), *self._replicas.alarms)
+        return (*alarms, f"{FOLLOWER_TOO_SLOW}:{self.config.name}") if self._lag.is_too_slow else alarms
+
+    def lag_error(self) -> Unavailable | None:
+        """Return the error for watches and linearizable reads if this node is too far behind (`lag.py`)."""
+        if self.is_leader or not self._lag.is_behind(self._env.clock.monotonic()):
+            return None
+        if not self.leader:
+            return Unavailable("no leader is reachable from this node; use another node", code="no_leader")
+        return Unavailable("this node is too far behind the leader; use another node")
 
     def _role(self) -> str:
         if self._failure is not None:
@@ -437,7 +451,7 @@ class RaftNode:
 
     def read_index(self, done: Done) -> None:
         """Call `done(None)` once `machine` reflects every write that was acknowledged before this call."""
-        error = self._unavailable_error()
+        error = self._unavailable_error() or self.lag_error()
         if error is not None:
             done(error)
         else:
@@ -553,12 +567,24 @@ class RaftNode:
 
     def _step_components(self, now: float) -> None:
         """Advance linearizable reads and, on a leader, any leadership transfer and outgoing snapshots."""
+        if now >= self._lag.probe_at:
+            self._measure_lag(now)
         if not self._reads.is_idle:
             commit = self.committed
             self._reads.step(now, commit, self._wal.term_at(commit), self._transport.connected)
         if self._is_leading:
             self._changes.step(now)
             self._replicas.step(now)
+
+    def _measure_lag(self, now: float) -> None:
+        if self._is_leading:
+            self._lag.confirm(now)
+            return
+        if error := self.lag_error():
+            # This abandons earlier probes too, so only a quick one ends the lag, and a borderline node does not flap.
+            self._reads.fail_awaiting_apply(error)
+        if self.leader:
+            self._lag.probe(now, self._reads, is_receiving_snapshot=any(self._snapshots.receiving_bytes))
 
     def _set_timer(self) -> None:
         is_leader = self._is_leading
@@ -568,6 +594,8 @@ class RaftNode:
         for deadline in (self._reads.due, self._changes.due, self._replicas.due) if is_leader else (self._reads.due,):
             if deadline is not None and deadline < due:
                 due = deadline
+        if not is_leader and self.leader:
+            due = min(due, self._lag.probe_at)  # heartbeats may be configured to be rarer than probes
         self._timer.set(due)
 
     # --- receiving messages -------------------------------------------------------------------------------------------
@@ -640,7 +668,6 @@ class RaftNode:
 
     def _on_role_change(self, now: float) -> None:
         self._log.info("became leader" if self._is_leading else "became follower", term=self._engine.term)
-        self._guard.lag = LagTracker()
         self._stalls.role_changed(is_leading=self._is_leading)
         if not self._is_leading:
             self._elections.reset_deadline(now)

@@ -174,13 +174,18 @@ class ReadIndex:
             for request in requests:
                 self._fail(request.waiting, "the leader changed")
 
+    def fail_awaiting_apply(self, error: KvError) -> None:
+        """Fail the reads that know their index, and are waiting for this node to apply it."""
+        awaiting, self._awaiting_apply = self._awaiting_apply, []
+        for _, done in awaiting:
+            done(error)
+
     def fail_all(self) -> None:
         self.leadership_lost()
         self.leader_lost()
         self._fail(self._reads_to_forward, "this node stopped")
-        self._fail([done for _, done in self._awaiting_apply], "this node stopped")
         self._reads_to_forward = []
-        self._awaiting_apply = []
+        self.fail_awaiting_apply(Unavailable("this node stopped", code="no_leader"))
 
     def _wait_for(self, index: int, done: Done) -> None:
         if index == 0:

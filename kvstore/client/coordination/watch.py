@@ -1,7 +1,7 @@
 """Watches: ordered, exactly-once delivery of changes, across node failures.
 
 `Watch` is the public iterator, and `Stream` manages its subscription. The stream tracks the next revision that it
-needs, and resumes from there on another node if its node stops, goes silent or loses its leader. A revision is
+needs, and resumes from there on another node if its node stops, goes silent or falls behind. A revision is
 delivered only once it is complete, and requested again if it was interrupted. When resuming, the stream sends its
 latest fingerprint, so it can never continue in a different history.
 

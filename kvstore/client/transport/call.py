@@ -147,7 +147,10 @@ class Call:
             self.future.set_exception(error)
 
     def expire(self) -> None:
+        link = self._link
         self.fail(self.no_response_error("request timed out", self.pending_reason().code or "timeout"))
+        if not self.address:
+            self._dispatcher.on_timeout(link)
 
     def drop(self) -> None:
         """Abandon the call, because the caller has stopped waiting."""
@@ -421,6 +424,10 @@ class Dispatcher:
             self.attempt(call)  # the first redirect is routine, so skip the backoff
         else:
             self.schedule_retry(call)
+
+    def on_timeout(self, link: Link | None) -> None:
+        """Report the node that left a call unanswered, so that later calls can use another."""
+        self._pool.report_failure(link, "timeout", "")
 
     def schedule_retry(self, call: Call) -> None:
         delay_s = backoff_s(call.attempts - 1, BACKOFF_MIN_S, BACKOFF_MAX_S, self._rng.random())

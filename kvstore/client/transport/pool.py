@@ -11,7 +11,7 @@ suitable link is ready.
 - Waiting calls send nothing, and small status probes locate the leader instead, so an outage does not flood the cluster
   with retries. All waiting calls wake up when a link becomes ready.
 - Watches and local reads go to one node, the *replica*. The leader is chosen only if no other node is connected, or if
-  the previous replica has just failed. The replica changes every `REPLICA_ROTATION_S`, but open watches do not move.
+  all of them have failed recently. The replica changes every `REPLICA_ROTATION_S`, but open watches do not move.
   Rotation skips nodes that failed as the replica recently, and discovered ones, which may be far away.
 - A failed link backs off before reconnecting. Nodes with a different cluster id or protocol version are not used. If
   that rules out every node, or if a node rejects the access key, waiting calls fail immediately. Later calls try again,
@@ -26,8 +26,8 @@ suitable link is ready.
 - If the leader cannot be reached within `RELAY_AFTER_S`, its requests are forwarded by another node, the *relay*, and a
   direct connection is retried periodically. A node qualifies only if its latest status has `relays` set, and
   statuses are refreshed after losing the leader.
-- An address that no member advertises may be a load balancer. If the node behind it has no leader for `REDIAL_AFTER_S`
-  while calls need one, the client reconnects in the hope of reaching a different node.
+- An address that no member advertises may be a load balancer. If the node behind it lags or has no leader for
+  `REDIAL_AFTER_S` while calls fail or wait, the client reconnects in the hope of reaching a different node.
 """
 
 from __future__ import annotations
@@ -83,7 +83,7 @@ LEADER_FALLBACK_DURATION_S = 5.0
 # infrequent because moving to a partitioned or frozen node delays reads by a second or two.
 REPLICA_ROTATION_S = 30.0
 # How long rotation skips a failed replica. A node that is partitioned or installing a snapshot stays connected, and
-# each return to it would delay reads by a second. This outlasts most snapshot transfers.
+# each return to it would delay some reads. This outlasts most snapshot transfers.
 REPLICA_QUARANTINE_S = 600.0
 
 
@@ -172,7 +172,7 @@ class Link:
         self.relays = False
         """True if this node is connected and can forward requests to the leader."""
         self.leaderless_since = math.inf
-        """When this node started reporting that it neither leads nor relays."""
+        """When this node started reporting that it lags, or neither leads nor relays."""
         self.seen_in_cluster = False
         """True if a node of our cluster has responded at this address, or listed it as a member's address."""
 
@@ -383,7 +383,7 @@ class Pool:
                 return relay
         if route is Route.REPLICA:
             if self._replica is None or self._replica.state is not LinkState.READY:
-                self._replica = self._any_ready()
+                self._replica = self._best_replica(self._ready_links())
             if self._replica is not None:
                 now = self.loop.time()
                 if now >= (self._prefer_follower_at if self._replica is leader else self._rotate_replica_at):
@@ -415,8 +415,7 @@ class Pool:
 
     def choose_avoiding(self, failed_links: tuple[Link, ...]) -> Link | None:
         """Start opening all links, and return a ready one, preferring those not in `failed_links`."""
-        for link in tuple(self._links.values()):
-            link.open(self.loop.time())
+        self._open_all()
         others = [link for link in self._links.values() if link.state is LinkState.READY and link not in failed_links]
         return self._round_robin(others) or self._any_ready()
 
@@ -444,12 +443,13 @@ class Pool:
             self._replica = None  # another node may be more up to date or less busy
             self._prefer_follower_at = self.loop.time() + LEADER_FALLBACK_DURATION_S
             link.quarantined_until = self.loop.time() + REPLICA_QUARANTINE_S
+            self._open_all()  # including discovered members, in case this was the only configured one
         if link is self._leader and code in ("not_leader", "no_leader", "shutting_down", "storage_failed"):
             self._leader = None
             self._on_leader_lost()  # the hint may be wrong or missing
         elif link is self._relay and code != "overloaded":
             self._on_leader_lost()
-        elif code == "no_leader":
+        elif code in ("no_leader", "unavailable"):
             link.probe()
         self._redial_if_leaderless(link)
         if leader_hint and leader_hint != link.address:
@@ -478,11 +478,8 @@ class Pool:
         return Reason(code, "; ".join(filter(None, (*(reason.text for reason in reasons), self.last_error))))
 
     def start_connecting(self) -> None:
-        now = self.loop.time()
-        if self._leader is not None and self._leader.open(now):
-            return
-        for link in tuple(self._links.values()):
-            link.open(now)
+        if self._leader is None or not self._leader.open(self.loop.time()):
+            self._open_all()
 
     async def close(self) -> None:
         self.closed = True
@@ -541,15 +538,13 @@ class Pool:
     def on_link_silent(self, link: Link) -> None:
         """Connect to and probe all nodes, because the silent node may have been replaced as leader."""
         self._close_if_deposed(link)
-        now = self.loop.time()
-        for other in tuple(self._links.values()):
-            other.open(now)
+        self._open_all()
         self._probe_all()
 
     def on_status(self, link: Link, status: NodeStatus) -> None:
         link.no_leader_reason = _explain_no_leader(link.address, status)
         link.relays = status.relays
-        reaches_leader = status.relays or status.role == "leader"
+        reaches_leader = (status.relays and not status.behind) or status.role == "leader"
         link.leaderless_since = math.inf if reaches_leader else min(link.leaderless_since, self.loop.time())
         self._update_members(link, status)
         self._wake_if_relay_ready()
@@ -595,7 +590,7 @@ class Pool:
     def _redial_if_leaderless(self, link: Link) -> None:
         may_be_load_balancer = len(self._advertised) > 1 and link.address not in self._advertised
         if may_be_load_balancer and self.loop.time() - link.leaderless_since > REDIAL_AFTER_S:
-            link.close("the node has no leader; reconnecting in case this address is a load balancer")
+            link.close("the node lags or has no leader; reconnecting in case this address is a load balancer")
 
     def _apply_leader_hint(self, address: str) -> None:
         """Follow a second-hand report that the leader is at `address`, unless the current leader's link works."""
@@ -649,7 +644,21 @@ class Pool:
             self._probe_all()
 
     def _any_ready(self) -> Link | None:
-        return self._round_robin([link for link in self._links.values() if link.state is LinkState.READY])
+        return self._round_robin(self._ready_links())
+
+    def _ready_links(self) -> list[Link]:
+        return [link for link in self._links.values() if link.state is LinkState.READY]
+
+    def _open_all(self) -> None:
+        now = self.loop.time()
+        for link in tuple(self._links.values()):
+            link.open(now)
+
+    def _best_replica(self, links: list[Link]) -> Link | None:
+        """Prefer a follower that has not failed recently, then such a leader, then the node that failed longest ago."""
+        now = self.loop.time()
+        followers = [link for link in links if now >= link.quarantined_until and link is not self._leader]
+        return self._round_robin(followers) or min(links, key=lambda link: link.quarantined_until, default=None)
 
     def _next_replica(self) -> Link | None:
         """Return a ready follower to move to, if any, and start opening the configured endpoints for next time."""
@@ -661,7 +670,7 @@ class Pool:
         ready = [link for link in others if link.state is LinkState.READY]
         preferred = [link for link in ready if link.is_configured and now >= link.quarantined_until]
         if self._replica is self._leader:  # any follower is worth trying, to offload the leader
-            return self._round_robin(preferred or ready)
+            return self._best_replica(preferred or ready)
         return self._round_robin(preferred)
 
     def _round_robin(self, links: list[Link]) -> Link | None:

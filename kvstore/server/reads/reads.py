@@ -54,8 +54,9 @@ from kvstore.system.timing.countdown import Countdown
 ROUNDS_MAX = 2
 # The in-flight limit of 16 connections, or about 10 MiB.
 PENDING_READS_MAX = 65_536
-# How long a local read waits for a revision. A healthy replica lags by at most one heartbeat (100 ms).
-CATCH_UP_TIMEOUT_S = 1.0
+# How long a local read waits for a revision. A healthy replica lags by at most one heartbeat (100 ms), and the client
+# of a slower one is better served by another node.
+CATCH_UP_TIMEOUT_S = 0.15
 _CATCH_UP_POLL_INTERVAL_S = 0.05
 # Each limit is about 5 ms of work: serving reads at 5 to 10 us each, or copying large results.
 SLICE_READS = 512

@@ -22,8 +22,8 @@ listener disconnects a client that stops reading altogether.
 
 Before a watch opens, this node must have applied every acknowledged write, so pending watches share a `read_index`
 barrier. A watch that starts in the past, or is allowed to start in the future, does not depend on the latest revision
-and skips the barrier. A watch ends with a `Failure` if its history is gone, the node stops, or there has been no leader
-for `NO_LEADER_TIMEOUT_S`, which the client could not otherwise distinguish from inactivity.
+and skips the barrier. A watch ends with a `Failure` if its history is gone, the node stops, or the node is too far
+behind (`raft/lag.py`), which the client could not otherwise distinguish from inactivity.
 
 A watch requires read permission on its range. This is checked when it opens and whenever access keys change, before any
 event from that entry or a later one is sent.
@@ -95,8 +95,6 @@ _SENT_BYTES_PER_US = 512
 # The interval between progress notifications, which let an idle watch resume from an uncompacted revision. The same
 # sweep checks for watches that must be closed.
 PROGRESS_INTERVAL_S = 1.0
-# Long enough for several elections, since the first ones may fail.
-NO_LEADER_TIMEOUT_S = 3.0
 # Sorts after every key, and serves as the end of an unbounded interval.
 _ABOVE_ALL_KEYS = b"\xff" * (KEY_BYTES_MAX + 1)
 _get_serial = attrgetter("serial")
@@ -323,8 +321,6 @@ class WatchHub:
         self._opening: _PendingWatches = {}  # waiting for the barrier in flight
         self._barrier_in_flight = False
         self._serials = itertools.count()
-        self._leaderless_since: float | None = None
-        self._leaderless = False
         self._stopped = self._must_authorize = False
         self.order = SerialExecutor(env.scheduler)
         self._sweep_timer = Countdown(env.scheduler.call_later)
@@ -368,8 +364,8 @@ class WatchHub:
         can_skip_barrier = frame.from_revision > 0 and (frame.future or frame.from_revision <= self._revision + 1)
         if self._stopped:
             reply(self._failure(frame.id, shutdown_error()))
-        elif self._leaderless:
-            reply(self._failure(frame.id, _no_leader_error()))
+        elif lag_error := self._raft.lag_error():
+            reply(self._failure(frame.id, lag_error))
         elif not self._usage.allows(WATCHES_MAX, ADMINS):
             message = f"{WATCHES_MAX} watches are open on this node; use another node"
             reply(self._failure(frame.id, Unavailable(message, code="overloaded")))
@@ -814,7 +810,8 @@ class WatchHub:
         if self._stopped:
             return
         self._sweep_timer.start(PROGRESS_INTERVAL_S, self._sweep)
-        self._check_leader()
+        if lag_error := self._raft.lag_error():
+            self._close_all(lag_error)
         self._close_compacted()
         for watcher in self._watchers.values():
             pace(5 + len(watcher.watches) // 8)
@@ -822,18 +819,6 @@ class WatchHub:
                 behind = tuple(watch.id for watch in watcher.watches.values() if watch.state is not _State.LIVE)
                 watcher.notified_revision = -1 if behind else self._revision
                 watcher.connection.push(codec.WatchProgress(0, self._revision, behind, self._machine().fingerprint))
-
-    def _check_leader(self) -> None:
-        if self._raft.leader:
-            self._leaderless_since = None
-            self._leaderless = False
-            return
-        now = self._env.clock.monotonic()
-        if self._leaderless_since is None:
-            self._leaderless_since = now
-        elif now - self._leaderless_since >= NO_LEADER_TIMEOUT_S and not self._leaderless:
-            self._leaderless = True
-            self._close_all(_no_leader_error())
 
     def _close_compacted(self) -> None:
         compacted = self._machine().compacted_revision
@@ -853,7 +838,3 @@ def _compacted_error(first: int, compacted: int) -> Refused:
         "and watch from there",
         code="revision_compacted",
     )
-
-
-def _no_leader_error() -> Unavailable:
-    return Unavailable(f"this node has had no leader for {NO_LEADER_TIMEOUT_S:g} s; use another node", code="no_leader")

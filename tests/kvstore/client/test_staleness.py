@@ -11,7 +11,7 @@ import kvstore
 from kvstore.client.transport.pool import Route
 from kvstore.protocol.codec import ReadLevel
 from kvstore.unstable import max_staleness
-from tests.support.fakes.server import DelayedReplies, FakeCluster, fail
+from tests.support.fakes.server import DelayedReplies, FakeCluster, fail, swallow
 from tests.support.patience import PATIENCE_S, until
 from tests.support.staleness import stop_staleness_clock
 
@@ -91,6 +91,22 @@ async def test_leader_serves_the_read_if_all_followers_lag(cluster: FakeCluster,
     with max_staleness(1):
         assert await kv.get(b"a") is not None
     assert {read.min_revision for node in cluster.nodes for read in node.reads} == {kv.revision}
+
+
+async def test_client_leaves_a_replica_after_a_timeout(cluster: FakeCluster, kv: kvstore.Client) -> None:
+    await kv.get(b"a", level="local")
+    (replica,) = [node for node in cluster.nodes[1:] if node.reads]
+    replica.always = swallow
+    with pytest.raises(kvstore.Unavailable):
+        await kv.get(b"a", level="local", timeout=0.1)
+    assert await kv.get(b"a", level="local", timeout=0.1) is not None
+
+
+async def test_client_with_one_address_moves_to_a_discovered_member(cluster: FakeCluster) -> None:
+    cluster.elect(None)
+    cluster.nodes[1].always = fail("unavailable")
+    async with kvstore.connect(cluster.nodes[1].address) as kv:
+        assert await kv.get(b"a", level="local") is None
 
 
 @pytest.mark.parametrize("has_reconnected", [False, True])

@@ -145,6 +145,7 @@ class Cluster:
     ) -> None:
         self.rng = random.Random(seed)
         self.version = 1
+        self.timeout_factor = 1  # multiplies the heartbeat interval and the election timeouts
         self.repairs_divergence = True
         self.time = VirtualTime(thread_s=thread_s)
         self.time.advance(1.0)
@@ -181,9 +182,9 @@ class Cluster:
                 cluster_id=self.cluster_id,
                 listen_address=(addresses or {}).get(name, f"{name}:1") if self.listens else "",
                 members=(members or self.members).members,
-                heartbeat_ms=100,
-                election_min_ms=int(ELECTION_MIN_S * 1000),
-                election_max_ms=int(ELECTION_MAX_S * 1000),
+                heartbeat_ms=100 * self.timeout_factor,
+                election_min_ms=int(ELECTION_MIN_S * 1000) * self.timeout_factor,
+                election_max_ms=int(ELECTION_MAX_S * 1000) * self.timeout_factor,
                 version=self.version,
                 repairs_divergence=self.repairs_divergence,
             )

@@ -181,6 +181,7 @@ class FakeRaft:
         self.barriers: list[Callable[[KvError | None], None]] = []
         self.calls: list[tuple[object, ...]] = []
         self.required_version = 0
+        self.lag: KvError | None = None
         self.admin_error: KvError | None = None
         self.on_leadership: Callable[[bool], None] = lambda leading: None
         self.on_applied: Callable[[], None] = lambda: None
@@ -222,6 +223,9 @@ class FakeRaft:
         self.is_leader = self.accepting = False
         self.leader = to
         self.on_leadership(False)
+
+    def lag_error(self) -> KvError | None:
+        return self.lag
 
     def read_index(self, done: Callable[[KvError | None], None]) -> None:
         self.barriers.append(done)

@@ -561,7 +561,7 @@ def test_local_read_waits_for_min_revision_until_timeout(setup: ReadSetup) -> No
     setup.raft.machine.revision = 1
     setup.reads.applied()
     assert setup.responses.ids == [1, 2]
-    setup.world.advance(reads_module.CATCH_UP_TIMEOUT_S)
+    setup.world.advance(0.2)  # a replica that stays half a second behind must not hold its clients
     assert setup.responses.ids == [1, 2, 3]
     assert setup.responses.failure().code == "unavailable"
     assert setup.reads.waiting == 0

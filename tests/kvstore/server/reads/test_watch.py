@@ -12,7 +12,7 @@ from kvstore.protocol.errors import Unavailable
 from kvstore.protocol.model import Compact, Delete, Put, Txn, prefix_end
 from kvstore.server.listeners import native
 from kvstore.server.reads import watch as hub_module
-from kvstore.server.reads.watch import NO_LEADER_TIMEOUT_S, PROGRESS_INTERVAL_S, SLICE_S, WatchHub
+from kvstore.server.reads.watch import PROGRESS_INTERVAL_S, SLICE_S, WatchHub
 from kvstore.state import feed
 from kvstore.state.access.keys import NODE
 from kvstore.state.feed import Cursor, KeyChange
@@ -375,15 +375,14 @@ def test_progress_lists_lagging_watches(setup: Setup) -> None:
 
 def test_node_without_leader_ends_its_watches_and_rejects_new_ones(setup: Setup) -> None:
     setup.watch(1, b"k", None)
-    setup.raft.leader = ""
-    setup.world.advance(NO_LEADER_TIMEOUT_S / 2)
+    setup.world.advance(PROGRESS_INTERVAL_S)
     assert setup.hub.count == 1
-    setup.world.advance(NO_LEADER_TIMEOUT_S + 2 * PROGRESS_INTERVAL_S)
+    setup.raft.lag = Unavailable("no leader is reachable", code="no_leader")
+    setup.world.advance(PROGRESS_INTERVAL_S)
     assert setup.connection.failure() == (1, "no_leader")
     setup.watch(2, b"k", None, first=1)
     assert setup.connection.failure() == (2, "no_leader")
-    setup.raft.leader = "n2"
-    setup.world.advance(PROGRESS_INTERVAL_S)
+    setup.raft.lag = None
     setup.watch(3, b"k", None, first=1)
     assert setup.connection.sent[-1] == codec.Watching(3, 1, setup.machine.fingerprint)
 
