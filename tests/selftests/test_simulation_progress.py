@@ -10,9 +10,14 @@ import pytest
 
 from kvstore.protocol.errors import KvError
 from kvstore.raft.model.fsm import Checkpoint
-from kvstore.raft.snapshot.repair import Repair
+from kvstore.raft.snapshot.repair import RECONNECT_TIMEOUT_S, REQUEST_TIMEOUT_MIN_S, Repair
 from kvstore.raft.wire import messages
-from tests.campaigns.simulation.checks.progress import CATCH_UP_TIMEOUT_S, WRITE_TIMEOUT_S
+from tests.campaigns.simulation.checks.progress import (
+    CATCH_UP_TIMEOUT_S,
+    RESPONSE_TIMEOUT_S,
+    WATCH_TIMEOUT_S,
+    WRITE_TIMEOUT_S,
+)
 from tests.campaigns.simulation.cluster import world as world_module
 from tests.campaigns.simulation.cluster.machine import Machine
 from tests.campaigns.simulation.cluster.world import World, run
@@ -73,6 +78,32 @@ def test_writes_are_not_required_without_a_connected_majority(simulate: Simulate
     outcome = simulate(break_majority, WRITE_TIMEOUT_S + 2.0)
     assert outcome.violation == ""
     assert outcome.counts.judged_s < 1.5  # the time before the script
+
+
+def test_watch_must_leave_a_lagging_follower(simulate: Simulate) -> None:
+    async def lag(world: World, *_machines: Machine) -> None:
+        world.nemesis._lag_follower()
+
+    assert simulate(lag, 2 * WATCH_TIMEOUT_S).violation == ""
+    assert simulate(lag, 2 * WATCH_TIMEOUT_S, "lagging_node_keeps_its_watches").rule == "watches during faults"
+
+
+@pytest.mark.parametrize("kind", ["read", "watch"])
+def test_detects_unanswered_request(simulate: Simulate, kind: str) -> None:
+    async def ignore_requests(_world: World, _leader: Machine, follower: Machine, _other: Machine) -> None:
+        setattr(follower.node, f"_{kind}", lambda *_arguments: None)
+
+    outcome = simulate(ignore_requests, RESPONSE_TIMEOUT_S + 3.0)
+    assert outcome.rule == "every node responds"
+    assert f"has not responded to a {kind}" in outcome.violation
+
+
+def test_partitioned_node_responds_and_frozen_node_need_not(simulate: Simulate) -> None:
+    async def script(world: World, leader: Machine, frozen: Machine, partitioned: Machine) -> None:
+        frozen.block(RESPONSE_TIMEOUT_S + 3.0)
+        world.network.cut(leader.name, partitioned.name)
+
+    assert simulate(script, RESPONSE_TIMEOUT_S + 4.0).violation == ""
 
 
 async def roll_back(world: World, _leader: Machine, follower: Machine, _other: Machine) -> None:
@@ -151,6 +182,26 @@ def test_repair_switches_to_another_voter_when_sender_dies(simulate: Simulate, m
 
     assert simulate(script, 22.0).violation == ""
     assert finished
+
+
+@pytest.mark.parametrize("is_serving", [True, False])
+def test_both_kinds_of_repair_give_up_on_a_dead_sender_equally_soon(simulate: Simulate, is_serving: bool) -> None:
+    async def script(world: World, leader: Machine, damaged: Machine, other: Machine) -> None:
+        is_receiving = asyncio.Event()
+        world.ambush("receiving a snapshot", lambda _machine: is_receiving.set())
+        damage_state(damaged)
+        if not is_serving:
+            damaged.kill()
+            damaged.boot()
+        await is_receiving.wait()
+        min(leader, other, key=lambda machine: machine.name).kill()  # voters are asked in order of name
+        await asyncio.sleep(RECONNECT_TIMEOUT_S - 1.0)
+        assert damaged.has_damaged_state
+        await world.wait(lambda: not damaged.has_damaged_state, 2 * REQUEST_TIMEOUT_MIN_S, "the repair")
+
+    outcome = simulate(script, 2 * RECONNECT_TIMEOUT_S)
+    assert outcome.violation == ""
+    assert outcome.counts.online_repairs == is_serving
 
 
 def test_digest_mismatch_is_a_false_alarm(simulate: Simulate) -> None:

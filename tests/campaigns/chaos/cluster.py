@@ -93,7 +93,7 @@ class ProxiedCluster(Cluster):
         await self.network.open(Listener(name, peer, port_of(node.peer_address), for_peers=True))
         await self.network.open(Listener(name, client, port_of(node.client_address), for_peers=False))
 
-    async def join_via_proxy(self, name: str) -> NodeProcess:
+    async def join_via_proxy(self, name: str, *options: str) -> NodeProcess:
         endpoints = self.endpoints
         if name not in self.nodes:
             peer_port, client_port = free_ports(2)
@@ -103,7 +103,7 @@ class ProxiedCluster(Cluster):
         node = self.nodes[name]
         arguments = [
             "join", "--name", name, "--data-dir", str(node.data_dir), "--endpoints", endpoints, "--timeout", "10",
-            *self._address_options(name), *self.arguments,
+            *self._address_options(name), *self.arguments, *options,
         ]  # fmt: skip
         node.run(self._main, arguments, self._environment)
         return node

@@ -1,8 +1,9 @@
-"""Runs shoppers through kills, outages and provider failures, then checks that the shop is consistent."""
+"""Runs shoppers through kills, outages, slow links and provider failures, then checks that the shop is consistent."""
 
 from __future__ import annotations
 
 import asyncio
+import itertools
 import math
 import random
 import time
@@ -32,6 +33,7 @@ from services.shared.store.ids import now_ms
 from services.shared.store.owners import Service
 from services.shared.work import jobs
 from services.users.authentication.credentials import read_user, write_user
+from tests.campaigns.chaos.cluster import ProxiedCluster
 from tests.campaigns.chaos_shop import books, stripe_adapter
 from tests.campaigns.chaos_shop.departing_users import DepartingUsers
 from tests.campaigns.chaos_shop.emails import lost_emails
@@ -42,6 +44,7 @@ from tests.campaigns.chaos_shop.provider import RATES, ProviderControl
 from tests.campaigns.chaos_shop.restore import restore_orders
 from tests.campaigns.chaos_shop.scenarios import FULL_COVERAGE_MINUTES, count_scenarios
 from tests.campaigns.chaos_shop.shop import open_shop
+from tests.campaigns.chaos_shop.slow_links import SLOW_LINK_DURATION_S, SLOW_LINKS, slow_links_to
 from tests.campaigns.chaos_shop.stripe_server import RATES as STRIPE_RATES
 from tests.campaigns.chaos_shop.stripe_server import FailingStripe
 from tests.campaigns.runner import (
@@ -56,7 +59,7 @@ from tests.campaigns.runner import (
 )
 from tests.support.fakes.fake_stripe import API_KEY, WEBHOOK_SECRET
 from tests.support.fakes.mail_server import SMTP_OK, EmailServer
-from tests.support.rig.cluster import run_command, until
+from tests.support.rig.cluster import Cluster, run_command, until
 from tests.support.rig.shop import (
     SANDBOX_AUDIT_OPTION,
     Shop,
@@ -81,6 +84,7 @@ REVOCATIONS_PER_MINUTE = 10
 _OVERTIME_FACTOR = 1.5
 _EMAIL_FAILURE_RATE = 0.1  # the fraction of emails that get a temporary SMTP error
 _MAIL_DOWNTIME_FRACTION = 0.05  # of the campaign's duration
+_SLOW_LINK_INTERVAL_S = 100  # in ten minutes, each kind occurs once in each cluster
 _EXAMPLES_MAX = 20
 # The default budget suits a small shop. It would suppress most emails about unpaid orders, making them look lost.
 _EMAIL_BUDGET = msgspec.to_builtins(Budget(emails_per_hour=100_000))
@@ -93,6 +97,7 @@ class Options(msgspec.Struct, frozen=True, kw_only=True):
     seed: Annotated[int, option("determines what shoppers do and which processes are killed")] = 1
     shoppers: Annotated[int, option("the number of concurrent shoppers")] = 200
     has_outages: bool = True
+    has_slow_links: bool = True
     accounts: int = 50
     hot_products: int = 20
     stock: int = 20
@@ -152,6 +157,7 @@ class ShopChaos(Campaign[Options]):
         self._kills_min = int(KILLS_PER_MINUTE * options.minutes)
         self._orders_min = int(ORDERS_PER_MINUTE * options.minutes)
         self._kill_schedule_locks = (asyncio.Lock(), asyncio.Lock())  # an outage holds both
+        self._slow_link_counts = dict.fromkeys(SLOW_LINKS, 0) if options.has_slow_links else {}
 
     @property
     def processes_killed(self) -> int:
@@ -168,6 +174,7 @@ class ShopChaos(Campaign[Options]):
                 pay_within_minutes=options.pay_within_minutes,
                 seed=options.seed,
                 rates=RATES,
+                cluster_type=ProxiedCluster if options.has_slow_links else Cluster,
                 email_url=mail_server.url,
                 extra_providers=[stripe_adapter.NAME],
                 environment=_stripe_environment(stripe),
@@ -238,6 +245,8 @@ class ShopChaos(Campaign[Options]):
             for kills, lock in zip(kill_schedules, self._kill_schedule_locks, strict=True)
         ]
         faults.append(self._email_outage(world.mail_server, duration_s))
+        if options.has_slow_links:
+            faults.append(self._run_slow_links(shop, duration_s))
         if options.has_outages:
             faults.append(
                 self._run_outages(shop, lambda: _count_sales(simulation) + departing_users.counts, duration_s)
@@ -300,6 +309,26 @@ class ShopChaos(Campaign[Options]):
             if "psp" in names:
                 await provider.reseed(kill.rng.getrandbits(32))
         self.log(f"killed {target} ({', '.join(names)}), restarted after {self.now() - killed_at:.1f} s")
+
+    async def _run_slow_links(self, shop: Shop, duration_s: float) -> None:
+        """Slow the links to one follower at a time. No node is killed meanwhile, so that a healthy majority remains."""
+        rng = random.Random(f"{self.options.seed} slow links")
+        faults = zip(itertools.cycle(Service), itertools.cycle(rng.sample(list(SLOW_LINKS), len(SLOW_LINKS))))
+        _, store_lock = self._kill_schedule_locks
+        for start_s in range(_SLOW_LINK_INTERVAL_S // 10, int(duration_s), _SLOW_LINK_INTERVAL_S):
+            service, fault = next(faults)
+            cluster = shop.clusters[service]
+            assert isinstance(cluster, ProxiedCluster)
+            await asyncio.sleep(start_s - self.now())
+            async with store_lock:
+                with checking(f"a node did not catch up ({fault})"):
+                    leader = await cluster.wait_until_healthy()
+                    follower = rng.choice([name for name in cluster.nodes if name != leader])
+                    self.log(f"{fault} ({follower} of {service})")
+                    async with slow_links_to(cluster, follower, SLOW_LINKS[fault]):
+                        await asyncio.sleep(SLOW_LINK_DURATION_S)
+                    await cluster.wait_until_healthy()
+            self._slow_link_counts[fault] += 1
 
     async def _run_outages(self, shop: Shop, count_work: Callable[[], Counter[str]], duration_s: float) -> None:
         for outage, start_s, down_s in schedule(self.options.seed, duration_s):
@@ -401,6 +430,7 @@ class ShopChaos(Campaign[Options]):
             self.stats.scenario_counts = await count_scenarios(store, simulation.tally.outcomes) | {
                 "an order is put on hold": len(late_events.holds),
                 **restore_counts,
+                **self._slow_link_counts,
                 "a late payment causes a double charge": len(late_events.refunded_duplicates),
                 **{failure: stripe.counts[failure] for failure in STRIPE_RATES},
                 "an email arrives": len(mail_server.mails),

@@ -25,6 +25,7 @@ async def open_shop(
     seed: int,
     rates: dict[str, float],
     shares_cluster: bool = False,
+    cluster_type: type[Cluster] = Cluster,
     node_main: Main = CLI_MODULE,
     email_url: str = "",
     extra_providers: Sequence[str] = (),
@@ -34,7 +35,7 @@ async def open_shop(
     paths = {service: path / service for service in Service}  # each service keeps its cluster file here
     for directory in paths.values():
         directory.mkdir()
-    clusters = {service: Cluster(paths[service], main=node_main) for service in Service}
+    clusters = {service: cluster_type(paths[service], main=node_main) for service in Service}
     if shares_cluster:
         clusters[Service.USERS] = clusters[Service.ORDERS]
     async with AsyncExitStack() as stack:

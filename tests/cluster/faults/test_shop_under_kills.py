@@ -1,4 +1,4 @@
-"""A short version of `make verify NAME=chaos-shop`. Outages are omitted because they take too long."""
+"""A short version of `make verify NAME=chaos-shop`. Outages and slow links are omitted because they take too long."""
 
 from __future__ import annotations
 
@@ -16,6 +16,7 @@ async def test_shop_is_consistent_after_kills_and_provider_failures(tmp_path: Pa
         minutes=0.15, shoppers=20, accounts=6, hot_products=5, think_s=0.2, shopper_timeout_s=3.0,
         service_kill_interval_s=1.5,
         store_kill_interval_s=2.0, pay_within_minutes=0.1, final_order_count=6, seed=3, has_outages=False,
+        has_slow_links=False,
     )  # fmt: skip
     campaign = ShopChaos(options, tmp_path)
     await campaign.run()

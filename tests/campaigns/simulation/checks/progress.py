@@ -8,20 +8,28 @@ links between them are. Health is sampled from the simulated machines and networ
   no algorithm can make progress if every leader fails in turn. An ongoing fault does not extend it.
 - **catching up**: if a leader and a member have been healthy together for `CATCH_UP_TIMEOUT_S` within one term, the
   member must have applied everything that was committed before that period.
+- **watches during faults**: that client's standing watch must deliver each write within `WATCH_TIMEOUT_S`, counting
+  only the time since a majority recovered. The watch must therefore leave a node that stays faulty.
+- **every node responds**: a healthy node must respond to a new watch and a linearizable read within
+  `RESPONSE_TIMEOUT_S`, if only with an error, whatever the state of its links. A leader is exempt unless a majority is
+  healthy, because its reads wait for its first commit.
 """
 
 from __future__ import annotations
 
 import asyncio
 import math
+from collections import deque
 from collections.abc import Collection
 from itertools import combinations, combinations_with_replacement
 from typing import TYPE_CHECKING
 
 from kvstore.protocol.errors import KvError
+from tests.campaigns.simulation.checks.probes import Prober
 from tests.campaigns.simulation.cluster.clients import SimulatedConnector
 
 if TYPE_CHECKING:
+    from kvstore.client.client import Client
     from kvstore.raft.model.members import Configuration
     from tests.campaigns.simulation.cluster.machine import Machine
     from tests.campaigns.simulation.cluster.world import World
@@ -29,16 +37,28 @@ if TYPE_CHECKING:
 RULES = {
     "writes during faults": "while a majority is healthy and connected, writes succeed, whatever the other nodes do",
     "catching up": "a healthy member catches up with a healthy leader, without waiting for another election",
+    "watches during faults": "while a majority is healthy, writes reach a standing watch, whatever the other nodes do",
+    "every node responds": "a healthy node responds to a new watch and to a read, if only with an error",
 }
 # The longest acceptable outage after a leader fails.
 WRITE_TIMEOUT_S = 5.0
 # A majority first gets 5 s to recover from its own faults: reconnecting takes up to 4 s, and a failed snapshot is
 # retried after 5 s.
-HEALTHY_PERIOD_S = 5.0 + WRITE_TIMEOUT_S
+_RECOVERY_S = 5.0
+HEALTHY_PERIOD_S = _RECOVERY_S + WRITE_TIMEOUT_S
 # 5 s to recover, plus 5 s to transfer the entries or a snapshot.
 CATCH_UP_TIMEOUT_S = 10.0
 # Much shorter than `WRITE_TIMEOUT_S`, but long enough to add little to the workloads.
 _WRITE_INTERVAL_S = 0.5
+# A watch takes up to 4.5 s to leave a lagging or frozen node, and two of five nodes may be faulty.
+WATCH_TIMEOUT_S = 10.0
+# A lagging node abandons a barrier after about 4 s, and a request may have to wait for two barriers.
+RESPONSE_TIMEOUT_S = 10.0
+# Rare enough to add little to the nodes' own barriers.
+_PROBE_INTERVAL_S = 2.0
+# Longer than any run, so that the watch has to move by itself instead of being reopened.
+_WATCH_OPEN_TIMEOUT_S = 3600.0
+_KEY = b"progress"
 
 
 class ProgressCheck:
@@ -54,31 +74,52 @@ class ProgressCheck:
         self._leader_faults: set[str] = set()
         # (leader, term, member) -> (deadline, index that the member must have applied by then)
         self._targets: dict[tuple[str, int, str], tuple[float, int]] = {}
+        self._undelivered: deque[tuple[int, float]] = deque()  # (revision, time) of acknowledged writes
+        self._delivered_revision = 0
+        self._probers: dict[str, Prober] = {}
 
     def start(self) -> None:
         self._update_health(since_s=-math.inf)  # there are no earlier faults to recover from
         self._waiting_since = self._world.time.now_s
         self._world.spawn(self._write_loop())
+        self._world.ambush("receiving a snapshot", self._probe_before_install)
 
     async def _write_loop(self) -> None:
         world = self._world
         client = world.client(SimulatedConnector(world, "progress"))
+        world.spawn(self._watch_loop(client))
         while not world.is_over:
             try:
-                await client.put(b"progress", b"", timeout=WRITE_TIMEOUT_S)
+                result = await client.put(_KEY, b"", timeout=WRITE_TIMEOUT_S)
             except KvError as error:
                 world.story.log("checks", "a write failed", code=error.code)
             else:
                 self._waiting_since = world.time.now_s
+                self._undelivered.append((result.revision, world.time.now_s))
             await asyncio.sleep(_WRITE_INTERVAL_S)
         await client.close()
 
+    async def _watch_loop(self, client: Client) -> None:
+        world = self._world
+        await asyncio.sleep(_WRITE_INTERVAL_S)  # once the client knows the leader, it chooses a follower
+        while not world.is_over:
+            try:
+                async with client.watch(_KEY, timeout=_WATCH_OPEN_TIMEOUT_S) as watch:
+                    self._delivered_revision = watch.next_revision - 1
+                    async for event in watch:
+                        self._delivered_revision = event.revision
+            except KvError as error:  # for example, its history was compacted
+                world.story.log("checks", "the watch ended", code=error.code)
+                await asyncio.sleep(_WRITE_INTERVAL_S)
+
     def sample(self, elapsed_s: float) -> None:
-        """Run both checks. `elapsed_s` is the time since the previous call."""
+        """Run all checks. `elapsed_s` is the time since the previous call."""
         self._update_health(self._world.time.now_s)
         self._update_leader()
         self._check_writes(elapsed_s)
         self._check_catching_up()
+        self._check_watch()
+        self._check_responses()
 
     def _update_health(self, since_s: float) -> None:
         world = self._world
@@ -126,12 +167,15 @@ class ProgressCheck:
         newest_id = self._world.checks.newest_id
         return {name for name in self._rafts if configuration.has_member(name, newest_id(name))}
 
-    def _healthy_majority(self, committed: Configuration) -> tuple[str, ...]:
-        """Return a majority that has been healthy for `HEALTHY_PERIOD_S`, or an empty tuple.
+    def _healthy_majority(self, duration_s: float) -> tuple[str, ...]:
+        """Return a majority that has been healthy for `duration_s`, or an empty tuple.
 
         It must be a quorum in the committed configuration and in every newer one in a running node's log.
         """
         checks = self._world.checks
+        committed = checks.ledger.configuration
+        if committed is None:
+            return ()
         pending_configurations = [
             configuration
             for monitor in checks.monitors.values()
@@ -139,21 +183,19 @@ class ProgressCheck:
             if monitor.alive and index > checks.ledger.configuration_index
         ]
         names = [
-            name
-            for name in sorted(self._healthy_members(committed))
-            if self._has_been_healthy([name], HEALTHY_PERIOD_S)
+            name for name in sorted(self._healthy_members(committed)) if self._has_been_healthy([name], duration_s)
         ]
         for size in range(committed.quorum, len(names) + 1):
             for group in combinations(names, size):
                 is_majority = all(config.has_quorum(set(group)) for config in (committed, *pending_configurations))
-                if is_majority and self._has_been_healthy(group, HEALTHY_PERIOD_S):
+                if is_majority and self._has_been_healthy(group, duration_s):
                     return group
         return ()
 
     def _check_writes(self, elapsed_s: float) -> None:
         world = self._world
         committed = world.checks.ledger.configuration
-        if committed is None or not (majority := self._healthy_majority(committed)):
+        if committed is None or not (majority := self._healthy_majority(HEALTHY_PERIOD_S)):
             return
         world.counts.judged_s += elapsed_s
         if not self._has_been_healthy(committed.voters, 0.0):
@@ -194,3 +236,47 @@ class ProgressCheck:
                     f"but {name} has not applied entry {index}, which was committed earlier; {world.describe_nodes()}",
                 )
             self._targets[key] = deadline_s, index
+
+    def _check_watch(self) -> None:
+        world = self._world
+        while self._undelivered and self._undelivered[0][0] <= self._delivered_revision:
+            self._undelivered.popleft()
+        if not self._undelivered:
+            return
+        revision, written_at = self._undelivered[0]
+        is_late = world.time.now_s - written_at > WATCH_TIMEOUT_S
+        if is_late and (majority := self._healthy_majority(_RECOVERY_S + WATCH_TIMEOUT_S)):
+            world.fail(
+                "watches during faults",
+                f"{' '.join(majority)} are healthy and connected, but revision {revision} has not reached a standing "
+                f"watch within {WATCH_TIMEOUT_S:.0f} s; {world.describe_nodes()}",
+            )
+
+    def _probe_before_install(self, machine: Machine) -> None:
+        """Send requests for the install to interrupt, because periodic probes rarely coincide with one."""
+        self._world.ambush("receiving a snapshot", self._probe_before_install)
+        prober = self._probers.get(machine.name)
+        if prober is not None and not prober.unanswered:
+            prober.probe(self._world.time.now_s)
+
+    def _check_responses(self) -> None:
+        world = self._world
+        now_s = world.time.now_s
+        for name, machine in world.machines.items():
+            if machine.process is None or machine.node is None:
+                continue
+            prober = self._probers.get(name)
+            if prober is None or prober.raft is not machine.node.raft:
+                prober = self._probers[name] = Prober(machine.process, machine.node)
+            waited_s = now_s - prober.waiting_since
+            if not prober.unanswered:
+                if waited_s >= _PROBE_INTERVAL_S:
+                    prober.probe(now_s)
+            elif machine.faults() or (prober.raft.is_leader and not self._healthy_majority(_RECOVERY_S)):
+                prober.waiting_since = now_s
+            elif waited_s > RESPONSE_TIMEOUT_S:
+                world.fail(
+                    "every node responds",
+                    f"{name} has been healthy for {RESPONSE_TIMEOUT_S:.0f} s, but has not responded to a "
+                    f"{min(prober.unanswered.values())}; {world.describe_nodes()}",
+                )

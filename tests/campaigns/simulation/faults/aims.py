@@ -28,6 +28,7 @@ class Aim(NamedTuple):
     weights: Mapping[str, float] = {}  # overrides for the weights in `FAULTS`
     limits: Mapping[str, int] = {}  # overrides for the random limits in `cluster/world.py`
     flips_headers: bool = False  # whether `flipped byte` targets only log record headers
+    delay_grows: bool = False  # whether `delay` makes one follower fall further behind until the faults end
 
     @property
     def without(self) -> tuple[str, ...]:
@@ -119,6 +120,8 @@ AIMS: dict[str, Aim] = {
     "silent nodes": _aim("power loss, join and leave", 20, 0.15, "watches", nodes=(5,), weights={"power loss": 0.5}),
     "locks": _aim("client cut, isolate, pause", 20, 0.5, "locks", weights={"client cut": 4}),
     "cut revisions": _aim("cut in a revision", 8, 0.5, "watches", limits={"FRAME_BYTES": 40}),
+    "watches during installs": _aim("isolate, slow link", 25, 1.0, limits=_SHORT_LOG),
+    "lagging followers": _aim("delay", 20, 1.0, limits=_NO_FLUSH, delay_grows=True),
     "changing rights": _aim("delay, isolate, slow apply", 15, 1.0, "access"),
     # --- Redis
     "scripts": _aim("delay", 6, 2.0, "redis keys, raffle", limits={"SMALL_MEMBERS_MAX": 2, "_TRUST_THRESHOLD": 0}),

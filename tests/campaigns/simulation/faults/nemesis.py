@@ -126,6 +126,8 @@ ONSET_DURATION_S = 1.0
 OUTAGE_DURATION_S = progress.WRITE_TIMEOUT_S + 2 * ONSET_DURATION_S
 # Probability of a quiet period after a lost log tail. Without one, the next election would mask a stuck follower.
 QUIET_PROBABILITY = 0.3
+# Seconds of latency that a growing delay gains per second. Heartbeats still arrive within an election timeout.
+DELAY_GROWTH = 2.0
 
 
 SAVED_REQUESTS_MAX = 16
@@ -414,9 +416,36 @@ class Nemesis:
     # --- the network --------------------------------------------------------------------------------------------------
 
     def _delay(self) -> None:
+        if self.world.aim.delay_grows:
+            self._lag_follower()
+            return
         source, target = self._pick_pair()
         latency_s, jitter_s = self.rng.choice([(0.005, 0.02), (0.05, 0.1), (0.2, 0.4)])
         self._degrade_link(source, target, latency_s=latency_s, jitter_s=jitter_s)
+
+    def _lag_follower(self) -> None:
+        """Delay the leader's messages to the follower with the most watches, so gradually that it stays connected."""
+        world = self.world
+        leader = world.leader()
+        watch_counts = {
+            name: machine.node._watches.count
+            for name, machine in world.machines.items()
+            if machine.node is not None and machine is not leader
+        }
+        if leader is None or not any(watch_counts.values()) or not self._start_quiet_period(math.inf):
+            return
+        follower = max(watch_counts, key=watch_counts.__getitem__)
+        self._log("growing delay", source=leader.name, target=follower)
+
+        def grow(latency_s: float) -> None:
+            if world.is_over:
+                world.network.clear_link(leader.name, follower)
+                world.network.break_streams(leader.name, follower)  # drop the backlog
+            else:
+                world.network.set_link(leader.name, follower, latency_s=latency_s)
+                world.call_later(_POLL_INTERVAL_S, grow, latency_s + DELAY_GROWTH * _POLL_INTERVAL_S)
+
+        grow(0.0)
 
     def _slow_link(self) -> None:
         source, target = self._pick_pair()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from kvstore.client.coordination.watch import Stream
+from kvstore.raft.node import RaftNode
 from kvstore.server.reads.watch import WatchHub
 from kvstore.state import feed
 from tests.campaigns.simulation.faults.mutants.mutant import Catalogue, Patches
@@ -60,3 +61,20 @@ def deliver_history_with_gaps(patches: Patches) -> None:
 def large_revisions_are_skipped(patches: Patches) -> None:
     """Live watches skip a very large revision, even if it matches them."""
     patches.rewrite(WatchHub, "_defer_large_revision", ("watch.state is _State.LIVE", "False"))
+
+
+@mutant("X15h", aim="watches during installs")
+def install_loses_the_next_barrier(patches: Patches) -> None:
+    """An install fails pending reads before replacing their queue, so a barrier that a callback starts is lost."""
+    patches.rewrite(
+        RaftNode,
+        "snapshot_received",
+        ("interrupted_reads = self._reads", "self._reads.fail_all()"),
+        ("interrupted_reads.fail_all()", "pass"),
+    )
+
+
+@mutant("X15i", aim="lagging followers")
+def lagging_node_keeps_its_watches(patches: Patches) -> None:
+    """A node keeps its watches and accepts reads as long as it knows a leader, however far behind it is."""
+    patches.rewrite(RaftNode, "lag_error", ("if self.is_leader or ", "if self.leader or "))
