@@ -27,7 +27,7 @@ from contextlib import closing
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Concatenate, Generic, ParamSpec, Protocol, TypeVar, overload
 
-from kvstore.client.checks.arguments import Level, check_awaited, check_callback, check_callback_result
+from kvstore.client.checks.arguments import Level, check_callback, check_callback_result
 from kvstore.client.checks.forks import register_for_forks
 from kvstore.client.client import TRANSACTION_ATTEMPTS, Client, client_closed_error
 from kvstore.client.collections.collection import (
@@ -557,7 +557,6 @@ class SyncClient(Traceable):
                         # A returned generator means that the body never ran, unless the transaction was used.
                         if not (inspect.isgenerator(result) and attempt._is_used()):
                             check_callback_result("body", result)
-                        check_awaited("body", result)
                         return result
                 except Refused as error:
                     if not txn.conflicted:
@@ -862,9 +861,7 @@ class SyncTypedQueue(Generic[T]):
         worker_tasks = set[asyncio.Task[Any]]()
 
         def handle(txn: Transaction, job: TypedJob[T]) -> None:
-            result = handler(SyncTransaction(thread, txn), job)
-            check_callback_result("handler", result)
-            check_awaited("handler", result)
+            check_callback_result("handler", handler(SyncTransaction(thread, txn), job))
 
         def call(txn: Transaction, job: TypedJob[T]) -> Awaitable[None]:
             return threads.call(lambda: handle(txn, job))

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import concurrent.futures
 import inspect
 from collections.abc import Callable, Iterable
 from typing import Any, Literal
@@ -86,8 +85,9 @@ def check_awaited(name: str, value: object) -> None:
     if inspect.iscoroutine(value):
         value.close()
         raise TypeError(f"{name} returned a coroutine, which would never run: await it")
-    if isinstance(value, (asyncio.Future, concurrent.futures.Future)) and not value.done():
-        raise TypeError(f"{name} returned a task or future that has not finished: wait for its result")
+    # A task is meant to run in the background, whereas a plain future usually comes from `gather`.
+    if asyncio.isfuture(value) and not isinstance(value, asyncio.Task) and not value.done():
+        raise TypeError(f"{name} returned a future that has not finished: await it")
 
 
 def validate_conditions(compare: Iterable[Compare]) -> tuple[Compare, ...]:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import threading
 from collections.abc import Iterator
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
@@ -133,11 +133,6 @@ async def test_helper_that_a_task_group_cancels_midway_writes_nothing(kv: Client
     with pytest.raises(RuntimeError, match="cancelled"):
         await kv.run_transaction(body)
     assert await contents(kv) == {}
-
-
-def test_blocking_function_cannot_return_an_unfinished_future(blocking_kv: SyncClient) -> None:
-    with pytest.raises(TypeError, match="has not finished"):
-        blocking_kv.run_transaction(lambda _: Future())
 
 
 async def test_deleting_a_key_keeps_the_bounds_of_an_earlier_add(kv: Client) -> None:
