@@ -39,6 +39,8 @@ from tests.support.shop.programs import client_for
 from tests.support.shop.shop import Shop, problem
 from tests.support.stores import embedded_store
 
+pytestmark = pytest.mark.integration
+
 NUMBERS_PREFIX = b"orders/number/"
 
 

@@ -88,15 +88,16 @@ class _Watchdog:
             yield
         finally:
             self._deadline_s = math.inf
-            faulthandler.cancel_dump_traceback_later()
 
     def _arm(self, phase: str, limit_s: float) -> None:
         limit_s = self._limit_s or limit_s
         self._message, self._deadline_s = f"{phase} took more than {limit_s:g} s", _monotonic() + limit_s
-        faulthandler.dump_traceback_later(limit_s + _REPORT_TIMEOUT_S, exit=True, file=self._stderr)
 
     def _watch(self) -> None:
+        fallback_s = (self._limit_s or TEST_TIME_LIMIT_S) + _REPORT_TIMEOUT_S
         while _monotonic() < self._deadline_s:
+            # Each call replaces a thread, which would be too slow for every phase of every test.
+            faulthandler.dump_traceback_later(fallback_s, exit=True, file=self._stderr)
             _sleep(_POLL_INTERVAL_S)
         with open(self._stderr, "w", errors="backslashreplace", closefd=False) as out:
             print(f"\nTIME LIMIT: {self._message}.", file=out)

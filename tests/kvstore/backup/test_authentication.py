@@ -26,6 +26,8 @@ from tests.kvstore.cli.test_encrypted_backups import generate_key
 from tests.support.forgery import Forger, split_frames
 from tests.support.patience import PATIENCE_S
 
+pytestmark = pytest.mark.integration
+
 __all__ = ["quick_followers", "site"]
 
 

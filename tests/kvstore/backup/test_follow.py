@@ -45,6 +45,8 @@ from tests.kvstore.backup.test_take import restore_file
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import until
 
+pytestmark = pytest.mark.integration
+
 HOUR_MS = 3_600_000
 
 

@@ -12,6 +12,7 @@ from collections import Counter
 from typing import NamedTuple
 
 import msgspec
+import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
@@ -38,6 +39,8 @@ from kvstore.raft.wire.messages import (
 from tests.kvstore.raft.fixtures import ELECTION_MAX_S, NOOP, LoneNode, data
 from tests.support.fakes.files import FaultyFiles, keep_random
 from tests.support.length import length
+
+pytestmark = pytest.mark.integration
 
 
 class Entry(NamedTuple):

@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any
 from unittest.mock import patch
 
+import pytest
 from hypothesis import HealthCheck, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import (
@@ -54,6 +55,8 @@ from kvstore.state.storage.layout import HEADER_BYTES
 from kvstore.state.storage.storage import RocksStorage
 from tests.kvstore.state.model import Call, Model, decode_results, encode_entry, normalise
 from tests.support.fakes.storage import MemoryDisk
+
+pytestmark = pytest.mark.integration
 
 KEYS = [b"a", b"a\x00", b"a\x00\xff", b"ab", b"b", b"n/1", b"n/2", b"\xff", b"\xff\xff"]
 keys = st.sampled_from(KEYS)

@@ -20,6 +20,8 @@ from services.users.records import User, encode, user_key
 from services.users.throttle import EMAILS_PER_ACCOUNT
 from tests.support.shop.shop import PASSWORD, Shop, problem
 
+pytestmark = pytest.mark.integration
+
 # --- emails -----------------------------------------------------------------------------------------------------------
 
 

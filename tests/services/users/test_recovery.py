@@ -22,6 +22,8 @@ from tests.services.users.test_sessions import refresh, sign_in
 from tests.support.patience import PATIENCE_S
 from tests.support.shop.shop import PASSWORD, Person, Shop, problem, stable_headers
 
+pytestmark = pytest.mark.integration
+
 NEW_PASSWORD = "a quite different phrase"
 
 

@@ -27,6 +27,8 @@ from tests.services.users.test_sessions import refresh
 from tests.support.shop.shop import PASSWORD, Person, Shop, problem, sync_erased_list
 from tests.support.stores import embedded_store
 
+pytestmark = pytest.mark.integration
+
 FACTOR_PATH = "/v1/users/me/second-factor"
 NEW_PASSWORD = "five red green bicycles"
 

@@ -22,6 +22,8 @@ from services.users.throttle import (
 )
 from tests.support.shop.shop import PASSWORD, Person, Shop, problem, stable_headers
 
+pytestmark = pytest.mark.integration
+
 
 async def throttle_records(store: kvstore.Client) -> tuple[kvstore.Record, ...]:
     return (await store.range(prefix=b"users/throttle/")).records

@@ -23,6 +23,8 @@ from tests.campaigns.simulation.cluster.storage import FileStorage
 from tests.support.fakes.files import FaultyFiles, Stopped, keep_random
 from tests.support.fakes.storage import MemoryDisk
 
+pytestmark = pytest.mark.integration
+
 keys = st.binary(min_size=1, max_size=3).map(lambda key: bytes(byte & 0x83 for byte in key))
 values = st.binary(max_size=3)
 steps = st.lists(

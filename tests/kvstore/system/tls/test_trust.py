@@ -35,6 +35,8 @@ from tests.support.fakes.pki import Pki
 from tests.support.patience import PATIENCE_S, until
 from tests.support.rig.cluster import HELLO_FRAME
 
+pytestmark = pytest.mark.integration
+
 DAY_S = 86400
 
 

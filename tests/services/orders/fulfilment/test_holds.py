@@ -27,6 +27,8 @@ from tests.support.rig.cluster import until
 from tests.support.shop.paid_shop import ADDRESS, PaidShop
 from tests.support.shop.shop import Person, problem
 
+pytestmark = pytest.mark.integration
+
 SALE: dict[str, Any] = {"lines": [{"sku": "cup", "quantity": 1}], "ship_to": ADDRESS, "payment": {"token": "tok_ok"}}
 
 

@@ -11,6 +11,8 @@ from tests.services.orders.test_delivery_addresses import parcel
 from tests.support.shop.paid_shop import ADDRESS, PaidShop
 from tests.support.shop.shop import problem
 
+pytestmark = pytest.mark.integration
+
 
 def line_items(quantity: int, sku: str = "cup") -> list[dict[str, Any]]:
     return [{"sku": sku, "quantity": quantity}]

@@ -23,6 +23,8 @@ from tests.services.orders.providers.test_methods import PARCEL, Body, path, wai
 from tests.support.shop.paid_shop import ADDRESS, PaidShop
 from tests.support.shop.shop import problem
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.fixture
 async def paid_shop(store: kvstore.Client, tmp_path: Path) -> AsyncIterator[PaidShop]:

@@ -22,6 +22,8 @@ from services.shared.problems import Problem
 from tests.services.orders.rules.order_rules import SKUS, OrderRules
 from tests.support.length import length
 
+pytestmark = pytest.mark.integration
+
 
 @contextmanager
 def paid_order(

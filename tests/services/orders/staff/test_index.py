@@ -36,6 +36,8 @@ from tests.support.shop.paid_shop import ADDRESS, PaidShop
 from tests.support.shop.shop import problem
 from tests.support.stores import embedded_store
 
+pytestmark = pytest.mark.integration
+
 
 async def write_orders(store: kvstore.Client, ids: range) -> None:
     writes = []

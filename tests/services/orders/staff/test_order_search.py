@@ -13,6 +13,8 @@ from services.shared.store.ids import IdGenerator, first_id, order_number, parse
 from services.shared.store.records import encode
 from tests.support.shop.shop import Person, Shop, problem
 
+pytestmark = pytest.mark.integration
+
 DAY_MS = 24 * 3600 * 1000
 NOON = "2026-03-01T12:00:00Z"
 

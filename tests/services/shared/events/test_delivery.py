@@ -31,6 +31,8 @@ from tests.support.patience import PATIENCE_S, until
 from tests.support.rig import cluster as harness
 from tests.support.shop.shop import problem
 
+pytestmark = pytest.mark.integration
+
 EVENT = Event("1.0", "1", "/orders", "order.placed", "orders/1", "", "1", {"n": 1})
 
 
