@@ -19,6 +19,8 @@ from kvstore.raft.reads import ReadIndex
 PROBE_INTERVAL_S = 0.5
 # Long enough for several elections, but shorter than a client's default timeout, so that it can still try another node.
 LAG_MAX_S = 3.5
+# The limit grows with longer election timeouts, so that a failover does not close every watch.
+_ELECTIONS_TOLERATED = 3
 # A node that stays behind for this many probes (15 s or more) raises an alarm. Most restarts catch up sooner.
 LATE_PROBES_MAX = 30
 
@@ -26,16 +28,17 @@ LATE_PROBES_MAX = 30
 class LagTracker:
     """One node's lag. The node calls `probe`, or `confirm` if it leads, whenever `probe_at` has passed."""
 
-    __slots__ = ("_current_at", "_has_caught_up", "_late_probes", "probe_at")
+    __slots__ = ("_current_at", "_has_caught_up", "_late_probes", "_limit_s", "probe_at")
 
-    def __init__(self, now: float) -> None:
+    def __init__(self, now: float, election_timeout_s: float) -> None:
+        self._limit_s = max(LAG_MAX_S, _ELECTIONS_TOLERATED * election_timeout_s)
         self.probe_at = now
         self._current_at = now
         self._has_caught_up = False  # since this node started
         self._late_probes = 0
 
     def is_behind(self, now: float) -> bool:
-        return now - self._current_at > LAG_MAX_S
+        return now - self._current_at > self._limit_s
 
     @property
     def is_too_slow(self) -> bool:

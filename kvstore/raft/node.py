@@ -256,7 +256,7 @@ class RaftNode:
         self.clocks = ClockPoller(self, env.clock, self._roster, self._transport)
         election_s = config.election_min_ms / 1000, config.election_max_ms / 1000
         self._elections = Elections(env.rng, *election_s, env.clock.monotonic())
-        self._lag = LagTracker(env.clock.monotonic())
+        self._lag = LagTracker(env.clock.monotonic(), config.election_max_ms / 1000)
         self._stalls = StallMonitor(
             self, config.name, self._wal, self._sync, self._flusher, self._elections, self._log, self._fail
         )
@@ -594,8 +594,6 @@ class RaftNode:
         for deadline in (self._reads.due, self._changes.due, self._replicas.due) if is_leader else (self._reads.due,):
             if deadline is not None and deadline < due:
                 due = deadline
-        if not is_leader and self.leader:
-            due = min(due, self._lag.probe_at)  # heartbeats may be configured to be rarer than probes
         self._timer.set(due)
 
     # --- receiving messages -------------------------------------------------------------------------------------------

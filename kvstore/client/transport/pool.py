@@ -145,6 +145,7 @@ class Link:
         "retry_at",
         "seen_in_cluster",
         "state",
+        "status_at",
     )
 
     def __init__(self, pool: Pool, address: str, is_configured: bool) -> None:
@@ -173,6 +174,7 @@ class Link:
         """True if this node is connected and can forward requests to the leader."""
         self.leaderless_since = math.inf
         """When this node started reporting that it lags, or neither leads nor relays."""
+        self.status_at = 0.0
         self.seen_in_cluster = False
         """True if a node of our cluster has responded at this address, or listed it as a member's address."""
 
@@ -544,8 +546,9 @@ class Pool:
     def on_status(self, link: Link, status: NodeStatus) -> None:
         link.no_leader_reason = _explain_no_leader(link.address, status)
         link.relays = status.relays
+        link.status_at = self.loop.time()
         reaches_leader = (status.relays and not status.behind) or status.role == "leader"
-        link.leaderless_since = math.inf if reaches_leader else min(link.leaderless_since, self.loop.time())
+        link.leaderless_since = math.inf if reaches_leader else min(link.leaderless_since, link.status_at)
         self._update_members(link, status)
         self._wake_if_relay_ready()
 
@@ -589,7 +592,7 @@ class Pool:
 
     def _redial_if_leaderless(self, link: Link) -> None:
         may_be_load_balancer = len(self._advertised) > 1 and link.address not in self._advertised
-        if may_be_load_balancer and self.loop.time() - link.leaderless_since > REDIAL_AFTER_S:
+        if may_be_load_balancer and link.status_at - link.leaderless_since > REDIAL_AFTER_S:
             link.close("the node lags or has no leader; reconnecting in case this address is a load balancer")
 
     def _apply_leader_hint(self, address: str) -> None:
@@ -630,7 +633,9 @@ class Pool:
         return self._relay
 
     def _any_relay(self) -> Link | None:
-        return self._round_robin([link for link in self._links.values() if link.relays])
+        relays = [link for link in self._links.values() if link.relays]
+        up_to_date = [link for link in relays if link.leaderless_since == math.inf]
+        return self._round_robin(up_to_date or relays)
 
     def _wake_if_relay_ready(self) -> None:
         if self._waiters and self._find_relay() is not None:
@@ -655,10 +660,14 @@ class Pool:
             link.open(now)
 
     def _best_replica(self, links: list[Link]) -> Link | None:
-        """Prefer a follower that has not failed recently, then such a leader, then the node that failed longest ago."""
+        """Prefer nodes that have not failed recently or failed longest ago, then configured ones, then followers."""
         now = self.loop.time()
-        followers = [link for link in links if now >= link.quarantined_until and link is not self._leader]
-        return self._round_robin(followers) or min(links, key=lambda link: link.quarantined_until, default=None)
+
+        def rank(link: Link) -> tuple[float, bool, bool]:
+            return max(now, link.quarantined_until), not link.is_configured, link is self._leader
+
+        best = min(map(rank, links), default=None)
+        return self._round_robin([link for link in links if rank(link) == best])
 
     def _next_replica(self) -> Link | None:
         """Return a ready follower to move to, if any, and start opening the configured endpoints for next time."""
@@ -668,10 +677,10 @@ class Pool:
             if link.is_configured:
                 link.open(now)
         ready = [link for link in others if link.state is LinkState.READY]
-        preferred = [link for link in ready if link.is_configured and now >= link.quarantined_until]
+        configured = [link for link in ready if link.is_configured]
         if self._replica is self._leader:  # any follower is worth trying, to offload the leader
-            return self._best_replica(preferred or ready)
-        return self._round_robin(preferred)
+            return self._best_replica(configured or ready)
+        return self._round_robin([link for link in configured if now >= link.quarantined_until])
 
     def _round_robin(self, links: list[Link]) -> Link | None:
         if not links:

@@ -102,6 +102,16 @@ async def test_client_leaves_a_replica_after_a_timeout(cluster: FakeCluster, kv:
     assert await kv.get(b"a", level="local", timeout=0.1) is not None
 
 
+async def test_configured_nodes_are_preferred_to_a_discovered_one(cluster: FakeCluster) -> None:
+    leader, follower, distant = cluster.nodes
+    async with kvstore.connect(f"{leader.address},{follower.address}") as kv:
+        for node in cluster.nodes:
+            await kv.status(node.address)
+        follower.always = fail("unavailable")
+        await kv.get(b"a", level="local")
+    assert [len(node.reads) for node in (leader, follower, distant)] == [1, 1, 0]
+
+
 async def test_client_with_one_address_moves_to_a_discovered_member(cluster: FakeCluster) -> None:
     cluster.elect(None)
     cluster.nodes[1].always = fail("unavailable")

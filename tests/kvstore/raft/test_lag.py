@@ -22,7 +22,7 @@ HEALTHY_STATUS = NodeStatus("n1", "c", "follower", "n1", "n1:2", 1, 15_007, 15_0
 LAGGING_STATUS = replace(HEALTHY_STATUS, commit_index=6, applied_index=6, last_index=6)
 
 
-ALARM_AFTER_S = LAG_MAX_S + LATE_PROBES_MAX * PROBE_INTERVAL_S
+ALARM_AFTER_S = LAG_MAX_S + LATE_PROBES_MAX * (PROBE_INTERVAL_S + 0.1)  # a probe waits for the next heartbeat
 
 
 @pytest.fixture
