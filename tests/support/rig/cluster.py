@@ -295,8 +295,11 @@ class Cluster:
         return response.status if isinstance(response, codec.StatusAnswer) else None
 
     async def alarms(self) -> set[str]:
-        statuses = await asyncio.gather(*(self.status(name) for name in self.nodes))
-        return {alarm for status in statuses if status is not None for alarm in status.alarms}
+        async def alarms_of(name: str) -> tuple[str, ...]:
+            status = await self.status(name) if name in self.nodes else None  # another task may have removed it
+            return () if status is None else status.alarms
+
+        return set[str]().union(*await asyncio.gather(*map(alarms_of, self.nodes)))
 
     async def is_reported_as_stalled(self, name: str) -> bool:
         """Return whether the node has raised a stall alarm, or the leader has raised one for it."""
