@@ -73,7 +73,7 @@ async def test_command_is_not_sent_close_to_its_deadline() -> None:
     assert revision == NO_REVISION
     request, timeout_s, future = client.sent[-1]
     assert (request.blocks, request.defers) == ((block(b"in time"),), True)
-    assert timeout_s <= 30
+    assert round(timeout_s, 6) <= 30  # adding and subtracting the clock can leave a rounding error
     future.set_result(CommandsResult(2, (b":2\r\n",)))
     assert await in_time == (b":2\r\n", 2)
     _, late = await submit(b"under way", 60), await submit(b"late", 0.1)
