@@ -5,7 +5,6 @@ import os
 import sys
 from pathlib import Path
 
-from kvstore import Lock
 from kvstore.client.coordination.lock import lock_prefix
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import CLI_MODULE, ROOT, Cluster, until
@@ -28,9 +27,19 @@ async def test_waiters_survive_outage_shorter_than_their_leases(tmp_path: Path) 
             async for leader in waiter.election("job").observe():
                 leaders.append(None if leader is None else leader.value)
 
-        async def wait() -> Lock:
-            async with waiter.election("job").campaign(b"second", ttl_s=TTL_S) as lock:
-                return lock
+        async def until_observed(*expected: bytes | None) -> None:
+            """Wait for the observer, which may skip a leader that resigns immediately."""
+
+            async def has_caught_up() -> bool:
+                assert not observe_task.done(), observe_task
+                return len(leaders) >= len(expected)
+
+            await until(has_caught_up, PATIENCE_S, f"the observer to report {expected}")
+            assert tuple(leaders) == expected
+
+        async def wait() -> None:
+            async with waiter.election("job").campaign(b"second", ttl_s=TTL_S):
+                await until_observed(b"first", b"second")
 
         async def is_queued() -> bool:
             return (await holder.range(prefix=lock_prefix("job"), count_only=True)).count == 2
@@ -38,6 +47,7 @@ async def test_waiters_survive_outage_shorter_than_their_leases(tmp_path: Path) 
         async with holder.election("job").campaign(b"first", ttl_s=TTL_S) as first:
             observe_task, wait_task = asyncio.ensure_future(observe()), asyncio.ensure_future(wait())
             await until(is_queued, PATIENCE_S, "the second candidate to join the queue")
+            await until_observed(b"first")
             # This TTL makes the next keep-alives fall within the outage.
             lease = (await holder.grant_lease(3 * OUTAGE_DURATION_S / 2)).lease
             keep_alive = await asyncio.create_subprocess_exec(
@@ -61,9 +71,7 @@ async def test_waiters_survive_outage_shorter_than_their_leases(tmp_path: Path) 
             assert not first.lost
         async with asyncio.timeout(PATIENCE_S):
             await wait_task
-            while leaders != [b"first", b"second", None]:
-                assert not observe_task.done(), observe_task
-                await asyncio.sleep(0.02)
+        await until_observed(b"first", b"second", None)
         observe_task.cancel()
         keep_alive.terminate()
         await keep_alive.wait()
