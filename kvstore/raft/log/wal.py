@@ -59,8 +59,8 @@ from kvstore.system.shortage import exhausted_resource
 
 # Opening the log parses whole segments, including their dropped entries. This size holds about 200,000 lease renewals.
 SEGMENT_BYTES = 16 * 1024 * 1024
-# Version 2.0.0 did not record the size of a segment in its header.
-_UNRECORDED_SEGMENT_BYTES = 64 * 1024 * 1024
+# The size until version 3.2.0.
+_LEGACY_SEGMENT_BYTES = 64 * 1024 * 1024
 # However small it is, an entry takes about 200 bytes of memory, and as long to parse as several kilobytes of payload.
 ENTRY_OVERHEAD_BYTES = 512
 # The log exceeds this size only while a peer catches up. Older payloads are then evicted from memory.
@@ -564,7 +564,7 @@ class Wal:
             newest = _read_segment(files, segments[-1], None, applied_index)
             # A node's initial log is small and empty, and is recreated here at full size.
             is_unused = not (newest.tail.position or newest.tail.torn_bytes) and newest.size_bytes > newest.body_start
-            allocated_bytes = newest.header.allocated_bytes or _UNRECORDED_SEGMENT_BYTES
+            allocated_bytes = _allocated_bytes(newest)
             if newest.size_bytes < allocated_bytes and not is_unused:
                 reason = f"the file ends here, but {allocated_bytes} bytes were allocated"
                 raise _damage_error(segments[-1].path, newest.size_bytes, reason)
@@ -705,6 +705,21 @@ class _LoadedSegment(NamedTuple):
     records: list[Record]
     tail: Tail
     size_bytes: int
+
+
+def _allocated_bytes(segment: _LoadedSegment) -> int:
+    """Return the size that a segment's file must have.
+
+    Version 2.0.0 did not record it. After a rollback, 3.2.0 extends the newest segment without updating its header.
+    Otherwise, only a segment's first batch or its final mark can end beyond the recorded size.
+    """
+    recorded_bytes = segment.header.allocated_bytes
+    was_extended = (
+        segment.tail.offset_bytes > recorded_bytes
+        and segment.tail.batch_start > segment.header.start_position
+        and segment.records[-1].kind != RecordKind.MARK
+    )
+    return _LEGACY_SEGMENT_BYTES if was_extended or not recorded_bytes else recorded_bytes
 
 
 def _read_segment(files: Files, segment: _Segment, end_position: int | None, applied_index: int) -> _LoadedSegment:

@@ -275,6 +275,23 @@ def test_drop_before_keeps_entries_from_given_index() -> None:
         assert index - wal.first_index < 10  # each segment has only a few entries
 
 
+@pytest.fixture
+def small_legacy_segments(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("kvstore.raft.log.wal._LEGACY_SEGMENT_BYTES", 4096)
+
+
+@pytest.mark.usefixtures("small_legacy_segments")
+def test_truncation_is_detected_in_segment_that_previous_release_extended(files: FaultyFiles) -> None:
+    append_and_sync_each(open_wal(files, 1024), 1, 3)
+    append_and_sync_each(reopen(files, 4096), 4, 60)
+    assert reopen(files, 1024).last_index == 60
+    (name,) = segments(files)
+    files.replace(f"{DIRECTORY}/{name}", files.read(f"{DIRECTORY}/{name}")[:2048])
+    with pytest.raises(StartupError, match="4096 bytes were allocated"):
+        open_wal(files, 1024)
+
+
+@pytest.mark.usefixtures("small_legacy_segments")
 @pytest.mark.parametrize("count", [3, 40, 100])
 @pytest.mark.parametrize(("old_bytes", "new_bytes"), [(4096, 1024), (1024, 4096)], ids=["upgrade", "rollback"])
 def test_segment_size_may_change(files: FaultyFiles, count: int, old_bytes: int, new_bytes: int) -> None:
