@@ -144,6 +144,7 @@ PROBLEMS: dict[str, ProblemKind] = {
     # the service and its store
     "internal": ProblemKind(500, "Internal server error"),
     "ticket_used": ProblemKind(409, "The place in the queue has already been used"),
+    "job_not_discardable": ProblemKind(409, "This kind of job cannot be discarded"),
     "upgrade_unfinished": ProblemKind(409, "The upgrade of the service is not finished"),
     "overloaded": ProblemKind(503, "The service is overloaded", retryable=True),
     "shutting_down": ProblemKind(503, "This process is shutting down", retryable=True),

@@ -38,7 +38,7 @@ from kvstore.unstable import Job, JobRun
 from services.contracts import events
 from services.contracts.email_addresses import email_or_none, mailbox_key, normalise_email
 from services.contracts.shop import ShopCache, fetch_shop
-from services.shared.emails.mailers import EmailMessage, Mailer, NotSent, job_failure
+from services.shared.emails.mailers import EmailMessage, Mailer, NotSent, UnknownRecipient, job_failure
 from services.shared.emails.rendering import Templates
 from services.shared.problems import Problem
 from services.shared.store.owners import Service
@@ -65,8 +65,6 @@ from services.users.throttle import (
     Throttle,
     mailbox_subject,
 )
-
-EMAIL_JOB_KIND: Final = "users.mail"
 
 # Email purposes.
 RESET: Final = "password-reset"
@@ -101,7 +99,9 @@ log = structlog.get_logger("services.users")
 def email_job(purpose: str, user_id: int, revocation_revision: int = 0, email_id: str = "") -> kvstore.Put:
     """Return the write that queues an email. For token emails, pass the current revision of `secured/{user}`."""
     subject = f"{purpose}/{user_id}/{email_id or secrets.token_hex(8)}"
-    return jobs.put(Service.USERS, EMAIL_JOB_KIND, subject, purpose=purpose, user=user_id, secured=revocation_revision)
+    return jobs.put(
+        Service.USERS, jobs.ACCOUNT_EMAIL_JOB, subject, purpose=purpose, user=user_id, secured=revocation_revision
+    )
 
 
 def queue_email(txn: kvstore.Transaction, purpose: str, user_id: int, revocation_revision: int = 0) -> None:
@@ -158,6 +158,8 @@ class EmailJobs:
             # Rate-limit only the first attempt, so that a mail server outage does not exhaust the mailbox's quota.
             if message is not None and (job.attempt > 0 or await self._may_send(message)):
                 await self._mailer.send(message)
+        except UnknownRecipient:  # only the customer can correct an account's address, so staff are not alerted
+            log.warning("email dropped because the mailbox does not exist", kind=purpose, user=user_id)
         except (NotSent, OSError) as error:
             log.error("email failed", kind=purpose, user=user_id, attempt=job.attempt, why=str(error))
             raise job_failure(error) from None

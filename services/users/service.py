@@ -23,7 +23,7 @@ from services.shared.store.audit_log import OPERATOR, AuditLog
 from services.shared.store.ids import now_ms
 from services.shared.store.owners import Service
 from services.shared.store.records import write
-from services.shared.work.jobs import queue_of
+from services.shared.work.jobs import ACCOUNT_EMAIL_JOB, queue_of
 from services.shared.work.worker import Worker
 from services.users.accounts.accounts import Accounts
 from services.users.accounts.address_list import PostalAddresses
@@ -37,7 +37,7 @@ from services.users.authentication.sessions import Sessions
 from services.users.authentication.signing_keys import SigningKeys, rotate
 from services.users.credit import CreditLedger
 from services.users.email_index import find_account
-from services.users.email_jobs import EMAIL_JOB_KIND, EmailJobs
+from services.users.email_jobs import EmailJobs
 from services.users.erasure.erased_list import ErasedList
 from services.users.erasure.erasure import FORGET_KIND, Erasure
 from services.users.erasure.retention import Retention
@@ -104,7 +104,7 @@ class UserService:
         path = settings.erased_list
         self.erased_list = None if path is None else ErasedList(store, self.erasure, self.sessions, path)
         email_jobs = EmailJobs(store, settings.mailer, settings.templates, throttle, clock_ms, settings.orders_url)
-        handlers = {EMAIL_JOB_KIND: email_jobs.handle, FORGET_KIND: self.erasure.forget_activity}
+        handlers = {ACCOUNT_EMAIL_JOB: email_jobs.handle, FORGET_KIND: self.erasure.forget_activity}
         self.worker = Worker(store, queue_of(Service.USERS), handlers, at_once=_JOB_CONCURRENCY)
 
 

@@ -3,7 +3,7 @@
 `follower.py` enqueues emails in batches on a dedicated queue, so that a slow or unavailable mail server cannot delay
 payments. A batch is sent concurrently and finished in one transaction, which creates an individual job for each failed
 or deferred email. Those jobs are retried for about three days. After that, or on a permanent rejection, they become
-dead letters that staff can retry.
+dead letters that staff can retry or discard. If the mailbox does not exist, the order is flagged instead.
 
 If a process is killed, its unfinished work is repeated. This resends at most `DUPLICATES_MAX` emails, each with its
 original Message-ID.
@@ -38,13 +38,15 @@ from services.orders.order.contacts import confirmation_code, min_token_version,
 from services.orders.order.order_store import OrderStore
 from services.orders.records.orders import Order, ShipTo, address_key, decode_order, first_events, order_key
 from services.orders.records.public_events import DueEmail
+from services.orders.records.releases import RELEASE_3_3
 from services.orders.records.restores import RESTORE_RETRY_DELAY_MS, Restore, read_restore
 from services.orders.records.settings import read_owner
 from services.orders.records.texts import decrypt_text
+from services.orders.rules.contact_rules import flag_rejected_email
 from services.orders.rules.draft import FullOrder, build_full_order
 from services.orders.rules.notifications import CONFIRMATIONS, Notice, OrderEmail, is_outdated
 from services.orders.rules.refund_rules import SYSTEM_REASONS
-from services.shared.emails.mailers import Attachment, Mailer, NotSent, job_failure
+from services.shared.emails.mailers import Attachment, Mailer, NotSent, UnknownRecipient, job_failure
 from services.shared.emails.rendering import Templates
 from services.shared.store.ids import now_ms
 from services.shared.store.owners import Service
@@ -166,7 +168,13 @@ class OrderEmails:
         )
         if not (is_exempt or await self._budget.take(order, contact.email, was_deferred=was_deferred)):
             return _defer(job, order) if is_useful_later(order, kind) else []
-        await self._render_and_send(job, snapshot, notice, contact, await self._link(order))
+        try:
+            await self._render_and_send(job, snapshot, notice, contact, await self._link(order))
+        except UnknownRecipient:
+            if not await RELEASE_3_3.is_enabled(self._store):
+                raise
+            await self._orders.apply(order_id, partial(flag_rejected_email, email_changed_ms=order.email_changed_ms))
+            log.warning("email dropped because the mailbox does not exist", email_id=job.subject)
         return []
 
     async def _render_and_send(

@@ -106,6 +106,7 @@ class Attention(StrEnum):
     REPLACEMENT_FAILED = "replacement_failed"
     ADDRESS_ERASED = "address_erased"
     EMAIL_CORRECTION_LOST = "email_correction_lost"
+    EMAIL_REJECTED = "email_rejected"
     DOCUMENT_FAILED = "document_failed"
     OWN_ORDER = "own_order"
 
@@ -214,6 +215,7 @@ class Order(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
     - `is_proved`: the contact's email address is verified. True by default, and if the shop sends no emails.
     - `email_changed_ms`: when staff last corrected the email address, or 0.
     - `is_email_wrong`: a restore undid that correction, so emails are suspended until staff repeat it.
+    - `is_email_rejected`: the order has been flagged because its mailbox does not exist. Emails are still attempted.
     - `withdrawn_links`: guest links with a lower number are revoked (`contacts.py`).
     - `forget_by_ms`: the deadline for deleting an erased customer's address, or 0 (`erasure.py`).
     - `proof_until_ms`: when the `Proof` expires, or 0 if there is none. An open dispute postpones its deletion.
@@ -310,6 +312,7 @@ class Order(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
     is_handover_unknown: bool = False
     email_changed_ms: int = 0
     is_email_wrong: bool = False
+    is_email_rejected: bool = False
     is_exported: bool | None = None
 
     @property
@@ -344,6 +347,10 @@ class Order(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
     def is_in_flight(self) -> bool:
         """Whether an initial online payment is pending, so the `reserved` counters omit its units (`stock.py`)."""
         return self.reservation is Reservation.PAYING and self.awaits_initial_payment
+
+    @property
+    def has_ended_unpaid(self) -> bool:
+        return self.state in (OrderState.CANCELLED, OrderState.EXPIRED) and not self.captured
 
     @property
     def is_unpaid(self) -> bool:

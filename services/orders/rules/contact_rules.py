@@ -26,10 +26,24 @@ def correct_email(draft: Draft, ship_to: bytes, *, is_blocked: bool) -> None:
         raise Problem("order_state", "This order's contact details have been erased")
     revoke_link(draft)
     draft.change_address(ship_to, "order.email_changed")
-    draft.set(is_proved=False, is_email_wrong=False, email_changed_ms=draft.order.withdrawn_links)
-    draft.clear_flags(Attention.EMAIL_CORRECTION_LOST)
+    draft.set(
+        is_proved=False, is_email_wrong=False, is_email_rejected=False, email_changed_ms=draft.order.withdrawn_links
+    )
+    draft.clear_flags(Attention.EMAIL_CORRECTION_LOST, Attention.EMAIL_REJECTED)
     if is_blocked and draft.order.is_in_progress:
         draft.hold(HoldReason.CUSTOMER_BLOCKED)
+
+
+def flag_rejected_email(draft: Draft, email_changed_ms: int) -> None:
+    """Flag the order because its mailbox does not exist, at most once for each address.
+
+    `email_changed_ms` is the order's value when the email was sent, because staff may have since corrected the address.
+    """
+    order = draft.order
+    is_current_address = draft.has_address and order.email_changed_ms == email_changed_ms
+    if is_current_address and not (order.is_email_rejected or order.has_ended_unpaid):
+        draft.set(is_email_rejected=True)
+        draft.flag_for_review(Attention.EMAIL_REJECTED)
 
 
 def check_correction(draft: Draft, corrected_ms: int) -> None:

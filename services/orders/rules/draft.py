@@ -326,6 +326,8 @@ class Draft:
             self.unschedule(EXPIRY_JOB, str(self.order.id), self.order.expires_ms)
         self.set(state=state)
         self.add_event(f"order.{state}", **data)
+        if self.order.has_ended_unpaid:  # otherwise orders with invented addresses would bury those that need attention
+            self.clear_flags(Attention.EMAIL_REJECTED)
 
     def find(self, kind: type[P], number: int) -> P:
         """Return a part of the order. Raises `Problem` `not_found`."""

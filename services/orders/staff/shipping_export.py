@@ -70,8 +70,8 @@ def export_status(order: Order) -> ExportStatus | None:
 
 
 def _is_excluded(order: Order) -> bool:
-    # Unconfirmed withdrawals are ignored, because anyone can submit one.
-    if order.quote.is_pickup or set(order.attention_codes) - {Attention.PENDING_WITHDRAWAL}:
+    # Unconfirmed withdrawals are ignored, because anyone can submit one. A parcel needs no working email address.
+    if order.quote.is_pickup or set(order.attention_codes) - {Attention.PENDING_WITHDRAWAL, Attention.EMAIL_REJECTED}:
         return True
     goods = [line for line in order.lines if line.needs_shipping]
     # The cash collected for an earlier parcel is not recorded, so the amount due for this one is unknown.

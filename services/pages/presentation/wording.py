@@ -129,6 +129,7 @@ ATTENTION: Final = {
     "unreserved": N_("This cash on delivery order exceeds the reservation limit. Accept or cancel it."),
     "paid_without_stock": N_("The items were sold out when the transfer arrived. Mark it as paid or refund it."),
     "email_correction_lost": N_("A restore undid an email address correction. Correct it again to resume emails."),
+    "email_rejected": N_("The customer's email address does not exist. Correct it, or contact them another way."),
     "pickup_withdrawn": N_("The customer withdrew from the order. If it was never collected, receive the return now."),
     "replacement_failed": N_("A free replacement did not arrive. Send another one, or refund the items."),
     "paid_twice": N_("The customer also paid a closed payment attempt. Refund it through your provider."),
@@ -249,7 +250,7 @@ JOB_KINDS: Final = {
     **dict.fromkeys(("users.mail", "order-mail", "order-mails"), N_("Send an email")),
 }
 # Job kinds whose subject starts with an order id.
-ORDER_JOB_KINDS: Final = ("payment", "refund", "expire", "failed-documents")
+ORDER_JOB_KINDS: Final = ("payment", "refund", "expire", "failed-documents", "order-mail")
 PAYMENT_FAILURES: Final = {
     **dict.fromkeys(("other", "stolen_card"), N_("The bank declined the card.")),
     "action_refused": N_("The payment was not confirmed with the bank."),

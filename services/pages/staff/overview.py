@@ -22,6 +22,7 @@ from services.shared.api.alarms_api import StoreAlarmsBody
 from services.shared.api.upgrade_api import UpgradeBody
 from services.shared.http.admission import GATE
 from services.shared.store.alarms import BACKUP_ALARMS
+from services.shared.store.ids import order_number
 from services.shared.store.migrations import UpgradeState
 from services.shared.work.api import DueJobsBody, ParkedJobBody, WaitingJobBody
 
@@ -138,7 +139,7 @@ async def show_overview(visit: Visit) -> View:
 
 
 async def show_jobs(visit: Visit) -> View:
-    return View("staff/jobs.html", queues=await _read_queues(visit))
+    return View("staff/jobs.html", queues=await _read_queues(visit), order_number=order_number)
 
 
 async def _trigger_job(visit: Visit, state: str, verb: str) -> None:
@@ -146,16 +147,22 @@ async def _trigger_job(visit: Visit, state: str, verb: str) -> None:
     service = visit.users if visit.text("service") == "users" else visit.orders
     headers = {"Idempotency-Key": visit.header_value("key")}
     await service.send("POST", f"/v1/{state}-jobs/{visit.path_segment('kind')}/{subject}/{verb}", headers=headers)
-    visit.flash(N_("The job is being retried."))
 
 
 async def retry_job(visit: Visit) -> None:
     await _trigger_job(visit, "parked", "retry")
+    visit.flash(N_("The job is being retried."))
 
 
 async def run_job(visit: Visit) -> None:
     await _trigger_job(visit, "waiting", "run")
+    visit.flash(N_("The job is being retried."))
 
 
-JOB_ACTIONS: Final = {"retry": retry_job, "run": run_job}
+async def discard_job(visit: Visit) -> None:
+    await _trigger_job(visit, "parked", "discard")
+    visit.flash(N_("Email discarded."))
+
+
+JOB_ACTIONS: Final = {"retry": retry_job, "run": run_job, "discard": discard_job}
 PAGES: Final = [Page("/staff", show_overview, Access.STAFF), Page("/staff/jobs", show_jobs, Access.STAFF, JOB_ACTIONS)]

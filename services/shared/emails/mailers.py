@@ -59,6 +59,13 @@ class NotSent(Exception):
         self.code = code
 
 
+class UnknownRecipient(NotSent):
+    """The mail server reported that the recipient's mailbox does not exist, so a retry cannot help."""
+
+    def __init__(self) -> None:
+        super().__init__(EMAIL_REFUSED, "the server rejected the recipient with 5.1.1: the mailbox does not exist")
+
+
 def job_failure(error: NotSent | OSError) -> Again | Park:
     code = error.code if isinstance(error, NotSent) else MAILER_FAILED
     return Park(code, str(error)) if code == EMAIL_REFUSED else Again(code)

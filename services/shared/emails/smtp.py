@@ -29,7 +29,14 @@ from urllib.parse import quote, unquote, urlsplit
 import aiosmtplib
 import idna
 
-from services.shared.emails.mailers import EMAIL_REFUSED, MAILER_FAILED, Attachment, EmailMessage, NotSent
+from services.shared.emails.mailers import (
+    EMAIL_REFUSED,
+    MAILER_FAILED,
+    Attachment,
+    EmailMessage,
+    NotSent,
+    UnknownRecipient,
+)
 from services.shared.serving.serve import CannotServe, is_loopback
 from services.shared.tls import client_tls_context
 
@@ -41,6 +48,8 @@ _DEFAULT_PORTS: Final = {"smtp": 587, "smtps": 465}
 _BARE_ADDRESS: Final = re.compile(r'(?!.*=\?)([^\s@<>(),;:"\\\[\]]+)@([^\s@<>(),;:"\\\[\]]+)')
 # RFC 3463 codes that concern the sender rather than one message, such as relaying denied or quota exceeded.
 _SENDER_ERROR: Final = re.compile(r"5\.7\.[0-9]{1,3}\b|5\.4\.5\b")
+# RFC 3463's "bad destination mailbox address". A server may also report an unknown sender in its reply to RCPT.
+_UNKNOWN_RECIPIENT: Final = re.compile(r"5\.1\.1\b(?!.*\bsender\s)", re.IGNORECASE | re.DOTALL)
 _LINE_CHARS_MAX: Final = 78
 # MIME is assembled by hand, because the `email` package takes 2 ms per message, more than the rest of a sale.
 # Quoted-printable is 7-bit safe and never contains the `=_` used in the boundaries.
@@ -106,6 +115,8 @@ class SmtpMailer:
                 await self._deliver(to, self._encode_message(message, to))
         # Report only status codes, because the server's message may contain the recipient's address.
         except aiosmtplib.SMTPRecipientRefused as rejection:
+            if rejection.code >= 500 and _UNKNOWN_RECIPIENT.match(rejection.message):
+                raise UnknownRecipient from None
             raise _rejection_error("the recipient", rejection) from None
         except aiosmtplib.SMTPDataError as rejection:
             raise _rejection_error("the email", rejection) from None

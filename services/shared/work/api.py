@@ -1,9 +1,9 @@
-"""Staff endpoints for listing and retrying failed jobs and dead letters (parked jobs)."""
+"""Staff endpoints for listing, retrying and discarding failed jobs and dead letters (parked jobs)."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Annotated, Any
+from typing import Annotated, Any, Final
 
 from aiohttp import web
 from msgspec import Meta, Struct
@@ -18,18 +18,20 @@ from services.shared.store.idempotency import Attempt, Response
 from services.shared.store.ids import Timestamp, timestamp
 from services.shared.store.owners import Service
 from services.shared.store.records import body_of, encode
-from services.shared.work.jobs import queue_of
+from services.shared.work.jobs import ACCOUNT_EMAIL_JOB, EMAIL_BATCH_JOB, EMAIL_JOB, queue_of
 from services.shared.work.waiting import list_due, list_waiting, run_now
 
 JobKind = Annotated[str, Meta(max_length=40, pattern=r"\A[a-z]+([.-][a-z]+)*\Z")]
 Subject = Annotated[
     str, Meta(max_length=100, pattern=r"\A[0-9A-Za-z_/-]+\Z", description="In a path, encode slashes as %2F.")
 ]
+# Discarding any other job would leave a payment, a refund, an invoice or an erasure unfinished.
+_DISCARDABLE_KINDS: Final = (EMAIL_JOB, EMAIL_BATCH_JOB, ACCOUNT_EMAIL_JOB)
 
 
 class ParkedJobBody(Struct, frozen=True):
     """A dead letter: a job that workers no longer retry. `code` is the reason. `subject` identifies the job's resource,
-    such as `12-1` for payment attempt 1 of order 12."""
+    such as `12-1` for payment attempt 1 of order 12. An email about an order has its id in `arguments.order`."""
 
     kind: str
     subject: str
@@ -39,6 +41,7 @@ class ParkedJobBody(Struct, frozen=True):
     created_at: Timestamp
     parked_at: Timestamp
     arguments: dict[str, Any]
+    is_discardable: bool = False
 
 
 class WaitingJobBody(Struct, frozen=True, rename={"attempt": "attempts"}):
@@ -93,6 +96,32 @@ class WorkEndpoints:
                 raise Problem("not_found", "The dead-lettered job does not exist, or this version cannot read it")
             parked, compare, success = change
             return Attempt(Response(200, encode(_parked_body(parked))), compare, success)
+
+        return await call.command.run(self._store, prepare)
+
+    @post(
+        "/v1/parked-jobs/{kind}/{subject}/discard",
+        {200: ParkedJobBody},
+        access=Access.STAFF,
+        idempotent=True,
+        problems=("job_not_discardable",),
+    )
+    async def discard_parked_job(self, call: Call, kind: JobKind, subject: Subject) -> Response:
+        """Discard a parked email
+
+        The email is never sent. Other jobs, such as payments and refunds, can only be retried.
+        """
+
+        async def prepare(_: Sequence[kvstore.RangeResult]) -> Attempt:
+            queue = queue_of(self._service, kind)
+            record = await self._store.get(queue.parked_key(kind, subject))
+            if record is None:
+                raise Problem("not_found", "The dead-lettered job does not exist")
+            body = _parked_body(queue.read_parked(record))
+            if not body.is_discardable:
+                raise Problem("job_not_discardable", "Only emails can be discarded: fix the cause, then retry the job")
+            compare = [kvstore.unchanged(record.key, record.mod_revision)]
+            return Attempt(Response(200, encode(body)), compare, [kvstore.Delete(record.key)])
 
         return await call.command.run(self._store, prepare)
 
@@ -153,4 +182,5 @@ def _parked_body(parked: ParkedJob) -> ParkedJobBody:
         detail=parked.detail,
         attempts=parked.job.attempt + 1,
         parked_at=timestamp(parked.parked_ms),
+        is_discardable=parked.job.kind in _DISCARDABLE_KINDS,
     )

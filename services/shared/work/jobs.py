@@ -10,7 +10,7 @@ Queues live under their service's prefix, so other services cannot write to them
 | `{service}/job/`, `{service}/worker/`, `{service}/begun/` | the main queue and its workers |
 | `{service}/delivery/` | the webhook queue, consumed by the API processes |
 | `orders/mail/` | the order email queue, consumed by the API processes |
-| `{service}/parked/` | dead letters from all queues, which staff must retry |
+| `{service}/parked/` | dead letters from all queues, which staff must retry, or may discard if they are emails |
 """
 
 from __future__ import annotations
@@ -27,6 +27,7 @@ DELIVER_JOB: Final = "deliver"
 FORGET_SUBSCRIBER_JOB: Final = "forget-subscriber"
 EMAIL_JOB: Final = "order-mail"
 EMAIL_BATCH_JOB: Final = "order-mails"
+ACCOUNT_EMAIL_JOB: Final = "users.mail"
 
 # Each partition needs a watch, and only order jobs are numerous enough to need many.
 _QUEUES: Final = {

@@ -11,15 +11,18 @@ import pytest
 
 import kvstore
 from services.shared.emails.mailers import EmailMessage, FileMailer
+from services.shared.emails.smtp import SmtpMailer
 from services.shared.store.audit_log import decode_entry, entries_prefix
 from services.shared.store.ids import now_ms
 from services.shared.store.owners import Service
 from services.shared.work import jobs
 from services.users.email_index import find_account
-from services.users.email_jobs import EMAIL_JOB_KIND, TOKEN_TTL_S, email_job
+from services.users.email_jobs import TOKEN_TTL_S, email_job
 from services.users.records import email_change_key, emailed_tokens_prefix, sessions_prefix
 from tests.services.users.test_sessions import refresh, sign_in
+from tests.support.fakes.mail_server import EmailServer
 from tests.support.patience import PATIENCE_S
+from tests.support.rig.cluster import until
 from tests.support.shop.shop import PASSWORD, Person, Shop, problem, stable_headers
 
 pytestmark = pytest.mark.integration
@@ -189,12 +192,31 @@ async def test_failed_email_is_retried_with_a_new_token(shop: Shop, ada: Person)
     assert (await complete_reset(shop, token)).status == 204
 
 
+@pytest.mark.parametrize(("reply", "dead_letters"), [("550 5.1.1 no such user", 0), ("550 relaying denied", 1)])
+async def test_email_is_dropped_only_if_the_mailbox_does_not_exist(
+    shop: Shop, ada: Person, monkeypatch: pytest.MonkeyPatch, reply: str, dead_letters: int
+) -> None:
+    queue = jobs.queue_of(Service.USERS)
+    job = email_job("email-verification", ada.id, email_id="typo")
+
+    async def has_run() -> bool:
+        return await shop.store.get(job.key) is None
+
+    async with EmailServer.open() as server:
+        server.rcpt_reply = lambda: reply
+        monkeypatch.setattr(shop.outbox, "send", SmtpMailer(server.url).send)
+        await shop.store.txn(success=[job])
+        await until(has_run, PATIENCE_S, "the email's job to run", poll_s=0.01)
+    keys = [record.key async for record in shop.store.scan(prefix=queue.prefix) if record.key.endswith(b"/typo")]
+    assert [key.startswith(queue.parked_prefix) for key in keys] == [True] * dead_letters
+
+
 async def test_delayed_email_still_contains_a_valid_token(shop: Shop, ada: Person) -> None:
     put = email_job("password-reset", ada.id)
     job = json.loads(put.value)
     hour_ago_ms = now_ms() - 3_600_000
     old_job = json.dumps({**job, "created_ms": hour_ago_ms, "due_ms": hour_ago_ms}).encode()
-    await shop.store.put(jobs.queue_of(Service.USERS).key(EMAIL_JOB_KIND, job["subject"], hour_ago_ms), old_job)
+    await shop.store.put(jobs.queue_of(Service.USERS).key(jobs.ACCOUNT_EMAIL_JOB, job["subject"], hour_ago_ms), old_job)
     assert (await complete_reset(shop, (await shop.outbox.next("password-reset")).token)).status == 204
 
 

@@ -40,7 +40,8 @@ def withdrawal_replaced(case: OrderRecords) -> Iterator[Difference]:
     order = case.order
     replaced = sum_quantities(shipment.replacements for shipment in case.shipments)
     grants = [grant for grant in case.grants if grant.state != "withdrawn" and grant.origin != "provider"]
-    if not replaced or order.needs_attention or sum(grant.amount for grant in grants) >= order.captured:
+    is_flagged = bool(set(order.attention_codes) - {"email_rejected"})  # which prompts no review of the refunds
+    if not replaced or is_flagged or sum(grant.amount for grant in grants) >= order.captured:
         return
     receipts = [event for event in case.events if event.type == "order.withdrawal_received"]
     for withdrawal, receipt in zip(order.withdrawals, receipts, strict=False):

@@ -6,6 +6,7 @@ from datetime import timedelta
 
 import pytest
 
+from kvstore import unstable
 from services.pages.staff import audit, overview
 from services.shared.api import audit_api
 from services.shared.auth.tokens import Role
@@ -167,6 +168,29 @@ async def test_dead_lettered_jobs_of_both_services_can_be_retried(pages: Pages) 
     for service in ("users", "orders"):
         await (await staff.open("/staff/jobs")).submit(f"try-{service}-unknown-password-reset/1/ab_c")
         assert "The job is being retried" in staff.text()
+
+
+async def test_failed_emails_name_their_order_and_can_be_discarded(pages: Pages) -> None:
+    staff = await pages.staff()
+    order = await pages.paid_shop.place_order()
+    receipt = f"{order['id']}-2-order-paid-0"
+    for service, kind, subject in (
+        (Service.ORDERS, "order-mail", receipt),
+        (Service.ORDERS, "order-mail", "owner-summary-1"),
+        (Service.ORDERS, "refund", "1-1"),
+        (Service.USERS, "users.mail", "password-reset/1/ab"),
+    ):
+        dead_letter = unstable.ParkedJob(unstable.Job(kind, subject, 1, 1), "mail_refused", "", 1)
+        await pages.store.put(jobs.queue_of(service).parked_key(kind, subject), encode(dead_letter))
+    await staff.open("/staff/jobs")
+    assert order["number"] in staff.text(f"#job-orders-order-mail-{receipt}")
+    assert "Order" not in staff.text("#job-orders-order-mail-owner-summary-1")
+    assert "Discard" not in staff.text("#job-orders-refund-1-1")
+    await staff.submit("discard-users-users.mail-password-reset/1/ab")
+    await staff.submit("discard-orders-order-mail-owner-summary-1")
+    await (await staff.open(f"/staff/orders/{order['id']}")).submit(f"discard-orders-order-mail-{receipt}")
+    assert "Email discarded" in staff.text()
+    assert "Failed jobs: 1" in (await staff.open("/staff")).text("#attention")
 
 
 async def test_audit_logs_of_both_services_are_merged(pages: Pages, monkeypatch: pytest.MonkeyPatch) -> None:

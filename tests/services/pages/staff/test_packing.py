@@ -8,6 +8,7 @@ import pytest
 from services.admin.audit.run import audit
 from services.orders.fulfilment.restore_confirmation import advance_confirmation
 from services.orders.migrations import MIGRATIONS
+from services.orders.order.order_store import OrderStore
 from services.orders.records.orders import order_key
 from services.orders.records.releases import RELEASE_3_2
 from services.orders.records.restores import RESTORE_KEY, LostInterval, Restore
@@ -169,6 +170,16 @@ async def test_lost_parcel_outdates_the_label_for_the_rest_of_its_order(pages: P
     await staff.submit("export")
     await paid_shop.post_ok(paid_shop.staff, f"{shipments}/1/lose", {"reason": "missing"})
     assert await preselected_ids(staff) == [order["id"]]
+
+
+async def test_rejected_email_does_not_delay_shipping(pages: Pages) -> None:
+    staff = await pages.staff()
+    order = await pages.paid_shop.place_paid_order()
+    await OrderStore(pages.store).apply(order["id"], lambda draft: draft.add_attention_code("email_rejected"))
+    await (await staff.open("/staff/packing")).wait_for_text(order["number"])
+    assert await preselected_ids(staff) == [order["id"]]
+    await (await staff.open("/staff/packing")).submit(f"ship-{order['id']}")
+    await pages.paid_shop.wait_for_order(order, fulfilment_status="shipped")
 
 
 async def test_export_during_an_upgrade_is_not_repeated(pages: Pages, monkeypatch: pytest.MonkeyPatch) -> None:
