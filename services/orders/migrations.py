@@ -11,11 +11,20 @@ from msgspec.structs import replace
 
 import kvstore
 from services.contracts.orders import HoldReason
-from services.contracts.states import OrderState
+from services.contracts.states import IN_FLIGHT_STATES, OrderState
 from services.orders.order.order_store import OrderStore
 from services.orders.payments import old_refunds
+from services.orders.payments.payment_jobs import PROVIDER_PENDING
 from services.orders.records.damage import report_damage
-from services.orders.records.orders import EVENTS, Attention, Reservation, decode_event, decode_order, order_key
+from services.orders.records.orders import (
+    ATTENTION_INDEX,
+    EVENTS,
+    Attention,
+    Reservation,
+    decode_event,
+    decode_order,
+    order_key,
+)
 from services.orders.records.products import (
     STOCK,
     adjustments_prefix,
@@ -27,11 +36,14 @@ from services.orders.records.products import (
 from services.orders.records.releases import ORDER_MIGRATIONS, RELEASE_3_2, RELEASE_3_3
 from services.orders.records.unpaid_counts import LONG_RESERVATION_LINES_MAX, reservation_counts
 from services.orders.rules import refund_rules
-from services.orders.rules.draft import Draft
-from services.shared.store.ids import now_ms
+from services.orders.rules.draft import REFUND_JOB, Draft
+from services.shared.store.ids import ID_MAX, now_ms
 from services.shared.store.migrations import Conversion, Migration, Migrations
 from services.shared.store.owners import Service
 from services.shared.store.records import encode, read_ranges
+from services.shared.work.jobs import queue_of
+
+_REFUND_DEAD_LETTERS: Final = queue_of(Service.ORDERS).parked_key(REFUND_JOB, "")
 
 log = structlog.get_logger("services.orders")
 
@@ -163,6 +175,30 @@ async def _mark_handover_unknown(store: kvstore.Client, record: kvstore.Record) 
     return Conversion([kvstore.Put(record.key, encode(order))] if order.may_have_left else [])
 
 
+def _has_pending_code(record: kvstore.Record) -> bool:
+    return PROVIDER_PENDING.encode() in record.value
+
+
+async def _resume_polling(store: kvstore.Client, record: kvstore.Record) -> Conversion:
+    """Requeue a refund's job, which up to 3.2.0 was dead-lettered if the refund was pending for two hours."""
+    change = queue_of(Service.ORDERS).unpark(record)
+    if change is None:
+        raise LookupError("the dead letter cannot be decoded")
+    _, compare, writes = change
+    return Conversion(writes, compare)
+
+
+async def _clear_pending_flag(store: kvstore.Client, record: kvstore.Record) -> Conversion:
+    """Clear the flag that such a dead letter left on its order, unless it may refer to an unfinished payment."""
+    stored = await OrderStore(store).read(ID_MAX - int(record.key.removeprefix(ATTENTION_INDEX)))
+    if stored is None or stored.order.is_unmigrated:
+        raise LookupError("the order is missing, or its refunds have not been migrated")
+    draft = Draft(stored, now_ms())
+    if not any(payment.state in IN_FLIGHT_STATES for payment in stored.payments.values()):
+        draft.clear_flags(PROVIDER_PENDING)
+    return Conversion(draft.operations(), [draft.unchanged])
+
+
 MIGRATIONS: Final = Migrations(
     Service.ORDERS,
     Migration(
@@ -183,6 +219,8 @@ MIGRATIONS: Final = Migrations(
     Migration(13, "mark handovers as unknown", b"orders/order/", _is_confirmed, _mark_handover_unknown),
     RELEASE_3_2,
     RELEASE_3_3,
+    Migration(16, "resume polling pending refunds", _REFUND_DEAD_LETTERS, _has_pending_code, _resume_polling),
+    Migration(17, "clear the flags of slow refunds", ATTENTION_INDEX, _has_pending_code, _clear_pending_flag),
     *(migration.as_step() for migration in ORDER_MIGRATIONS),
     report=report_damage,
 )

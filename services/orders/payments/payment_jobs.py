@@ -64,6 +64,7 @@ from services.orders.providers.provider import (
 )
 from services.orders.providers.rate_limit import RateLimiter
 from services.orders.records.orders import Payment
+from services.orders.records.releases import RELEASE_3_3
 from services.orders.records.restores import LIST_PAYMENTS_JOB, RESTORE_RETRY_DELAY_MS, read_restore
 from services.orders.rules import cancellation_rules, payment_rules, reconciliation_rules, refund_rules
 from services.orders.rules.draft import (
@@ -100,6 +101,9 @@ POLL_RETRY_WINDOW_MS: Final = 10_000
 # between the two allows for clock skew and process pauses.
 _KEY_RETENTION_MIN_MS: Final = 3_600_000
 _NEW_REQUEST_AGE_MAX_MS: Final = 60_000
+# A pending refund is retried with the queue's backoff up to this age, and then polled daily. The backoff lasts at least
+# 90 minutes, so the job is not dead-lettered first.
+_REFUND_BACKOFF_AGE_MAX_MS: Final = 3_600_000
 
 log = structlog.get_logger("services.orders")
 
@@ -406,6 +410,8 @@ class PaymentJobs:
             result = await self._find_or_send(
                 run, payment, self._provider(payment).refund, request, lookup, force_lookup=True
             )
+        is_slow = abs(now_ms() - refund.created_ms) >= _REFUND_BACKOFF_AGE_MAX_MS
+        should_poll_daily = is_slow and await RELEASE_3_3.is_enabled(self._store)
 
         def apply_result(draft: Draft) -> None:
             match result:
@@ -417,6 +423,8 @@ class PaymentJobs:
                     refund_rules.refund_failed(draft, number, result.code)
                 case ProviderRefused():
                     refund_rules.refund_failed(draft, number, PROVIDER_REFUSED)
+                case Pending() if should_poll_daily:
+                    refund_rules.refund_still_pending(draft, number)
                 case _:
                     raise Again(PROVIDER_PENDING)
 

@@ -97,6 +97,7 @@ class Attention(StrEnum):
     REFUND_FAILED = "refund_failed"  # cleared once no grant is open
     REFUND_BY_HAND = "refund_by_hand"  # cleared once no grant is open
     REFUND_INCOMPLETE = "refund_incomplete"  # see rule 5 in `refund_rules.py`
+    REFUND_OVERDUE = "refund_overdue"  # cleared once no pending refund is overdue
     REFUND_UNCLEAR = "refund_unclear"
     MONEY_CAME_BACK = "money_came_back"
     DISPUTE_WON = "dispute_won"

@@ -48,6 +48,10 @@ REFUNDS_MAX: Final = 4 * GRANTS_MAX
 # Closing a dispute may rewrite every grant in one transaction, which has room for this many grant lines.
 _GRANTED_LINES_MAX: Final = 8 * LINES_MAX
 
+# A refund stays pending while the shop's balance at the provider is too low, which can last days for a new account.
+_OVERDUE_AFTER_MS: Final = 10 * 24 * 3_600_000
+_POLL_INTERVAL_MS: Final = 24 * 3_600_000  # only a fallback for a lost webhook
+
 REASON_CANCELLED: Final = "order_cancelled"
 MONEY_CAME_BACK: Final = "money_came_back"
 SYSTEM_REASONS: Final = (REASON_CANCELLED, MONEY_CAME_BACK, SOLD_OUT)  # generated codes, not free text
@@ -409,9 +413,36 @@ def adjust_refunded(draft: Draft, attempt: int, amount: int) -> None:
     draft.set(refunded=draft.order.refunded + amount)
 
 
+def refund_still_pending(draft: Draft, number: int) -> None:
+    """Schedule a pending refund's next daily poll, and flag the order if the refund is overdue.
+
+    Polls are due whole days after the refund's creation, so a webhook or a retry cannot start a second series.
+    """
+    age_ms = draft.now_ms - draft.find(Refund, number).created_ms
+    due_ms = draft.now_ms + _POLL_INTERVAL_MS - age_ms % _POLL_INTERVAL_MS
+    draft.schedule(REFUND_JOB, job_subject(draft.order.id, number), at_ms=due_ms)
+    if _has_overdue_refund(draft):
+        draft.flag_for_review(Attention.REFUND_OVERDUE)
+
+
+def _has_overdue_refund(draft: Draft) -> bool:
+    """Return whether a refund has been pending for too long, or was dated far ahead by a wrong clock."""
+    return any(
+        payout.state is RefundState.PENDING and abs(draft.now_ms - payout.created_ms) >= _OVERDUE_AFTER_MS
+        for payout in draft.refunds.values()
+    )
+
+
+def _end_pending(draft: Draft, payout: Refund) -> None:
+    """Update the order after a pending refund has succeeded or failed."""
+    draft.set(refunds_pending=draft.order.refunds_pending - payout.amount)
+    if not _has_overdue_refund(draft):
+        draft.clear_flags(Attention.REFUND_OVERDUE)
+
+
 def refund_succeeded(draft: Draft, number: int, provider_id: str) -> None:
     payout = draft.transition_part(draft.find(Refund, number), RefundEvent.SUCCEED, provider_id=provider_id)
-    draft.set(refunds_pending=draft.order.refunds_pending - payout.amount)
+    _end_pending(draft, payout)
     _update_grant(draft, draft.grants[payout.grant])
     hold_if_refunded_twice(draft)
     reconcile_soon(draft, payout.attempt)
@@ -424,7 +455,7 @@ def refund_failed(draft: Draft, number: int, code: str) -> None:
     draft.transition_part(before, RefundEvent.FAIL, failure=code)
     adjust_refunded(draft, before.attempt, -before.amount)
     if before.state is RefundState.PENDING:
-        draft.set(refunds_pending=draft.order.refunds_pending - before.amount)
+        _end_pending(draft, before)
     grant = draft.grants[before.grant]
     _update_grant(draft, grant, paid_out_delta=-before.amount)
     rebalance(draft)

@@ -124,6 +124,7 @@ ATTENTION: Final = {
     "refund_failed": N_("A refund failed. Retry it, pay it manually or withdraw it."),
     "refund_by_hand": N_("Refund the customer manually, then select “Mark as paid elsewhere” on the order page."),
     "refund_unclear": N_("The refund due could not be determined during the upgrade. Review and correct the refunds."),
+    "refund_overdue": N_("A refund has been pending for over ten days. Check your balance with the payment provider."),
     "refund_incomplete": N_("Cancelled or returned items may not be fully refunded. Refund any remainder first."),
     "lost_after_refund": N_("The missing items may already be refunded. Cancel them, or release the hold to reship."),
     "unreserved": N_("This cash on delivery order exceeds the reservation limit. Accept or cancel it."),

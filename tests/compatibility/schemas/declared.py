@@ -10,6 +10,7 @@ from services.shared.store.migrations import Release
 # Written only once the gate is enabled. For example: "orders.records.orders.Order.gift_note": RELEASE_3_3
 GATED: Final[dict[str, Release]] = {
     "orders.records.orders.Attention.email_rejected": RELEASE_3_3,
+    "orders.records.orders.Attention.refund_overdue": RELEASE_3_3,
     "orders.records.orders.Order.is_email_rejected": RELEASE_3_3,
 }
 

@@ -40,7 +40,7 @@ def withdrawal_replaced(case: OrderRecords) -> Iterator[Difference]:
     order = case.order
     replaced = sum_quantities(shipment.replacements for shipment in case.shipments)
     grants = [grant for grant in case.grants if grant.state != "withdrawn" and grant.origin != "provider"]
-    is_flagged = bool(set(order.attention_codes) - {"email_rejected"})  # which prompts no review of the refunds
+    is_flagged = bool(set(order.attention_codes) - {"email_rejected", "refund_overdue"})  # unrelated to what is owed
     if not replaced or is_flagged or sum(grant.amount for grant in grants) >= order.captured:
         return
     receipts = [event for event in case.events if event.type == "order.withdrawal_received"]
