@@ -6,6 +6,7 @@ DISK_STALLED = "disk_stalled"
 STATE_DAMAGED = "state_damaged"
 REPLICAS_DIFFER = "replicas_differ"
 FOLLOWER_TOO_SLOW = "follower_too_slow"
+CERTIFICATE_EXPIRES = "certificate_expires"
 # Only the leader raises these.
 FOLLOWER_STALLED = "follower_stalled"
 ENTRIES_LOST = "entries_lost"
@@ -23,6 +24,8 @@ ADVICE = {
     ENTRIES_LOST: "it lost acknowledged entries, which are being resent; check that its disk honours fsync",
     FOLLOWER_TOO_SLOW: "it cannot catch up; give it a faster network or disk, or reduce the write load for a while",
     SNAPSHOT_FAILED: "it cannot accept a snapshot, usually because its disk is full",
+    CERTIFICATE_EXPIRES: "its certificate or one of its CAs expires within 30 days, or has expired. Run `kvstore certs "
+    "show`, and renew every certificate that is due; no restart is needed",
 }
 """What each alarm means, and what to do."""
 

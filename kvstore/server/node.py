@@ -446,6 +446,9 @@ class ServerNode:
         machine = self.machine
         status = raft.status()
         now_ms = self._env.clock.wall_ms()
+        alarms = ((QUOTA,) if self._quota.exceeded else ()) + status.alarms + machine.backups.alarms(now_ms)
+        if self._certificate is not None:
+            alarms += self._certificate.alarms()
         return model.NodeStatus(
             name=self.options.name,
             cluster_id=self.options.cluster_id,
@@ -463,7 +466,7 @@ class ServerNode:
             storage_error=status.storage_error,
             version=self.options.version,
             digest=machine.digest() if digest else "",
-            alarms=((QUOTA,) if self._quota.exceeded else ()) + status.alarms + machine.backups.alarms(now_ms),
+            alarms=alarms,
             size_bytes=machine.size_bytes,
             cluster_version=machine.version,
             node_id=raft.node_id,

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from kvstore.protocol.addresses import split_address
+from kvstore.protocol.alarms import CERTIFICATE_EXPIRES
 from kvstore.protocol.errors import KvError
 from kvstore.system.env import Environment, Log
 from kvstore.system.timing.countdown import Countdown
@@ -19,6 +20,7 @@ class NodeCertificate:
 
     def __init__(self, name: str, files: CertificateFiles, env: Environment, log: Log, *, accepts_plain: bool) -> None:
         """Raises `StartupError` if the files cannot be used."""
+        self._name = name
         self._files = files
         self._env = env
         self._log = log
@@ -51,6 +53,10 @@ class NodeCertificate:
     def expires_in_s(self) -> float:
         """Seconds until the certificate or a CA in its chain expires. Negative once expired."""
         return self.tls.contexts.get().valid_until_s - self._env.clock.wall_ms() / 1000
+
+    def alarms(self) -> tuple[str, ...]:
+        """Return the expiry alarm if it is active. It clears only once the renewed files have been loaded."""
+        return (f"{CERTIFICATE_EXPIRES}:{self._name}",) if self.expires_in_s < EXPIRY_WARNING_S else ()
 
     def _check_validity(self) -> None:
         expires_in_s = self.expires_in_s

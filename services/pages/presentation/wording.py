@@ -215,6 +215,10 @@ STORE_ALARMS: Final = {
         "The copies of the database differ or have differed, so recent orders or changes may be missing. Follow "
         "“When replicas differ” in docs/operate/operations.md today."
     ),
+    "certificate_expires": N_(
+        "A certificate of the database expires within 30 days, or has expired. The shop stops without it. Follow "
+        "“Renew” in docs/operate/certificates.md."
+    ),
     **dict.fromkeys(BACKUP_ALARMS, ALERTS["backup_failed"]),
 }
 OTHER_STORE_ALARM: Final = N_(

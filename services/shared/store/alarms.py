@@ -27,6 +27,7 @@ KNOWN_KINDS: Final = BACKUP_ALARMS | {
     QUOTA,
     QUOTA_NEARLY_USED,
     STORAGE_FAILED,
+    "certificate_expires",
     "disk_stalled",
     "entries_lost",
     "follower_stalled",

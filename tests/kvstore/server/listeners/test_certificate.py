@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 
 import kvstore
+from kvstore.cli.certs.authority import issue
 from kvstore.protocol import model
 from kvstore.protocol.errors import Refused, StartupError
 from kvstore.server.listeners.certificate import EXPIRY_WARNING_S, NodeCertificate
@@ -161,6 +162,24 @@ async def test_renewed_certificate_is_used_without_restart(
                 await asyncio.sleep(0.01)
         renew("n1-expired")
         await kv.get(b"a")  # the existing connection is unaffected
+
+
+async def test_alarm_lasts_until_the_renewed_certificate_is_in_use(
+    serve: Serve, tmp_path_factory: pytest.TempPathFactory, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(certificates, "POLL_INTERVAL_S", 0.0)
+    pki = Pki(tmp_path_factory.mktemp("certs"))
+    pki.write("n1", issue(pki.authority, "n1", [], days=29))
+    async with serve(pki.files("n1"), http_listen="127.0.0.1:0") as node, client(node, pki.files("shop")) as kv:
+        assert (await kv.status()).alarms == ("certificate_expires:n1",)
+        assert node.http is not None
+        assert node.http.not_ready_reason() == node.http.alarm() == ""
+
+        renewed = issue(pki.authority, "n1", [], days=31)
+        (pki.path / "n1.pem").write_bytes(renewed.certificate)  # unusable without its key
+        assert (await kv.status()).alarms == ("certificate_expires:n1",)
+        pki.write("n1", renewed)
+        assert (await kv.status()).alarms == ()
 
 
 async def test_wrong_certificate_prevents_startup(pki: Pki, tmp_path: Path) -> None:

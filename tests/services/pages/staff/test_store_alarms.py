@@ -67,6 +67,13 @@ async def test_overview_shows_known_and_unknown_alarms(pages: Pages, monkeypatch
         assert attention.count(text) == 1
 
 
+async def test_overview_names_the_node_whose_certificate_expires(pages: Pages, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(RaftNode, "_alarms", lambda _: ("certificate_expires:n2",))
+    attention = (await pages.staff()).text("#attention")
+    assert "“Renew” in docs/operate/certificates.md" in attention
+    assert "certificate_expires:n2" in attention
+
+
 async def test_full_store_records_the_shops_own_alerts(pages: Pages) -> None:
     staff = await pages.staff()
     await fill_store(pages.store)

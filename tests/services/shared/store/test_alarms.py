@@ -47,6 +47,17 @@ async def test_owner_is_emailed_when_either_store_is_full(
             assert await response.json() == [], "the pages of 3.1.0 reject an unknown value"
 
 
+async def test_owner_is_emailed_about_a_nodes_certificate(
+    store: kvstore.Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(follower, "POLL_INTERVAL_S", 0.02)
+    outbox = Outbox()
+    async with Shop(store, orders_settings=Settings(mailer=outbox)):
+        owner = await owner_write(store, StoredOwner("owner@example.com"))
+        await store.txn(success=[owner, put_store_alert("certificate_expires")])
+        assert "“Renew” in docs/operate/certificates.md" in (await outbox.next("owner-summary")).text
+
+
 async def test_each_kind_is_emailed_once_however_many_processes_report_it(store: kvstore.Client) -> None:
     await store.txn(success=[await owner_write(store, StoredOwner("owner@example.com"))])
     emails = []
