@@ -5,13 +5,14 @@ together with the store. It contains:
 
 - the low-level queue that `Client.queue` is built on: `Queue`, `Worker` and the types of their jobs;
 - `max_staleness`, which moves the reads in a block to a replica;
-- helpers for TLS servers, and for the keys and revisions that the store generates;
+- helpers for TLS servers, for the expiry of certificates, and for the keys and revisions that the store generates;
 - the classes of objects that the client returns and that a program never constructs, such as `NodeStatus`. The
   attributes and methods that the stable API documents for these objects are stable, but the class names are not.
 """
 
 from __future__ import annotations
 
+from kvstore.client.client import client_certificate_expiry
 from kvstore.client.collections.collection import TransactionCollection
 from kvstore.client.queue.attempts import AttemptOutcome, JobLost, JobRun
 from kvstore.client.queue.jobs import Job, ParkedJob, Queue
@@ -39,10 +40,11 @@ from kvstore.protocol.model import (
     SlowRequest,
     append_key,
 )
-from kvstore.system.tls.certificates import Reloader
-from kvstore.system.tls.https import accept_tls
+from kvstore.system.tls.certificates import EXPIRY_WARNING_S, Reloader
+from kvstore.system.tls.https import TlsProtocolFactory, accept_tls
 
 __all__ = [
+    "EXPIRY_WARNING_S",
     "RESTORED_AHEAD",
     "AccessKey",
     "AccessSecret",
@@ -70,9 +72,11 @@ __all__ = [
     "SlowRequest",
     "SyncQueueInTransaction",
     "SyncTransactionCollection",
+    "TlsProtocolFactory",
     "TransactionCollection",
     "Worker",
     "accept_tls",
     "append_key",
+    "client_certificate_expiry",
     "max_staleness",
 ]

@@ -1527,3 +1527,8 @@ def _retention_ms(retention_s: float) -> int:
 
 def _encode_prefixes(prefixes: Iterable[Key]) -> tuple[bytes, ...]:
     return tuple(dict.fromkeys(encode_keys("prefixes", prefixes)))
+
+
+def client_certificate_expiry(client: Client) -> int | None:
+    """Return when the certificate that `client` uses or one of its CAs expires, in Unix time, or None without TLS."""
+    return None if client._tls is None else client._tls.expires_at_s

@@ -6,6 +6,7 @@ import asyncio
 import logging
 import ssl
 from collections.abc import Callable
+from typing import NamedTuple
 
 from kvstore.client.transport.url import Cluster
 from kvstore.protocol.errors import KvError
@@ -16,12 +17,19 @@ from kvstore.system.tls.certificates import (
     certificate_files,
     client_context,
     read_authorities,
+    read_expiry,
 )
 from kvstore.system.tls.transport import PeerCheck, TlsStream
 from kvstore.system.tls.trust import Trust
 from kvstore.system.tls.x509 import Authorities
 
 _log = logging.getLogger("kvstore")
+
+
+class _LoadedFiles(NamedTuple):
+    context: ssl.SSLContext
+    authorities: Authorities
+    expires_at_s: int
 
 
 class ClientTls:
@@ -35,9 +43,16 @@ class ClientTls:
         self._files = files
         self._server_name = server_name
         paths = tuple(filter(None, (files.ca, files.certificate, files.key)))
-        self._context_and_cas: Reloader[tuple[ssl.SSLContext, Authorities]] = Reloader(
-            paths, lambda: (client_context(files), read_authorities(files.ca)), _log_reload_failure
+        self._loaded = Reloader(
+            paths,
+            lambda: _LoadedFiles(client_context(files), read_authorities(files.ca), read_expiry(files)),
+            _log_reload_failure,
         )
+
+    @property
+    def expires_at_s(self) -> int:
+        """When the certificate in use or one of its CAs expires, in Unix time."""
+        return self._loaded.get().expires_at_s
 
     async def connect(
         self, dialler: Dialler, factory: Callable[[], asyncio.Protocol], host: str, port: int, timeout_s: float
@@ -55,8 +70,8 @@ class ClientTls:
 
         def create_stream() -> TlsStream:
             nonlocal stream
-            context = self._context_and_cas.get()[0]
-            check = PeerCheck(Trust(lambda: self._context_and_cas.get()[1]), "node")
+            context = self._loaded.get().context
+            check = PeerCheck(Trust(lambda: self._loaded.get().authorities), "node")
             stream = TlsStream(
                 context, self._files, factory, on_handshake_done, loop.call_later, host=name, check=check
             )

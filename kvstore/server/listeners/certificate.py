@@ -7,11 +7,16 @@ from kvstore.protocol.alarms import CERTIFICATE_EXPIRES
 from kvstore.protocol.errors import KvError
 from kvstore.system.env import Environment, Log
 from kvstore.system.timing.countdown import Countdown
-from kvstore.system.tls.certificates import CertificateFiles, NodeContexts, Reloader, is_valid_for_host, node_contexts
+from kvstore.system.tls.certificates import (
+    EXPIRY_WARNING_S,
+    CertificateFiles,
+    NodeContexts,
+    Reloader,
+    is_valid_for_host,
+    node_contexts,
+)
 from kvstore.system.tls.transport import Tls
 
-# A month leaves enough time to notice the warning and renew the certificates of a whole cluster.
-EXPIRY_WARNING_S = 30 * 86400
 _DAY_S = 86400
 
 

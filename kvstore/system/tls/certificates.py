@@ -13,6 +13,7 @@ import ssl
 import time
 from collections.abc import Callable, Mapping
 from contextlib import suppress
+from pathlib import Path
 from typing import Any, Generic, TypeVar
 
 from msgspec import Struct
@@ -23,6 +24,7 @@ from kvstore.system.files.private import check_private
 from kvstore.system.tls.x509 import (
     Authorities,
     Certificate,
+    chain_expiry,
     parse_authorities,
     unverified_certificate,
     verified_certificate,
@@ -30,6 +32,8 @@ from kvstore.system.tls.x509 import (
 
 # The minimum interval between checks for changed files. A check adds a few microseconds to a new connection.
 POLL_INTERVAL_S = 1.0
+# A month leaves enough time to notice the warning and renew the certificates of a whole cluster.
+EXPIRY_WARNING_S = 30 * 86400
 # OpenSSL's X509_V_FLAG_NO_CHECK_TIME, which the ssl module does not expose.
 _NO_CHECK_TIME = ssl.VerifyFlags(0x200000)
 
@@ -242,6 +246,20 @@ def read_authorities(path: str) -> Authorities:
             return parse_authorities(file.read())
     except (OSError, ValueError) as error:
         raise StartupError(f"{path} cannot be used ({error}): copy it again", code="certificate_unusable") from None
+
+
+def read_expiry(files: CertificateFiles) -> int:
+    """Return when the certificate or one of its CAs expires, in Unix time. Raises `StartupError(certificate_unusable)`.
+
+    Without a certificate, this is when the last trusted CA expires.
+    """
+    if not files.certificate:
+        return max(read_authorities(files.ca).values(), default=0)
+    try:
+        return chain_expiry(Path(files.certificate).read_bytes(), Path(files.ca).read_bytes())
+    except (OSError, ValueError) as error:
+        message = f"{files.certificate} cannot be used ({error}): copy it again"
+        raise StartupError(message, code="certificate_unusable") from None
 
 
 def _load_authorities(context: ssl.SSLContext, path: str) -> None:

@@ -6,12 +6,40 @@ import asyncio
 import logging
 import ssl
 from collections.abc import Callable
+from typing import NamedTuple
 
 from kvstore.protocol.errors import KvError
-from kvstore.system.tls.certificates import Reloader, certificate_files, server_context, uses_node_certificate
+from kvstore.system.tls.certificates import (
+    Reloader,
+    certificate_files,
+    read_expiry,
+    server_context,
+    uses_node_certificate,
+)
 from kvstore.system.tls.transport import Acceptor
 
 _log = logging.getLogger("kvstore")
+
+
+class _LoadedFiles(NamedTuple):
+    context: ssl.SSLContext
+    expires_at_s: int
+
+
+class TlsProtocolFactory:
+    """The result of `accept_tls`."""
+
+    def __init__(self, acceptor: Acceptor, loaded: Reloader[_LoadedFiles]) -> None:
+        self._acceptor = acceptor
+        self._loaded = loaded
+
+    def __call__(self) -> asyncio.Protocol:
+        return self._acceptor.accept()
+
+    @property
+    def expires_at_s(self) -> int:
+        """When the certificate in use, or an issuer in the same file, expires, in Unix time."""
+        return self._loaded.get().expires_at_s
 
 
 def accept_tls(
@@ -21,7 +49,7 @@ def accept_tls(
     key: str = "",
     plain_response: bytes | None = b"",
     handshakes_max: int = 1000,
-) -> Callable[[], asyncio.Protocol]:
+) -> TlsProtocolFactory:
     """Return a protocol factory for `loop.create_server` that wraps connections in TLS.
 
         accept = accept_tls(make_protocol, certificate="shop.pem")
@@ -38,18 +66,27 @@ def accept_tls(
     """
     files = certificate_files(certificate, certificate, key)
     assert files is not None, "a certificate is required"
-    contexts: Reloader[ssl.SSLContext] = Reloader(
-        (files.certificate, files.key), lambda: server_context(files), _log_reload_failure
+    loaded = Reloader(
+        (files.certificate, files.key),
+        lambda: _LoadedFiles(server_context(files), read_expiry(files)),
+        _log_reload_failure,
     )
-    if uses_node_certificate(contexts.get()):
+    if uses_node_certificate(loaded.get().context):
         _log.warning(
             "%s is a node certificate, so anyone who compromises this server obtains the node's key: create a "
             "separate one with `kvstore certs server`",
             files.certificate,
         )
-    return Acceptor(
-        contexts.get, files, make_protocol, _call_later, _log_handshake_failure, plain_response, lambda: handshakes_max
-    ).accept
+    acceptor = Acceptor(
+        lambda: loaded.get().context,
+        files,
+        make_protocol,
+        _call_later,
+        _log_handshake_failure,
+        plain_response,
+        lambda: handshakes_max,
+    )
+    return TlsProtocolFactory(acceptor, loaded)
 
 
 def _call_later(delay_s: float, callback: Callable[..., object], *args: object) -> asyncio.TimerHandle:

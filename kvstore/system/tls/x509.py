@@ -125,6 +125,15 @@ def parse_authorities(pem: bytes) -> Authorities:
     return dict(sorted((ca.key, expiry) for ca, expiry in expiries.items()))
 
 
+def chain_expiry(chain_pem: bytes, ca_pem: bytes) -> int:
+    """Return the earliest expiry of a chain's first certificate and its issuers in either file, in Unix time.
+
+    Signatures are not verified. Raises ValueError if a file is malformed.
+    """
+    leaf, *_ = _pem_to_der(chain_pem)
+    return parse_authorities(chain_pem + ca_pem)[_parse_fields(leaf).key]
+
+
 def _common_name(parts: tuple[tuple[tuple[str, str], ...], ...]) -> str:
     return next((name for part in parts for kind, name in part if kind == "commonName"), "")
 
