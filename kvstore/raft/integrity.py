@@ -27,8 +27,9 @@ BACKOFF_MIN_S = 1.0
 BACKOFF_MAX_S = 300.0
 _ADVICE = (
     "The state is repaired automatically from a healthy voter: start one, or promote a healthy learner. Until then, "
-    "disk usage grows, and the node may not survive a restart. If no node is healthy, try `kvstore backup` now. Then "
-    "stop the node, move its directory aside, and restore the latest backup"
+    "disk usage grows, and the node may not survive a restart. If no node is healthy, try `kvstore backup` now. If it "
+    "fails, a continuous backup may have stalled too: see where it ends with `kvstore backup --check`, and save the "
+    "later writes, which a restore loses. Then stop the node, move its directory aside, and restore the latest backup"
 )
 
 

@@ -120,7 +120,8 @@ class Repair:
         elif not config.listen_address or (members_at != (0, 0) and len(members.members) == 1):
             self._advice = (
                 "Nothing was deleted, but this node has the only copy: restore a backup. Prefer the continuous backup "
-                "(`kvstore backup --follow`, which a shop on one machine runs), because it has the latest writes. "
+                "(`kvstore backup --follow`, which a shop on one machine runs), because it is usually the newest. "
+                "The damage may have stalled it, so check where it ends: a restore loses all later writes. "
                 f'First preserve the damaged directory with `mv {data_dir} {data_dir}.damaged`. See "Damaged data" in '
                 "docs/operate/operations.md"
             )

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import hashlib
 import json
+import math
 import os
 import re
 import secrets
@@ -55,6 +56,9 @@ from services.shared.private_files import SECRETS, make_private_directory, repla
 
 _CLOCK_SKEW_S = 60  # the same tolerance as `kvstore restore`
 _WATCH_DURATION_S = 3.0  # the follower of a running shop replaces its manifest about once a second
+# When a shop is stopped, its services finish their work after the backup has exited. A longer gap is a stalled backup.
+_SHUTDOWN_DURATION_S = 60
+_NODE_DIR = "data/n1"
 # A trial keeps only these settings, because any other may be a credential.
 _TRIAL_SETTINGS = (
     r"SHOP_(LANGUAGE|TIME_ZONE)|BANK_TRANSFER_(INSTRUCTIONS|IMAGE)|KVSTORE_QUOTA"
@@ -83,6 +87,7 @@ _TRIAL_SETTINGS = (
 @click.option(
     "--allow-older-files", is_flag=True, help="Continue even if the newest settings, secrets and erasures are lost."
 )
+@click.option("--allow-data-loss", is_flag=True, help="Continue even if the shop kept running after its last backup.")
 @click.option("--trial", is_flag=True, help="Restore a copy with emails, webhooks, payments and backups disabled.")
 @click.option("--directory", type=Path, default="my-shop", show_default=True)
 @click.option("--store-port", type=click.IntRange(1024, 65000), default=7411, show_default=True)
@@ -124,7 +129,7 @@ def _staging_dir(shop_dir: Path) -> Path:
 
 def _restore_to_staging(
     directory: Path, *, source: Path, keys_file: Path, at: datetime | None, revision: int | None, trial: bool,
-    store_port: int, allow_unauthenticated: bool, allow_older_files: bool,
+    store_port: int, allow_unauthenticated: bool, allow_older_files: bool, allow_data_loss: bool,
 ) -> None:  # fmt: skip
     if not keys_file.exists():
         message = f"{keys_file} does not exist: pass your copy of {KEYS_FILE} as KEYS=FILE (on a server: --keys FILE)"
@@ -182,11 +187,48 @@ def _restore_to_staging(
             "pass --allow-older-files, which may bring back rotated secrets and erased customers",
             code="backup_damaged",
         )
+    is_point_chosen = at is not None or revision is not None or is_base
+    if not (is_point_chosen or allow_data_loss or trial):
+        for name in (f"{_NODE_DIR}.damaged", _NODE_DIR):  # a damaged node advises renaming its directory
+            _require_current_backup(shop_dir / name, restore_info)
     next_step = "Run `make shop` to start this trial" if trial else f"New backups will be written to {source}"
     click.echo(f"Restored {directory} to its state at {restore_info['time']}. {next_step}.")
+    click.echo("The restored shop has no orders, payments or other changes from after that time.")
     saved_at = time.strftime("%FT%TZ", time.gmtime(saved_ms // 1000)) if saved_ms else "an unknown time"
     click.echo(f"These backups end at {restore_info['backup_end']}, and their files were saved at {saved_at}.")
     click.echo("Check these dates: anyone with write access to the backups could have substituted an older copy.")
+
+
+def _require_current_backup(node_dir: Path, restore_info: dict[str, Any]) -> None:
+    """Raise `kvstore.StartupError` if the store in `node_dir` was still written to after the restored state.
+
+    This uses the log's modification time, because a damaged store may not open. Damage can stall the backup at any
+    moment, so a damaged store gets no allowance for its shutdown.
+    """
+    try:
+        written_at_s = max((path.stat().st_mtime for path in node_dir.glob("wal/*.wal")), default=0)
+        is_damaged = any(node_dir.glob("state/**/DAMAGED"))
+    except OSError as error:  # a failing disk must not prevent the restore
+        click.echo(f"warning: cannot determine whether the shop kept running after its last backup: {error}", err=True)
+        return
+    gap_s = written_at_s - datetime.fromisoformat(restore_info["time"]).timestamp()
+    if gap_s <= (0 if is_damaged else _SHUTDOWN_DURATION_S) or _is_unused_restore(node_dir):
+        return
+    written_at = time.strftime("%FT%TZ", time.gmtime(math.ceil(written_at_s)))
+    raise kvstore.StartupError(
+        f"the backups end at {restore_info['time']}, but the shop ran until {written_at}. Restoring would lose all "
+        "orders and changes in between, including paid orders, so nothing was changed. Save those orders first (see "
+        '"Damaged database" in docs/shop/start.md), then add ALLOW_DATA_LOSS=1 (on a server: --allow-data-loss)',
+        code="backup_incomplete",
+    )
+
+
+def _is_unused_restore(node_dir: Path) -> bool:
+    """Return whether a store is known to have been restored but never started, so that it has nothing to lose."""
+    try:
+        return b'"first_members"' in (node_dir / "META").read_bytes()
+    except OSError:
+        return False
 
 
 def _require_unsigned_shop(keys: Keys, keys_file: Path, shop_dir: Path, saved_ms: int) -> None:
@@ -316,7 +358,7 @@ def _restore_store(restore_args: list[str], shop_dir: Path, port: int) -> dict[s
     peers = f"n1=127.0.0.1:{port}/127.0.0.1:{port + CLIENT_PORT_OFFSET}"
     result = subprocess.run(  # noqa: S603  # trusted command
         [*KVSTORE_COMMAND, "restore", *restore_args, "--identity", shop_dir / KEYS_FILE,
-         "--data-dir", shop_dir / "data/n1", "--name", "n1", "--peers", peers, "--output", "json"],
+         "--data-dir", shop_dir / _NODE_DIR, "--name", "n1", "--peers", peers, "--output", "json"],
         env={**os.environ, "KVSTORE_CLUSTER_TOKEN": (shop_dir / TOKEN_FILE).read_text().strip()},
         stdout=subprocess.PIPE,
     )  # fmt: skip

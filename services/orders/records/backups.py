@@ -61,7 +61,9 @@ async def read_backup(store: kvstore.Client) -> tuple[BackupBody, set[Alarm]]:
         Alarm.BACKUP_ON_SAME_DISK: stored.is_on_same_disk and stored.has_directory,
         Alarm.DISK_FULL: stored.is_disk_full or is_full,
     }
-    body = BackupBody(stats.get("backup_age_seconds"), problems[Alarm.BACKUP_FAILED], stored.is_on_same_disk)
+    # A single-machine shop restores only its continuous backup, so a manual one must not hide that it has stalled.
+    age_s = stats.get("backup_age_seconds" if record is None else "backup_follower_age_seconds")
+    body = BackupBody(age_s, problems[Alarm.BACKUP_FAILED], stored.is_on_same_disk)
     return body, {alarm for alarm, is_active in problems.items() if is_active}
 
 

@@ -209,7 +209,8 @@ STORE_ALARMS: Final = {
     ),
     "state_damaged": N_(
         "The database has found damaged files. Check the disk today. If the shop runs on one machine, you probably "
-        "need to restore the latest backup."
+        "need to restore the latest backup. Backups may have stopped, and a restore loses all later orders, even paid "
+        "ones. Check the time of the last backup on the overview first."
     ),
     "replicas_differ": N_(
         "The copies of the database differ or have differed, so recent orders or changes may be missing. Follow "

@@ -114,6 +114,10 @@ async def show_overview(visit: Visit) -> View:
     revenue: Counter[str] = Counter()
     for interval in statistics.intervals:
         revenue.update(interval.revenue)
+    backup = await visit.orders.get("/v1/shop/backup", BackupBody)
+    backed_up_at = None
+    if backup.age_seconds is not None:
+        backed_up_at = datetime.fromtimestamp(time.time() - backup.age_seconds, reader.now().tzinfo)
     last_overload_at = visit.request.app[GATE].last_rejection_s
     return View(
         "staff/overview.html",
@@ -124,7 +128,8 @@ async def show_overview(visit: Visit) -> View:
         if time.time() - last_overload_at < _OVERLOAD_NOTICE_TTL_S
         else "",
         restore=await visit.orders.get("/v1/restore", RestoreBody),
-        backup=await visit.orders.get("/v1/shop/backup", BackupBody),
+        backup=backup,
+        backed_up_at=backed_up_at,
         urgent=urgent,
         lists=lists,
         queues=queues,

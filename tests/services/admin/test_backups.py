@@ -8,8 +8,8 @@ import os
 import re
 import shutil
 import sys
-from collections.abc import AsyncIterator, Callable, Coroutine
-from contextlib import asynccontextmanager, closing, suppress
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
+from contextlib import asynccontextmanager, closing, contextmanager, suppress
 from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
@@ -82,12 +82,17 @@ class Machine:
         (self.shop_dir / name).parent.mkdir(parents=True, exist_ok=True)
         (self.shop_dir / name).write_text(text)
 
-    @asynccontextmanager
-    async def run(self) -> AsyncIterator[kvstore.Client]:
+    @contextmanager
+    def run_node(self) -> Iterator[Process]:
         options = f"--name n1 --data-dir data/n1 --cluster-token first --peers n1=127.0.0.1:{self.port}/{self.url}"
         command = python("kvstore.cli.main", "serve", *options.split())
         with Process(self.path / "node.log", command, directory=self.shop_dir) as node:
             node.wait_for_port(self.port + 10)
+            yield node
+
+    @asynccontextmanager
+    async def run(self) -> AsyncIterator[kvstore.Client]:
+        with self.run_node():
             async with kvstore.connect(self.url) as store, run_in_background(self.backup.run()):
                 await store.get("ready")
                 self.generation = self.backup.generation((await store.status()).cluster_id)
@@ -537,6 +542,13 @@ async def test_each_backup_problem_raises_an_alert(store: kvstore.Client, monkey
     async with store.watch(alert_key(Alarm.BACKUP_FAILED)) as alerts, run_in_background(watch_backups(store)):
         await asyncio.wait_for(anext(alerts), PATIENCE_S)
     assert list(await recent_alerts(store)) == [Alarm.BACKUP_FAILED]
+
+
+async def test_manual_backup_does_not_hide_the_age_of_the_continuous_one(store: kvstore.Client) -> None:
+    await store.put(BACKUP_KEY, encode(StoredBackup()))
+    await store.note_backup(1, age_s=3600, following=True)
+    await store.note_backup(1)
+    assert (await read_backup(store))[0].age_seconds >= 3600
 
 
 def test_links_in_overlay_are_not_backed_up(tmp_path: Path) -> None:

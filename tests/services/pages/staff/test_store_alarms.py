@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import re
 import time
 from collections.abc import AsyncIterator
+from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
 
@@ -72,6 +74,18 @@ async def test_overview_names_the_node_whose_certificate_expires(pages: Pages, m
     attention = (await pages.staff()).text("#attention")
     assert "“Renew” in docs/operate/certificates.md" in attention
     assert "certificate_expires:n2" in attention
+
+
+async def test_damage_alert_shows_what_a_restore_would_lose(pages: Pages, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(RaftNode, "_alarms", lambda _: ("state_damaged:n1",))
+    staff = await pages.staff()
+    assert "No backups yet" in staff.text("#attention")
+
+    stalled_at = datetime(2024, 3, 15, 12, 34, tzinfo=UTC)
+    await pages.store.note_backup(1, age_s=time.time() - stalled_at.timestamp(), following=True)
+    await staff.open("/staff")
+    assert re.search("A restore would lose all orders .*15.*2024", staff.text("#attention"))
+    assert staff.text('#attention a[href="/staff/orders?from=2024-03-15"]') == "Orders since that day"
 
 
 async def test_full_store_records_the_shops_own_alerts(pages: Pages) -> None:
