@@ -33,6 +33,7 @@ SESSION_ENDED: Final = "session.ended"
 ALL_SESSIONS_ENDED: Final = "session.all_ended"
 EMAIL_SURGE: Final = "email.surge"
 STORE_ALARM: Final = "store.alarm"
+SERVICE_INCIDENT: Final = "service.incident"
 
 ORDER_PLACED: Final = "order.placed"
 ORDER_CONFIRMED: Final = "order.confirmed"
@@ -42,7 +43,7 @@ PRODUCT_CREATED: Final = "product.created"
 PRODUCT_UPDATED: Final = "product.updated"
 
 INBOX_PATH: Final = "/v1/user-events"  # where the order service receives the user service's events
-ALL_ACCOUNTS: Final = "users"  # the subject of `session.all_ended`, `email.surge` and `store.alarm`
+ALL_ACCOUNTS: Final = "users"  # the subject of events about the whole user service, such as `session.all_ended`
 
 _UnixMs = Annotated[int, Meta(ge=0, le=ID_MAX)]
 
@@ -130,6 +131,12 @@ class StoreAlarm(Struct, frozen=True):
     kind: str
 
 
+class ServiceIncident(Struct, frozen=True):
+    """The payload of `service.incident`: the user service has an open incident of this `kind`."""
+
+    kind: str
+
+
 # The remaining payloads are defined only for the OpenAPI documents. Tests check that real events conform to them.
 _payload: Final = partial(defstruct, kw_only=True, module=__name__)
 _USER: Final = ("user_id", int)
@@ -168,6 +175,7 @@ USER_TYPES: Final = _by_type(
     ([CONTACT_CORRECTED], ContactCorrected),
     ([EMAIL_SURGE], EmailSurge),
     ([STORE_ALARM], StoreAlarm),
+    ([SERVICE_INCIDENT], ServiceIncident),
 )
 ORDER_TYPES: Final = _by_type(
     ([ORDER_PLACED], _payload("PlacedData", [*_ORDER, ("total", int), ("currency", str), _LINES])),

@@ -68,7 +68,8 @@ from services.orders.staff.index import OrderIndex
 from services.orders.staff.notes import OrderNotes
 from services.orders.staff.search import OrderSearch
 from services.orders.user_events import UserEventEndpoints
-from services.shared.api.alarms_api import StoreAlarmEndpoints
+from services.orders.worker_watchdog import WorkerWatchdog
+from services.shared.api.alarms_api import AlarmEndpoints
 from services.shared.api.audit_api import AuditEndpoints
 from services.shared.api.endpoints import Api
 from services.shared.api.upgrade_api import UpgradeEndpoints
@@ -85,9 +86,12 @@ from services.shared.http.cors import allow_origins
 from services.shared.http.in_flight import STATE
 from services.shared.http.limits import Allowance, Limit
 from services.shared.http.streams import Streams
+from services.shared.incidents.certificates import CERTIFICATES, OwnCertificates
+from services.shared.incidents.tracker import incident_tracker
 from services.shared.queue.member import QUEUE, QueueMember
 from services.shared.serving.app import METRICS, create_api_app
 from services.shared.serving.background import background_task, migration_context
+from services.shared.serving.uptime import add_uptime_route, find_outage
 from services.shared.store.alarms import watch_alarms
 from services.shared.store.audit_log import AuditLog
 from services.shared.store.idempotency import Idempotency
@@ -204,12 +208,14 @@ def create_app(
     api.add(NoteEndpoints(OrderNotes(store)), tag="Work of staff")
     api.add(AuditEndpoints(store, Service.ORDERS, audit), tag="Work of staff")
     api.add(WorkEndpoints(store, Service.ORDERS), tag="Work of staff")
-    api.add(StoreAlarmEndpoints(store), tag="Work of staff")
+    api.add(AlarmEndpoints(store, Service.ORDERS), tag="Work of staff")
     api.add(UpgradeEndpoints(store, MIGRATIONS), tag="Work of staff")
     api.add(ApiKeyEndpoints(api_keys), tag="API keys")
     add_event_endpoints(api, store, delivery, ORDER_TYPES, tokens, streams)
     app = create_api_app(store, api, access_log)
+    add_uptime_route(app, partial(find_outage, store, Service.ORDERS))
     allow_origins(app, settings.cors_origins)
+    app[CERTIFICATES] = OwnCertificates(store, "orders")
     app[GATE] = Gate(SLOTS, app[METRICS].registry)
     app[QUEUE] = QueueMember(app[GATE], admission.exchange)
     app[STATE].warmed_up = search.ready
@@ -218,6 +224,8 @@ def create_app(
     app.cleanup_ctx.append(background_task(partial(watch_for_restores, store)))
     app.cleanup_ctx.append(background_task(partial(finish_confirmations, store)))
     app.cleanup_ctx.append(background_task(partial(watch_backups, store)))
+    checks = (app[CERTIFICATES].check, delivery.check_given_up, WorkerWatchdog(store).check)
+    app.cleanup_ctx.append(background_task(partial(incident_tracker(store).run, store, Service.ORDERS, *checks)))
     app.cleanup_ctx.append(background_task(partial(watch_alarms, store, Service.ORDERS, put_store_alert)))
     app.cleanup_ctx.append(background_task(partial(keep_unlocked, store, Service.ORDERS, read_restore)))
     app.cleanup_ctx.append(background_task(keys.run))

@@ -9,7 +9,7 @@
 | `account.erased` | `erased-user/{id}`, which guards new orders and notes, and an erasure job (`erasure.py`) |
 | `guest.erased`, `contact.erased` | an erasure job for one order, which is idempotent and needs no marker |
 | `contact.corrected` | a job that checks whether a restore has undone the correction |
-| `email.surge`, `store.alarm` | an alert for the owner |
+| `email.surge`, `store.alarm`, `service.incident` | an alert for the owner |
 
 Rules:
 
@@ -40,7 +40,7 @@ from services.contracts import events
 from services.contracts.api_keys import ApiKeyState
 from services.orders.fulfilment.blocked_customers import apply_block_event
 from services.orders.privacy.erasure import FORGET_CUSTOMER_JOB
-from services.orders.records.alerts import Alarm, put_alert, put_store_alert
+from services.orders.records.alerts import Alarm, put_alert, put_store_alert, user_incident_writes
 from services.orders.records.restores import RESTORE_KEY, LostInterval, read_restore, restore_from_record
 from services.orders.records.settings import OWNER_KEY, StoredOwner
 from services.orders.rules.contact_rules import CHECK_CORRECTION_JOB
@@ -75,6 +75,7 @@ EventData = (
     | events.ContactCorrected
     | events.EmailSurge
     | events.StoreAlarm
+    | events.ServiceIncident
 )
 _DATA_TYPES: Final[dict[str, type[EventData]]] = {
     events.SESSION_ENDED: events.SessionEnded,
@@ -88,6 +89,7 @@ _DATA_TYPES: Final[dict[str, type[EventData]]] = {
     events.CONTACT_CORRECTED: events.ContactCorrected,
     events.EMAIL_SURGE: events.EmailSurge,
     events.STORE_ALARM: events.StoreAlarm,
+    events.SERVICE_INCIDENT: events.ServiceIncident,
 }
 
 
@@ -131,6 +133,8 @@ class UserEventEndpoints:
                 write(txn, [put_alert(Alarm.ACCOUNT_EMAILS), use_reserve(Service.ORDERS)])
             if isinstance(data, events.StoreAlarm) and not _has_received(position, event.id):
                 write(txn, [put_store_alert(data.kind), use_reserve(Service.ORDERS)])
+            if isinstance(data, events.ServiceIncident) and not _has_received(position, event.id):
+                write(txn, user_incident_writes(data.kind))
             if after != NO_EVENT and not is_event_id(after):
                 return None  # the preceding event is unknown, so the position cannot advance
             if not _has_received(position, after):

@@ -31,6 +31,8 @@ from services.orders.providers.provider import Provider
 from services.orders.staff.index import OrderIndex
 from services.shared.http.connections import create_connector, raise_descriptor_limit
 from services.shared.http.in_flight import STATE
+from services.shared.incidents.certificates import OwnCertificates
+from services.shared.incidents.tracker import incident_tracker
 from services.shared.serving.app import create_monitoring_app
 from services.shared.serving.background import log_failure
 from services.shared.serving.runner import ServiceRunner
@@ -121,10 +123,13 @@ async def _run(store: kvstore.Client, worker: Worker, migrated: asyncio.Event) -
         await migrated.wait()
         index_task = asyncio.create_task(OrderIndex(store).run_indexer())
         index_task.add_done_callback(log_failure)
+        certificates = OwnCertificates(store, "worker")
+        incidents_task = asyncio.create_task(incident_tracker(store).run(store, Service.ORDERS, certificates.check))
         try:
             await worker.run()
         finally:
             index_task.cancel()
+            incidents_task.cancel()
 
 
 async def _check_master_key(store: kvstore.Client) -> None:

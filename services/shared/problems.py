@@ -149,6 +149,7 @@ PROBLEMS: dict[str, ProblemKind] = {
     "overloaded": ProblemKind(503, "The service is overloaded", retryable=True),
     "shutting_down": ProblemKind(503, "This process is shutting down", retryable=True),
     "store_unavailable": ProblemKind(503, "The store is temporarily unavailable", retryable=True),
+    "shop_impaired": ProblemKind(503, "The shop needs its owner's attention", retryable=True),
     "search_not_ready": ProblemKind(503, "Product search is not ready yet", retryable=True),
     "store_full": ProblemKind(503, "The store is full", retryable=True),
     "contended": ProblemKind(503, "Too many concurrent changes to the same record", retryable=True),

@@ -13,7 +13,7 @@ from aiohttp import web
 
 import kvstore
 from services.contracts.events import USER_TYPES
-from services.shared.api.alarms_api import StoreAlarmEndpoints
+from services.shared.api.alarms_api import AlarmEndpoints
 from services.shared.api.audit_api import AuditEndpoints
 from services.shared.api.endpoints import Api
 from services.shared.api.upgrade_api import UpgradeEndpoints
@@ -23,8 +23,11 @@ from services.shared.http.admission import GATE, Gate
 from services.shared.http.cors import allow_origins
 from services.shared.http.limits import Limit
 from services.shared.http.streams import Streams
+from services.shared.incidents.certificates import CERTIFICATES, OwnCertificates
+from services.shared.incidents.tracker import incident_tracker
 from services.shared.serving.app import METRICS, create_api_app
 from services.shared.serving.background import background_task, migration_context
+from services.shared.serving.uptime import add_uptime_route, find_outage
 from services.shared.store.alarms import watch_alarms
 from services.shared.store.idempotency import Idempotency
 from services.shared.store.owners import Service
@@ -37,7 +40,7 @@ from services.users.api.credit import CreditApi
 from services.users.api.sessions import RecoveryApi, SecondFactorApi, SessionsApi
 from services.users.authentication.passwords import Passwords
 from services.users.migrations import MIGRATIONS
-from services.users.orders_service import store_alarm_event
+from services.users.orders_service import IncidentRelay, store_alarm_event
 from services.users.service import Settings, UserService
 
 
@@ -68,10 +71,12 @@ def create_app(
     api.add(AdminApi(service, settings.orders_secrets), tag="Administration")
     api.add(AuditEndpoints(store, Service.USERS, service.audit), tag="Administration")
     api.add(WorkEndpoints(store, Service.USERS), tag="Administration")
-    api.add(StoreAlarmEndpoints(store), tag="Administration")
+    api.add(AlarmEndpoints(store, Service.USERS), tag="Administration")
     api.add(UpgradeEndpoints(store, MIGRATIONS), tag="Administration")
     add_event_endpoints(api, store, service.delivery, USER_TYPES, service.tokens, Streams())
     app = create_api_app(store, api, access_log)
+    add_uptime_route(app, partial(find_outage, store, Service.USERS))
+    app[CERTIFICATES] = OwnCertificates(store, "users")
     app[GATE] = Gate(SLOTS, app[METRICS].registry)
     allow_origins(app, settings.cors_origins)
     app[METRICS].registry.register(credit.rejections)
@@ -87,6 +92,8 @@ def create_app(
         # Starts immediately, because after a restore it unlocks the customer keys that migrations may need.
         app.cleanup_ctx.append(background_task(service.erased_list.run, start_immediately=True))
     app.cleanup_ctx.append(passwords_context)
+    checks = (app[CERTIFICATES].check, service.delivery.check_given_up, IncidentRelay(store).publish)
+    app.cleanup_ctx.append(background_task(partial(incident_tracker(store).run, store, Service.USERS, *checks)))
     app.cleanup_ctx.append(background_task(partial(watch_alarms, store, Service.USERS, store_alarm_event)))
     app.cleanup_ctx.append(background_task(service.worker.keep_running, drains_with=app))
     app.cleanup_ctx.append(background_task(partial(service.delivery.run, app[METRICS].registry), drains_with=app))

@@ -38,6 +38,7 @@ from kvstore.unstable import Job, JobRun
 from services.contracts import events
 from services.contracts.email_addresses import email_or_none, mailbox_key, normalise_email
 from services.contracts.shop import ShopCache, fetch_shop
+from services.shared.emails.incidents import send_tracked
 from services.shared.emails.mailers import EmailMessage, Mailer, NotSent, UnknownRecipient, job_failure
 from services.shared.emails.rendering import Templates
 from services.shared.problems import Problem
@@ -157,7 +158,7 @@ class EmailJobs:
             message = await self._message(job)
             # Rate-limit only the first attempt, so that a mail server outage does not exhaust the mailbox's quota.
             if message is not None and (job.attempt > 0 or await self._may_send(message)):
-                await self._mailer.send(message)
+                await send_tracked(self._store, self._mailer, message)
         except UnknownRecipient:  # only the customer can correct an account's address, so staff are not alerted
             log.warning("email dropped because the mailbox does not exist", kind=purpose, user=user_id)
         except (NotSent, OSError) as error:

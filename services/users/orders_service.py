@@ -7,6 +7,8 @@ responses say so, and the events are delivered later.
 
 from __future__ import annotations
 
+import math
+import time
 from collections.abc import Callable, Sequence
 from typing import Final
 
@@ -18,10 +20,13 @@ from services.shared.events.delivery import Delivery
 from services.shared.events.envelope import Event
 from services.shared.events.log import event_time_ms
 from services.shared.events.rounds import Subscriber
+from services.shared.incidents.records import read_incidents
 from services.shared.problems import Problem
+from services.shared.store.alarms import REPEAT_INTERVAL_S
 from services.shared.store.ids import now_ms
-from services.shared.store.owners import Service
+from services.shared.store.owners import Service, use_reserve
 from services.shared.store.records import body_of, read_values
+from services.users.migrations import RELEASE_3_3
 from services.users.public_events import with_mailbox
 from services.users.records import ERASURES, EVENTS, decode_erased, erased_key
 
@@ -46,6 +51,7 @@ def orders_subscriber(url: str, secrets: Callable[[], Sequence[str]]) -> Subscri
             events.ACCOUNT_UNBLOCKED,
             events.EMAIL_SURGE,
             events.STORE_ALARM,
+            events.SERVICE_INCIDENT,
             *ERASURES,
         ),
         is_outdated=_is_outdated,
@@ -56,6 +62,22 @@ def orders_subscriber(url: str, secrets: Callable[[], Sequence[str]]) -> Subscri
 def store_alarm_event(kind: str) -> kvstore.Append:
     """Return the write that reports an alarm to the order service, which knows the owner's email address."""
     return EVENTS.append((events.STORE_ALARM, events.ALL_ACCOUNTS, {"kind": kind}))
+
+
+class IncidentRelay:
+    """Reports each kind of open incident to the order service hourly, so that it can email the owner."""
+
+    def __init__(self, store: kvstore.Client) -> None:
+        self._store = store
+        self._repeat_at_s: dict[str, float] = {}
+
+    async def publish(self) -> None:
+        for incident in await read_incidents(self._store, Service.USERS):
+            is_due = time.monotonic() >= self._repeat_at_s.get(incident.kind, -math.inf)
+            if is_due and await RELEASE_3_3.is_enabled(self._store):
+                event = EVENTS.append((events.SERVICE_INCIDENT, events.ALL_ACCOUNTS, {"kind": incident.kind}))
+                await self._store.txn(success=[event, use_reserve(Service.USERS)])
+                self._repeat_at_s[incident.kind] = time.monotonic() + REPEAT_INTERVAL_S
 
 
 def _is_outdated(event: Event) -> bool:

@@ -183,9 +183,9 @@ async def test_full_pool_delays_only_newcomers(harness: ProxyHarness) -> None:
     await harness.wait_for_requests(POOL_SIZE)
     for cookie in ("queue=1", "a=1; queue=1"):
         assert (await harness.send("/products/a", Cookie=cookie))[0] == 200
-    for path in ("/cart", "/checkout", "/orders/1", "/staff", "/readyz", "/queue/add"):
+    for path in ("/cart", "/checkout", "/orders/1", "/staff", "/readyz", "/uptime", "/queue/add"):
         assert (await harness.send(path, **{"Shop-Proxy": "pool"}))[0] == 200
-    assert [request.headers.get("Shop-Proxy") for request in harness.requests] == ["pool"] * POOL_SIZE + [None] * 8
+    assert [request.headers.get("Shop-Proxy") for request in harness.requests] == ["pool"] * POOL_SIZE + [None] * 9
     harness.unblocked.set()
     assert [(await task)[0] for task in crowd] == [200] * len(paths)
 

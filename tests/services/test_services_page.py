@@ -23,6 +23,7 @@ from services.orders.payments import payment_jobs
 from services.orders.providers.loading import load_providers
 from services.orders.providers.provider import Provider
 from services.orders.records.orders import ATTENTION_CODES_MAX, Attention
+from services.orders.rules.draft import PROVIDER_REFUSED
 from services.shared.auth.tokens import Role
 from services.shared.emails import mailers
 from services.shared.work.worker import Worker
@@ -119,7 +120,7 @@ def _reason_codes() -> Iterator[str]:
     # These are passed through variables, so the scan above misses them.
     yield from (
         payment_jobs.VOID_REFUSED,
-        payment_jobs.PROVIDER_REFUSED,
+        PROVIDER_REFUSED,
         payment_jobs.KEY_REUSED,
         mailers.MAILER_FAILED,
         mailers.EMAIL_REFUSED,

@@ -73,6 +73,7 @@ from services.orders.records.settings import (
 from services.shared.api.endpoints import Access, Call, Condition, Query, delete, get, post, put
 from services.shared.api.etags import check_match, etag, etag_response
 from services.shared.api.uploads import Media, Upload
+from services.shared.emails.incidents import send_tracked
 from services.shared.emails.mailers import Mailer, NotSent
 from services.shared.emails.rendering import Templates
 from services.shared.emails.smtp import SmtpMailer
@@ -371,7 +372,7 @@ class ShopApi:
         try:
             message = self._templates.write(f"test/{secrets.token_hex(8)}", TEST_EMAIL, recipient, language, values)
             async with asyncio.timeout(_TEST_EMAIL_TIMEOUT_S):
-                await self._mailer.send(message)
+                await send_tracked(self._store, self._mailer, message)
         except TimeoutError:
             return f"the mail server did not respond within {_TEST_EMAIL_TIMEOUT_S:g} seconds"
         except (NotSent, OSError) as error:

@@ -21,10 +21,11 @@ from services.contracts.orders import HoldReason, Step
 from services.contracts.shop import Alarm, OwnerMailKind
 from services.orders.emails.template_values import OWNER_SUMMARY, format_money
 from services.orders.order.order_store import OrderStore
-from services.orders.records.alerts import recent_alerts, recent_store_alerts
+from services.orders.records.alerts import incident_alerts, recent_alerts, recent_store_alerts
 from services.orders.records.damage import report_damage
 from services.orders.records.orders import Attention, order_key
 from services.orders.rules.notifications import CANCELLED, WITHDRAWAL, new_shop_notices
+from services.shared.incidents.kinds import INCIDENT_ADVICE
 from services.shared.store.ids import now_ms
 from services.shared.store.owners import Service
 from services.shared.store.sealing import DECODE_ERRORS
@@ -120,6 +121,7 @@ async def _raised_alerts(store: kvstore.Client) -> dict[str, int]:
         alert_times |= {f"store:{kind}": at_ms for kind, at_ms in (await recent_store_alerts(store)).items()}
     except DECODE_ERRORS:  # must not block customer emails; the auditor identifies the record
         alert_times = {Alarm.DAMAGED_RECORD.value: now_ms()}
+    alert_times |= dict.fromkeys(await incident_alerts(store), now_ms())
     dead_letters = await store.range(prefix=jobs.queue_of(Service.ORDERS).parked_prefix, limit=1, keys_only=True)
     return alert_times | {_DEAD_LETTER_ALERT: now_ms()} if dead_letters.records else alert_times
 
@@ -149,4 +151,4 @@ async def summary_values(store: kvstore.Client, job: unstable.Job, language: str
             )
         if count:
             topics.append({"name": str(name), "count": count, "orders": orders})
-    return {"alarms": job.arguments["alarms"], "topics": topics}
+    return {"alarms": job.arguments["alarms"], "incident_advice": INCIDENT_ADVICE, "topics": topics}

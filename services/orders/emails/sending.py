@@ -46,6 +46,7 @@ from services.orders.rules.contact_rules import flag_rejected_email
 from services.orders.rules.draft import FullOrder, build_full_order
 from services.orders.rules.notifications import CONFIRMATIONS, Notice, OrderEmail, is_outdated
 from services.orders.rules.refund_rules import SYSTEM_REASONS
+from services.shared.emails.incidents import send_tracked
 from services.shared.emails.mailers import Attachment, Mailer, NotSent, UnknownRecipient, job_failure
 from services.shared.emails.rendering import Templates
 from services.shared.store.ids import now_ms
@@ -215,7 +216,8 @@ class OrderEmails:
         message = self._templates.write(id_, kind, to, language, values | shop_values)
         translate = partial(self._templates.overlay.translated, self._templates.language_of(language))
         files = tuple(Attachment(_file_name(file.name, translate), file.text) for file in files)
-        await self._mailer.send(replace(message, attachments=files))
+        message = replace(message, attachments=files)
+        await send_tracked(self._store, self._mailer, message, is_for_owner=kind == OWNER_SUMMARY)
 
     async def _contact(self, address: kvstore.Record | None) -> ShipTo | None:
         contact = None if address is None else await self._personal.decode(ShipTo, address.value)

@@ -92,6 +92,7 @@ EXAMPLES: Final[dict[str, dict[str, Any]]] = {
     TEST_EMAIL: {},
     OWNER_SUMMARY: {
         "alarms": ["restored"],
+        "incident_advice": {},
         "topics": [
             {"name": "ship", "count": 2, "orders": [{"number": "1234", "total": "€11.90", "link": "https://shop.example/"}]},
         ],

@@ -41,7 +41,7 @@ from services.orders.records.declined_cards import (
     window_start_key,
 )
 from services.orders.records.orders import Payment, decode_payment
-from services.orders.rules.draft import WITHDRAWN
+from services.orders.rules.draft import NOT_DECLINES
 from services.shared.http.limits import Limit
 from services.shared.problems import Problem
 from services.shared.store.idempotency import Response
@@ -120,7 +120,7 @@ class DeclineCounter:
         if payment.authorised and not payment.is_unwanted:
             for sender in self.close(key):
                 self._forgive(sender)
-        elif revision <= self._counted_revision or payment.failure == WITHDRAWN:
+        elif revision <= self._counted_revision or payment.failure in NOT_DECLINES:
             self.close(key)
 
     def record_decline(self, key: bytes, revision: int) -> None:

@@ -17,6 +17,7 @@ import structlog
 import kvstore
 from kvstore.unstable import JobRun
 from services.orders.payments.inbox import Inbox
+from services.orders.payments.incidents import track_provider
 from services.orders.payments.reconciliation_rounds import JOBS_CREATED_KEY
 from services.orders.providers.provider import Changes, Provider, ProviderUnknown
 from services.shared.store.ids import now_ms
@@ -39,7 +40,7 @@ async def ensure_polling_jobs(store: kvstore.Client, providers: Iterable[Provide
         await store.txn(compare=[kvstore.absent(marker)], success=[kvstore.Put(marker, b""), _job(name, 0, since_ms=0)])
 
 
-async def read_changes(run: JobRun, provider: object, inbox: Inbox) -> None:
+async def read_changes(store: kvstore.Client, run: JobRun, provider: object, inbox: Inbox) -> None:
     """Process one page of events and schedule the next run. `provider` is None if this worker lacks it."""
     name = run.job.subject
     arguments = run.job.arguments
@@ -49,7 +50,8 @@ async def read_changes(run: JobRun, provider: object, inbox: Inbox) -> None:
     next_job = _job(name, POLL_INTERVAL_MS, since_ms=since_ms)  # after a failure, all pages are read again
     if isinstance(provider, Changes):
         try:
-            page = await provider.changes(since_ms, str(arguments.get("after", "")))
+            with track_provider(store, name, "changes"):
+                page = await provider.changes(since_ms, str(arguments.get("after", "")))
         except ProviderUnknown as error:
             log.warning("failed to read the provider's event feed", provider=name, code=error.code, detail=error.detail)
         else:

@@ -21,6 +21,7 @@ immediately.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
+from contextlib import AbstractContextManager
 from functools import partial
 from typing import Final
 
@@ -36,6 +37,7 @@ from services.contracts.states import CAPTURED_STATES, OrderState, PaymentState,
 from services.orders.order.contacts import read_contacts
 from services.orders.order.order_store import OrderStore, commit
 from services.orders.payments.inbox import Inbox
+from services.orders.payments.incidents import track_provider
 from services.orders.payments.lost_webhooks import CHANGES_JOB, read_changes
 from services.orders.payments.reconciliation_rounds import RECONCILE_JOB, reconcile_page
 from services.orders.payments.unknown_payments import UNKNOWN_PAYMENT_JOB, UnknownPayments
@@ -70,6 +72,7 @@ from services.orders.rules import cancellation_rules, payment_rules, reconciliat
 from services.orders.rules.draft import (
     EXPIRY_JOB,
     PAYMENT_JOB,
+    PROVIDER_REFUSED,
     REFUND_JOB,
     Draft,
     FullOrder,
@@ -88,7 +91,6 @@ PROVIDER_PENDING: Final = "provider_pending"
 PROVIDER_MISSING: Final = "provider_missing"
 PAYMENT_MOVED: Final = "payment_moved"
 VOID_REFUSED: Final = "void_refused"
-PROVIDER_REFUSED: Final = "provider_refused"  # not a job reason, but the `failure` of a payment or refund
 KEY_REUSED: Final = "key_reused"  # a refund's `failure` if its key belongs to a refund lost in a restore
 
 # A poll is repeated only if the order changed during the provider lookup.
@@ -158,7 +160,7 @@ class PaymentJobs:
     async def handle_changes(self, run: JobRun) -> None:
         if run.job.subject in self._limiters:
             await self._limiters[run.job.subject].acquire()
-        await read_changes(run, self._providers.get(run.job.subject), self._inbox)
+        await read_changes(self._store, run, self._providers.get(run.job.subject), self._inbox)
 
     # --- payments -----------------------------------------------------------------------------------------------------
 
@@ -438,7 +440,7 @@ class PaymentJobs:
         provider = self._providers.get(credit.PROVIDER)
         if not isinstance(provider, StoreCredit):
             raise Again(PROVIDER_MISSING)
-        return await self._send(payment, partial(provider.grant, payment.user_id), request)
+        return await self._send(credit.PROVIDER, payment, partial(provider.grant, payment.user_id), request)
 
     # --- requests to the provider -------------------------------------------------------------------------------------
 
@@ -469,18 +471,19 @@ class PaymentJobs:
             if existing is not None:
                 return existing
         await self._limiters[payment.provider].acquire()
-        result = await self._send(payment, send, request)
+        result = await self._send(payment.provider, payment, send, request)
         # For a rejected capture or void, the caller inspects the whole charge instead.
         if isinstance(result, ProviderRefused) and isinstance(request, Authorise | Refund):
             return await self._find(payment, lookup) or result
         return result
 
     async def _send(
-        self, payment: Payment, send: Callable[..., Awaitable[Result]], request: Struct
+        self, provider_name: str, payment: Payment, send: Callable[..., Awaitable[Result]], request: Struct
     ) -> Result | ProviderRefused:
         """Send a request, and return its result or its final rejection. Raises `Again` if there is neither."""
+        call = type(request).__name__.lower()
         try:
-            with client_span(f"provider {type(request).__name__.lower()}", {}):
+            with client_span(f"provider {call}", {}), self._track(provider_name, call, payment):
                 return await send(request, traceparent=traceparent() or None)
         except ProviderUnknown as error:
             raise await self._mark_unknown(payment) from error
@@ -497,10 +500,14 @@ class PaymentJobs:
         provider = self._provider(payment)
         await self._limiters[payment.provider].acquire()
         try:
-            with client_span("provider find", {}):
+            with client_span("provider find", {}), self._track(payment.provider, "find", payment):
                 return await provider.find(lookup, traceparent=traceparent() or None)
         except ProviderUnknown as error:
             raise await self._mark_unknown(payment) from error
+
+    def _track(self, provider_name: str, call: str, payment: Payment) -> AbstractContextManager[None]:
+        is_new = payment.state in (PaymentState.AUTHORISING, PaymentState.UNKNOWN) and not payment.charge
+        return track_provider(self._store, provider_name, call, is_new_payment=is_new)
 
     async def _mark_unknown(self, payment: Payment) -> Again:
         """Mark an authorisation in flight as unknown, and return the exception that retries the job."""

@@ -350,13 +350,25 @@ class Pending(Struct, frozen=True, tag_field="status", tag="pending"):
 Result = Succeeded | Declined | RequiresAction | Pending
 
 
+class AccountFault(StrEnum):
+    """A problem with the shop's account at the provider. Pass it as an error's `account_fault` to alert the owner.
+
+    Never use it for an error that a customer can cause, such as an invalid amount or email address.
+    """
+
+    KEY_REJECTED = "key_rejected"
+    PERMISSION_MISSING = "permission_missing"
+    NOT_ACTIVATED = "account_not_activated"
+
+
 class ProviderUnknown(Exception):
     """There was no usable response, so the request may or may not take effect. `code` is a stable error code."""
 
-    def __init__(self, code: str, detail: str) -> None:
+    def __init__(self, code: str, detail: str, *, account_fault: AccountFault | None = None) -> None:
         super().__init__(f"{detail} [{code}]")
         self.code = code
         self.detail = detail
+        self.account_fault = account_fault
 
 
 class ProviderRefused(Exception):
@@ -366,11 +378,14 @@ class ProviderRefused(Exception):
     may succeed later. Otherwise the rejection is final.
     """
 
-    def __init__(self, code: str, detail: str, *, is_retryable: bool = False) -> None:
+    def __init__(
+        self, code: str, detail: str, *, is_retryable: bool = False, account_fault: AccountFault | None = None
+    ) -> None:
         super().__init__(f"{detail} [{code}]")
         self.code = code
         self.detail = detail
         self.is_retryable = is_retryable
+        self.account_fault = account_fault
 
 
 # --- webhooks ---------------------------------------------------------------------------------------------------------

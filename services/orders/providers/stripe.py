@@ -35,6 +35,7 @@ from services.contracts.prices import divide_half_up
 from services.orders.providers.provider import (
     LIST_MAX,
     Ability,
+    AccountFault,
     Authorise,
     Capture,
     ChangesPage,
@@ -147,6 +148,7 @@ _REFUND_STATES: Final = {
     "failed": "failed",
     "canceled": "failed",
 }
+_ACCOUNT_FAULTS: Final = {401: AccountFault.KEY_REJECTED, 403: AccountFault.PERMISSION_MISSING}
 _OPEN_DISPUTE_STATES: Final = ("needs_response", "under_review")
 _DEBITED_DISPUTE_STATES: Final = (*_OPEN_DISPUTE_STATES, "lost")
 _UNDEBITED_DISPUTE_STATES: Final = ("won", "warning_needs_response", "warning_under_review", "warning_closed")
@@ -320,6 +322,17 @@ class _Error(Struct, frozen=True):
     type: str
     code: str | None = None
     message: str | None = None
+    param: str | None = None
+
+    @property
+    def is_about_account(self) -> bool:
+        """Whether the account is at fault, as in "Your account cannot currently make live charges".
+
+        Such errors often lack a code. Those about a customer's input have a code or name a parameter.
+        """
+        if self.code or self.param:
+            return self.code in ("account_invalid", "testmode_charges_only")
+        return "account" in (word.rstrip(".,") for word in (self.message or "").lower().split())
 
 
 class _ErrorBody(Struct, frozen=True):
@@ -331,7 +344,9 @@ class _ApiError(ProviderUnknown):
 
     def __init__(self, status: int, error: _Error, headers: Mapping[str, str]) -> None:
         message = re.sub(r"\S+@\S+", "(email)", (error.message or error.type)[:1000])  # redacted for logging
-        super().__init__("provider_failed", f"Stripe responded with {status}: {message[:300]}")
+        message = re.sub(r"\b[rs]k_\S+", "(key)", message)
+        detail = f"Stripe responded with {status}: {message[:300]}"
+        super().__init__("provider_failed", detail, account_fault=_ACCOUNT_FAULTS.get(status))
         self.status = status
         self.error = error
         self.is_replayed = headers.get("Idempotent-Replayed") == "true"
@@ -361,7 +376,10 @@ async def _write(request: Awaitable[stripe.StripeObject], kind: type[T]) -> T:
     except _ApiError as failure:
         is_retryable = failure.status in (401, 403, 429)
         if is_retryable or (failure.status in (400, 402, 404) and failure.error.type != "idempotency_error"):
-            raise ProviderRefused(failure.error.code or "refused", failure.detail, is_retryable=is_retryable) from None
+            is_inactive = not is_retryable and failure.error.is_about_account
+            fault = AccountFault.NOT_ACTIVATED if is_inactive else failure.account_fault
+            code = failure.error.code or "refused"
+            raise ProviderRefused(code, failure.detail, is_retryable=is_retryable, account_fault=fault) from None
         raise
 
 

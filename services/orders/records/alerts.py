@@ -10,6 +10,8 @@ unless the `owner-summary` template defines a specific one.
 
 The store's own alarms are not `Alarm` values, because their kinds are open-ended and the pages reject an unknown value.
 They are recorded only for the email. The back office reads them from the nodes, which works without a commit.
+
+A failure that lasts until it is repaired is an incident instead (`services/shared/incidents/`).
 """
 
 from __future__ import annotations
@@ -22,13 +24,24 @@ import structlog
 
 import kvstore
 from services.contracts.shop import Alarm
-from services.orders.records.settings import STORE_ALERTS, StoredAlert, alert_key, decode_alert
+from services.orders.records.settings import STORE_ALERTS, USER_INCIDENTS, StoredAlert, alert_key, decode_alert
+from services.shared.incidents.kinds import INCIDENT_ADVICE
+from services.shared.incidents.records import INCIDENT_TTL_S, read_incidents
 from services.shared.store.alarms import BACKUP_ALARMS, KNOWN_KINDS
 from services.shared.store.ids import now_ms
 from services.shared.store.owners import Service, use_reserve
 from services.shared.store.records import encode
 
-__all__ = ["Alarm", "put_alert", "put_store_alert", "raise_alert", "recent_alerts", "recent_store_alerts"]
+__all__ = [
+    "Alarm",
+    "incident_alerts",
+    "put_alert",
+    "put_store_alert",
+    "raise_alert",
+    "recent_alerts",
+    "recent_store_alerts",
+    "user_incident_writes",
+]
 
 ALERT_VISIBLE_MS: Final = 3 * 24 * 3600_000  # long enough to span a weekend
 _COOLDOWN_S: Final = 60.0  # a flood of requests must not become a flood of writes
@@ -49,6 +62,22 @@ def put_store_alert(kind: str) -> kvstore.Put:
     if kind not in KNOWN_KINDS:  # a compromised user service must not choose our keys, or the text of an email
         kind = "other"
     return kvstore.Put(STORE_ALERTS + kind.encode(), encode(StoredAlert(now_ms())))
+
+
+def user_incident_writes(kind: str) -> list[kvstore.Put | kvstore.Delete]:
+    """Return the writes that email the owner about an incident of the user service."""
+    if kind not in INCIDENT_ADVICE:  # as in `put_store_alert`
+        kind = "other"
+    put = kvstore.Put(USER_INCIDENTS + kind.encode(), b"", lease=kvstore.lease_for(INCIDENT_TTL_S))
+    return [put, use_reserve(Service.ORDERS)]
+
+
+async def incident_alerts(store: kvstore.Client) -> list[str]:
+    """Return `incident:{service}:{kind}` for the incidents of both services. Raises `KvError`."""
+    names = {f"incident:orders:{incident.kind}" for incident in await read_incidents(store, Service.ORDERS)}
+    async for record in store.scan(prefix=USER_INCIDENTS):
+        names.add(f"incident:users:{record.key.removeprefix(USER_INCIDENTS).decode()}")
+    return sorted(names)
 
 
 async def raise_alert(store: kvstore.Client, alarm: Alarm) -> None:

@@ -11,6 +11,7 @@
 | `owner` | `StoredOwner`, present only if an email address is set |
 | `unsent` | `PendingDigest` (`emails/owner.py`), including the email cursor. If it is lost, old emails are resent |
 | `alarm/{kind}`, `store-alarm/{kind}` | `StoredAlert` |
+| `user-incident/{kind}` | empty and short-lived: the user service has reported an incident |
 | `backup` | `StoredBackup` (`backups.py`) |
 """
 
@@ -43,6 +44,7 @@ TEST_EMAIL_KEY: Final = b"orders/shop/test-mail"
 OWNER_KEY: Final = b"orders/shop/owner"
 UNSENT_KEY: Final = b"orders/shop/unsent"
 STORE_ALERTS: Final = b"orders/shop/store-alarm/"
+USER_INCIDENTS: Final = b"orders/shop/user-incident/"
 
 
 class StoredShop(ShopBody, frozen=True, tag_field="v", tag=1):

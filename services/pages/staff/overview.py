@@ -18,9 +18,12 @@ from services.pages.staff.setup import read_steps
 from services.pages.visitor.backend import Refusal, Service
 from services.pages.visitor.visit import Visit
 from services.shared.api import paging
-from services.shared.api.alarms_api import StoreAlarmsBody
+from services.shared.api.alarms_api import IncidentsBody, StoreAlarmsBody
 from services.shared.api.upgrade_api import UpgradeBody
 from services.shared.http.admission import GATE
+from services.shared.incidents.certificates import CERTIFICATES
+from services.shared.incidents.kinds import INCIDENT_ADVICE
+from services.shared.incidents.records import Incident
 from services.shared.store.alarms import BACKUP_ALARMS
 from services.shared.store.ids import order_number
 from services.shared.store.migrations import UpgradeState
@@ -80,6 +83,20 @@ async def _read_store_alarms(visit: Visit) -> set[str]:
     return {alarm for body in bodies if body is not None for alarm in body.alarms}
 
 
+async def _read_incidents(visit: Visit) -> list[tuple[str, Incident]]:
+    """Return each open incident with its service's name. A service of version 3.2.0 reports none."""
+    bodies = await asyncio.gather(
+        *(visit.optional(service, service.find("/v1/incidents", IncidentsBody)) for service in visit.services)
+    )
+    # The storefront may not write to the store, so it can report its own certificates only here.
+    own_incident = visit.request.app[CERTIFICATES].incident()
+    incidents = [] if own_incident is None else [("pages", own_incident)]
+    for service, body in zip(visit.services, bodies, strict=True):
+        if body is not None:
+            incidents += [(service.name, incident) for incident in body.incidents]
+    return incidents
+
+
 async def _read_upgrades(visit: Visit) -> dict[str, UpgradeState]:
     """Return each service's upgrade state by name. A service of version 3.1.0 lacks the endpoint, and is omitted."""
     bodies = await asyncio.gather(
@@ -101,13 +118,13 @@ async def show_overview(visit: Visit) -> View:
     reader = visit.reader
     day = date_parameter(visit, "day") or reader.now().date()
     period = {"placed_from": reader.midnight(day), "placed_to": reader.midnight(day, 1)}
-    (urgent, lists), statistics, queues, (_, steps), alerts, (store_alarms, upgrades) = await asyncio.gather(
+    (urgent, lists), statistics, queues, (_, steps), alerts, (store_alarms, incidents, upgrades) = await asyncio.gather(
         read_work_lists(),
         visit.orders.get("/v1/order-statistics", StatisticsBody, interval_minutes=60, **period),
         _read_queues(visit),
         read_steps(visit),
         visit.orders.get("/v1/shop/alarms", list[AlarmBody]),
-        asyncio.gather(_read_store_alarms(visit), _read_upgrades(visit)),
+        asyncio.gather(_read_store_alarms(visit), _read_incidents(visit), _read_upgrades(visit)),
     )
     if any(alert.alarm is Alarm.BACKUP_FAILED for alert in alerts):
         store_alarms -= BACKUP_ALARMS  # they have the same message
@@ -123,6 +140,8 @@ async def show_overview(visit: Visit) -> View:
         "staff/overview.html",
         alerts=alerts,
         store_alarms=sorted(store_alarms),
+        incidents=incidents,
+        incident_advice=INCIDENT_ADVICE,
         upgrades=upgrades,
         queued_at=datetime.fromtimestamp(last_overload_at, UTC).isoformat()
         if time.time() - last_overload_at < _OVERLOAD_NOTICE_TTL_S

@@ -1,4 +1,4 @@
-"""The staff endpoint that lists the alarms of a service's store."""
+"""The staff endpoints that list a service's incidents and the alarms of its store."""
 
 from __future__ import annotations
 
@@ -8,7 +8,9 @@ from msgspec import Struct
 import kvstore
 from services.shared.api.endpoints import Access, Call, get
 from services.shared.http.responses import json_response
+from services.shared.incidents.records import Incident, read_incidents
 from services.shared.store.alarms import read_alarms
+from services.shared.store.owners import Service
 from services.shared.store.records import encode
 
 
@@ -18,11 +20,23 @@ class StoreAlarmsBody(Struct, frozen=True):
     alarms: list[str]
 
 
-class StoreAlarmEndpoints:
-    def __init__(self, store: kvstore.Client) -> None:
+class IncidentsBody(Struct, frozen=True):
+    """The service's open incidents."""
+
+    incidents: list[Incident]
+
+
+class AlarmEndpoints:
+    def __init__(self, store: kvstore.Client, service: Service) -> None:
         self._store = store
+        self._service = service
 
     @get("/v1/store-alarms", {200: StoreAlarmsBody}, access=Access.STAFF)
     async def list_store_alarms(self, call: Call) -> web.Response:
         """List the active alarms of this service's store"""
         return json_response(encode(StoreAlarmsBody(sorted(await read_alarms(self._store)))))
+
+    @get("/v1/incidents", {200: IncidentsBody}, access=Access.STAFF)
+    async def list_incidents(self, call: Call) -> web.Response:
+        """List this service's open incidents"""
+        return json_response(encode(IncidentsBody(await read_incidents(self._store, self._service))))

@@ -66,6 +66,18 @@ class UnknownRecipient(NotSent):
         super().__init__(EMAIL_REFUSED, "the server rejected the recipient with 5.1.1: the mailbox does not exist")
 
 
+class MailServerFailed(NotSent):
+    """The mail server failed before it saw the recipient, so every email would fail.
+
+    Unlike the message, `summary` quotes nothing from the server except its status code.
+    """
+
+    def __init__(self, message: str, summary: str, *, is_login_rejected: bool) -> None:
+        super().__init__(MAILER_FAILED, message)
+        self.summary = summary
+        self.is_login_rejected = is_login_rejected
+
+
 def job_failure(error: NotSent | OSError) -> Again | Park:
     code = error.code if isinstance(error, NotSent) else MAILER_FAILED
     return Park(code, str(error)) if code == EMAIL_REFUSED else Again(code)

@@ -34,6 +34,7 @@ from services.shared.emails.mailers import (
     MAILER_FAILED,
     Attachment,
     EmailMessage,
+    MailServerFailed,
     NotSent,
     UnknownRecipient,
 )
@@ -110,9 +111,10 @@ class SmtpMailer:
         to = _encode_address(message.to)
         if to is None:
             raise NotSent(EMAIL_REFUSED, "the recipient must be a single email address without a display name")
+        sender_accepted = asyncio.Event()
         try:
             async with self._slots, asyncio.timeout(_SEND_TIMEOUT_S):
-                await self._deliver(to, self._encode_message(message, to))
+                await self._deliver(to, self._encode_message(message, to), sender_accepted)
         # Report only status codes, because the server's message may contain the recipient's address.
         except aiosmtplib.SMTPRecipientRefused as rejection:
             if rejection.code >= 500 and _UNKNOWN_RECIPIENT.match(rejection.message):
@@ -123,9 +125,11 @@ class SmtpMailer:
         except aiosmtplib.SMTPNotSupported as error:
             raise NotSent(MAILER_FAILED if to.isascii() else EMAIL_REFUSED, str(error)) from None
         except (aiosmtplib.SMTPException, OSError) as error:
+            if not sender_accepted.is_set():
+                raise _server_error(error) from None
             raise NotSent(MAILER_FAILED, f"{type(error).__name__}: {error}") from None
 
-    async def _deliver(self, to: str, message: bytes) -> None:
+    async def _deliver(self, to: str, message: bytes, sender_accepted: asyncio.Event) -> None:
         encoding = "ascii" if (to + self._sender).isascii() else "utf-8"
         connection = self._idle.pop()[1] if self._idle else self._new_connection()
         try:
@@ -139,6 +143,7 @@ class SmtpMailer:
                 connection = self._new_connection()
                 await connection.connect()
                 await self._start_transaction(connection, encoding)
+            sender_accepted.set()
             await connection.rcpt(to, encoding=encoding)
             await connection.data(message)
         except BaseException:
@@ -231,6 +236,13 @@ def _rejection_error(rejected_part: str, response: aiosmtplib.SMTPResponseExcept
     is_permanent = response.code >= 500 and response.code != aiosmtplib.SMTPStatus.access_denied and not match
     reason = f"the server rejected {rejected_part} with {response.code} {match[0] if match else ''}".strip()
     return NotSent(EMAIL_REFUSED if is_permanent else MAILER_FAILED, reason)
+
+
+def _server_error(error: Exception) -> MailServerFailed:
+    name = type(error).__name__
+    summary = f"{name} {error.code}" if isinstance(error, aiosmtplib.SMTPResponseException) else name
+    is_login_rejected = isinstance(error, aiosmtplib.SMTPAuthenticationError) and error.code >= 500
+    return MailServerFailed(f"{name}: {error}", summary, is_login_rejected=is_login_rejected)
 
 
 def _bad_url(reason: str) -> CannotServe:

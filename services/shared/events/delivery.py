@@ -43,6 +43,8 @@ from services.shared.events.rounds import (
 )
 from services.shared.events.sending import ALL_NETWORKS, Networks, send, webhook_session
 from services.shared.http.retries import retry_repeatable
+from services.shared.incidents.kinds import IncidentKind
+from services.shared.incidents.tracker import incident_tracker
 from services.shared.store.ids import now_ms
 from services.shared.store.owners import use_reserve
 from services.shared.store.personal_data import personal_data
@@ -152,6 +154,19 @@ class Delivery:
         times = [*(int(record.value) for record in held.records), *map(event_time_ms, batch.events)]
         oldest_ms = min(filter(None, times), default=0)  # unreadable events have no timestamp
         return max(0.0, (self.clock_ms() - oldest_ms) / 1000) if oldest_ms else 0.0
+
+    async def check_given_up(self) -> None:
+        """Report an incident while any subscription has given-up events. Raises `KvError`."""
+        subscriptions = decode_subscriptions(await self._store.range(prefix=subscriptions_prefix(self._service)))
+        paths = []
+        for subscription in subscriptions:
+            prefix = SubscriberKeys(self._service, subscription.id).given_up
+            if (await self._store.range(prefix=prefix, limit=1, keys_only=True)).records:
+                paths.append(f"/v1/subscriptions/{subscription.id}/given-up")
+        if paths:
+            incident_tracker(self._store).record_failure(IncidentKind.WEBHOOKS_GIVEN_UP, detail=" ".join(paths))
+        else:
+            incident_tracker(self._store).record_success(IncidentKind.WEBHOOKS_GIVEN_UP)
 
     async def _progress(self, name: str) -> tuple[Progress, int]:
         record = await self._store.get(SubscriberKeys(self._service, name).progress)

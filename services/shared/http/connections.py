@@ -15,7 +15,6 @@ from __future__ import annotations
 import contextlib
 import resource
 import socket
-from collections.abc import Callable
 from typing import Any, Final, cast
 
 import aiohttp
@@ -139,7 +138,7 @@ class Server(web.Server):
     _awaiting_request: SlowClients  # connections that have not sent a request yet
     _idle: dict[Connection, None]  # connections between requests, longest idle first
     _open: set[Connection]
-    _tls_protocol_factory: Callable[[], Any] | None = None
+    _tls_protocol_factory: unstable.TlsProtocolFactory | None = None
 
     def __call__(self) -> RequestHandler:
         return cast(
@@ -149,7 +148,7 @@ class Server(web.Server):
     def connection(self) -> Connection:
         return Connection(self, loop=self._loop, **self._kwargs)
 
-    def enable_tls(self, certificate: str, key: str, *, accepts_plain: bool) -> None:
+    def enable_tls(self, certificate: str, key: str, *, accepts_plain: bool) -> unstable.TlsProtocolFactory:
         """Use TLS for new connections. Raises `kvstore.StartupError` if the certificate or key cannot be loaded."""
         self._tls_protocol_factory = unstable.accept_tls(
             self.connection,
@@ -158,6 +157,7 @@ class Server(web.Server):
             plain_response=None if accepts_plain else _TLS_REQUIRED_RESPONSE,
             handshakes_max=max(1, self.connections_max // _HANDSHAKE_DIVISOR),
         )
+        return self._tls_protocol_factory
 
     def register(self, connection: Connection) -> None:
         """Track a new connection. At the limit, evict another, or abort this one if all others are busy."""

@@ -31,9 +31,16 @@ class Monitor:
 
     _first_check: asyncio.Task[None]
 
-    def __init__(self, check: Callable[[], Awaitable[Problem | None]], grace_s: float = 0.0) -> None:
+    def __init__(
+        self,
+        check: Callable[[], Awaitable[Problem | None]],
+        grace_s: float = 0.0,
+        *,
+        log_message: str = "the process is not ready",
+    ) -> None:
         self._check = check
         self._grace_s = grace_s
+        self._log_message = log_message
         self._problem: Problem | None = None
         self._passed_at_s = self._probed_at_s = float("-inf")
         self._loop_task: asyncio.Task[None] | None = None
@@ -65,5 +72,5 @@ class Monitor:
             self._problem, self._passed_at_s = None, monotonic()
         elif monotonic() - self._passed_at_s >= self._grace_s:
             if self._problem is None:
-                log.warning("the process is not ready", reason=problem.detail)
+                log.warning(self._log_message, reason=problem.detail)
             self._problem = problem

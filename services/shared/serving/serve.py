@@ -34,6 +34,7 @@ from services.shared.http.connections import BoundedRunner, raise_descriptor_lim
 from services.shared.http.in_flight import STATE
 from services.shared.http.limits import Limit
 from services.shared.imports import GC_THRESHOLDS
+from services.shared.incidents.certificates import CERTIFICATES
 from services.shared.serving.app import METRICS, REQUIRED_STORE, create_monitoring_app
 from services.shared.serving.runner import ServiceRunner
 from services.shared.store.clocks import monitor_clock_skew
@@ -200,7 +201,9 @@ async def listening(
         if serving is not None and serving.certificate:
             scheme = "https"
             accepts_plain = serving.insecure or is_loopback(host)
-            runner.bounded_server.enable_tls(serving.certificate, serving.key, accepts_plain=accepts_plain)
+            tls = runner.bounded_server.enable_tls(serving.certificate, serving.key, accepts_plain=accepts_plain)
+            if CERTIFICATES in runner.app:
+                runner.app[CERTIFICATES].server = tls
         site = web.TCPSite(runner, host, port, backlog=BACKLOG, reuse_port=shared_port or None)
         try:
             await site.start()

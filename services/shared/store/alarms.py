@@ -40,7 +40,7 @@ KNOWN_KINDS: Final = BACKUP_ALARMS | {
 _QUOTA_WARNING_RATIO: Final = 0.75  # as for `KvstoreQuotaSoon` in deploy/prometheus/alerts.yaml
 _NODE_TIMEOUT_S: Final = 1.0  # the overview waits two seconds, and a node that is down must not hide the others' alarms
 _CHECK_INTERVAL_S: Final = 30.0  # an alarm must persist for two checks, so that restarting a node sends no email
-_REPEAT_INTERVAL_S: Final = 3600.0  # enough for a daily reminder, while using little of a full store's reserve
+REPEAT_INTERVAL_S: Final = 3600.0  # enough for a daily reminder, while using little of a full store's reserve
 
 log = structlog.get_logger("services")
 
@@ -78,7 +78,7 @@ async def watch_alarms(store: kvstore.Client, service: Service, alert: Callable[
                 if time.monotonic() >= repeat_at.get(kind, -math.inf):
                     log.error("store alarm", alarm=kind)
                     await store.txn(success=[alert(kind), use_reserve(service)])
-                    repeat_at[kind] = time.monotonic() + _REPEAT_INTERVAL_S
+                    repeat_at[kind] = time.monotonic() + REPEAT_INTERVAL_S
             previous_kinds = kinds
         except kvstore.KvError as error:
             log.warning("failed to report the store's alarms", code=error.code)

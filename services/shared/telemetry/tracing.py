@@ -35,7 +35,7 @@ if TYPE_CHECKING:
     from services.shared.telemetry.otlp import Recorder, SpanHandle
 
 HEADER: Final = "traceparent"
-PROBE_PATHS: Final = ("/livez", "/readyz", "/metrics")  # polled every few seconds
+PROBE_PATHS: Final = ("/livez", "/readyz", "/uptime", "/metrics")  # polled every few seconds
 # Per unit of work. A stream that stays open for hours would otherwise produce a trace too large to display.
 _SPANS_MAX: Final = 500
 _NO_SPAN: Final = nullcontext()

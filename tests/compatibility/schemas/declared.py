@@ -6,13 +6,18 @@ from typing import Final
 
 from services.orders.records.releases import RELEASE_3_3
 from services.shared.store.migrations import Release
+from services.users import migrations as user_migrations
 
 # Written only once the gate is enabled. For example: "orders.records.orders.Order.gift_note": RELEASE_3_3
 GATED: Final[dict[str, Release]] = {
     "orders.records.orders.Attention.email_rejected": RELEASE_3_3,
     "orders.records.orders.Attention.refund_overdue": RELEASE_3_3,
     "orders.records.orders.Order.is_email_rejected": RELEASE_3_3,
+    "event.service.incident": user_migrations.RELEASE_3_3,
 }
 
 # Written immediately. Say what the last release does with each, and why that does no harm.
-HARMLESS: Final[dict[str, str]] = {}
+HARMLESS: Final[dict[str, str]] = {
+    "key.*incident/": "3.2.0 never reads these records, and they expire by themselves after a rollback",
+    "key.orders/shop/user-incident/": "3.2.0 never reads these records, and they expire within minutes",
+}

@@ -20,6 +20,7 @@ from services.contracts.catalogue.imports import REASONS
 from services.contracts.catalogue.obstacles import OBSTACLES
 from services.orders.emails.seller import _ATTACHED_TEXTS
 from services.pages.presentation import wording
+from services.shared.incidents.kinds import INCIDENT_ADVICE
 from services.shared.translations import CATALOGUES
 from tests.support.imports import ROOT
 
@@ -70,6 +71,7 @@ def messages() -> dict[Path, dict[str, str]]:
         if not (_STAFF_FILES.search(file) or (file == "presentation/wording.py" and text in _STAFF_WORDING))
     }
     extracted += [(text, "contracts/catalogue") for text in (*REASONS.values(), *OBSTACLES.values())]
+    extracted += [(text, "shared/incidents/kinds.py") for text in INCIDENT_ADVICE.values()]
     return {
         CATALOGUES: customer_messages,
         STAFF: {text: file for text, file in extracted if text not in customer_messages},

@@ -179,6 +179,7 @@ class FakeStripe:
         self.exchanges: list[Exchange] = []
         self.headers: list[Mapping[str, str]] = []
         self.failures: list[web.Response] = []
+        self.errors: dict[str, tuple[int, Json]] = {}  # lasting responses, by a prefix of "METHOD /path"
         self.keys: dict[str, tuple[Json, Json]] = {}
         self.page_size = 3  # small, to exercise pagination
         self._session_params: dict[str, Json] = {}
@@ -235,6 +236,9 @@ class FakeStripe:
         self.headers.append(request.headers)
         if self.failures:
             return self.failures.pop(0)
+        for prefix, (status, error) in self.errors.items():
+            if f"{request.method} {request.path}".startswith(prefix):
+                return web.json_response(error, status=status)
         body = await request.text()
         params = _parse_form(body or request.rel_url.raw_query_string)
         if self.upstream and not request.path.startswith("/v1/checkout/"):

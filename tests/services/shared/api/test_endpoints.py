@@ -315,7 +315,7 @@ async def test_openapi_document_is_valid_and_lists_every_endpoint(store: kvstore
         if route.resource is not None and route.method != "HEAD"
     }
     documented = {(path, method.upper()) for path, methods in document["paths"].items() for method in methods}
-    undocumented = {"/", "/livez", "/readyz", "/problems/{code}", "/openapi.json", "/docs", "/docs/{name}"}
+    undocumented = {"/", "/livez", "/readyz", "/uptime", "/problems/{code}", "/openapi.json", "/docs", "/docs/{name}"}
     assert {endpoint for endpoint in served if endpoint[0] not in undocumented} == documented
 
 

@@ -1,0 +1,44 @@
+"""Reports incidents while a payment provider fails for the whole shop, as opposed to one request."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Final
+
+import kvstore
+from services.orders.providers.provider import AccountFault, ProviderRefused, ProviderUnknown
+from services.shared.incidents.kinds import IncidentKind
+from services.shared.incidents.tracker import incident_tracker
+
+# A key may have only some permissions, so these incidents end only when the same call succeeds.
+_KIND_BY_CALL: Final = {"authorise": IncidentKind.PAYMENTS_REFUSED, "changes": IncidentKind.PROVIDER_EVENTS_UNREADABLE}
+
+
+@contextmanager
+def track_provider(store: kvstore.Client, provider: str, call: str, *, is_new_payment: bool = False) -> Iterator[None]:
+    """Record the outcome of a call to a provider, whose method is named by `call`.
+
+    Unexplained errors count only for new payments and the event feed, because a call about an older payment may fail
+    forever for reasons of its own.
+    """
+    tracker = incident_tracker(store)
+    call_kind = _KIND_BY_CALL.get(call, IncidentKind.PROVIDER_PERMISSION_MISSING)
+    call_subject = provider if call in _KIND_BY_CALL else f"{provider} {call}"
+    try:
+        yield
+    except (ProviderRefused, ProviderUnknown) as error:
+        if error.account_fault is AccountFault.KEY_REJECTED:
+            tracker.record_failure(IncidentKind.PROVIDER_KEY_REJECTED, provider)
+        elif error.account_fault is AccountFault.PERMISSION_MISSING:
+            tracker.record_failure(call_kind, call_subject, error.account_fault.value)
+        elif error.account_fault is AccountFault.NOT_ACTIVATED and is_new_payment:
+            tracker.record_failure(IncidentKind.PAYMENTS_REFUSED, provider, error.account_fault.value)
+        elif call_kind is IncidentKind.PROVIDER_EVENTS_UNREADABLE:
+            tracker.record_failure(call_kind, call_subject, may_be_transient=True)
+        elif is_new_payment and (isinstance(error, ProviderUnknown) or error.is_retryable):
+            tracker.record_failure(IncidentKind.PROVIDER_FAILING, provider, may_be_transient=True)
+        raise
+    tracker.record_success(IncidentKind.PROVIDER_KEY_REJECTED, provider)
+    tracker.record_success(IncidentKind.PROVIDER_FAILING, provider)
+    tracker.record_success(call_kind, call_subject)

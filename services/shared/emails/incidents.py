@@ -1,0 +1,33 @@
+"""Reports an incident while the mail server accepts no emails at all."""
+
+from __future__ import annotations
+
+import kvstore
+from services.shared.emails.mailers import EmailMessage, Mailer, MailServerFailed, NotSent
+from services.shared.incidents.kinds import IncidentKind
+from services.shared.incidents.tracker import incident_tracker
+
+
+async def send_tracked(
+    store: kvstore.Client, mailer: Mailer, message: EmailMessage, *, is_for_owner: bool = False
+) -> None:
+    """Send an email, and record whether the mail server works. Raises `NotSent` or OSError.
+
+    Some servers report a blocked account or an exhausted quota only after they have seen the recipient. A visitor could
+    provoke a similar response with an odd address, so it counts only if the email `is_for_owner`.
+    """
+    tracker = incident_tracker(store)
+    try:
+        await mailer.send(message)
+    except MailServerFailed as error:
+        if error.is_login_rejected:
+            tracker.record_failure(IncidentKind.EMAIL_LOGIN_REJECTED, detail=error.summary)
+        else:
+            tracker.record_failure(IncidentKind.EMAIL_SERVER_FAILING, detail=error.summary, may_be_transient=True)
+        raise
+    except (NotSent, OSError) as error:
+        if isinstance(error, OSError) or is_for_owner:
+            tracker.record_failure(IncidentKind.EMAIL_SERVER_FAILING, may_be_transient=True)
+        raise
+    tracker.record_success(IncidentKind.EMAIL_LOGIN_REJECTED)
+    tracker.record_success(IncidentKind.EMAIL_SERVER_FAILING)
