@@ -63,6 +63,7 @@ from services.orders.records.public_events import EVENT_LOG
 from services.orders.records.restores import read_restore, watch_for_restores
 from services.orders.records.settings import read_shop
 from services.orders.records.texts import decrypt_strings
+from services.orders.schedules import watch_schedules
 from services.orders.staff.api_keys import ApiKeys
 from services.orders.staff.index import OrderIndex
 from services.orders.staff.notes import OrderNotes
@@ -222,6 +223,7 @@ def create_app(
     app.cleanup_ctx.append(partial(check_keys_on_startup, store, Service.ORDERS))
     app.cleanup_ctx.append(partial(migration_context, store, MIGRATIONS))
     app.cleanup_ctx.append(background_task(partial(watch_for_restores, store)))
+    app.cleanup_ctx.append(background_task(partial(watch_schedules, store)))
     app.cleanup_ctx.append(background_task(partial(finish_confirmations, store)))
     app.cleanup_ctx.append(background_task(partial(watch_backups, store)))
     checks = (app[CERTIFICATES].check, delivery.check_given_up, WorkerWatchdog(store).check)

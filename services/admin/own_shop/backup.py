@@ -72,7 +72,7 @@ class Backup:
         self._default_target = local_backups(shop_dir)
         self._keys = Keys(shop_dir / KEYS_FILE)
         self._write_key = ""  # lets the follower encrypt backups, but not decrypt them
-        self._archived_state: object = None  # the newest archive's path, and the metadata of its files
+        self._archived_state: object = None  # today's and the newest archive's paths, and the metadata of the files
         self._saved_at_ms = 0
         self._has_check_failed = False
 
@@ -150,19 +150,20 @@ class Backup:
 
     def save_files(self, generation: Path) -> str:
         """Write today's archive if any file has changed. Return an error message, or "" on success."""
-        archive = generation / time.strftime("files-%Y-%m-%d.zip.age", time.gmtime())
+        todays_archive = generation / time.strftime("files-%Y-%m-%d.zip.age", time.gmtime())
         key_names = [
             MASTER_KEY[service]
             for service in Service
             if not (os.getenv(MASTER_KEY[service]) or os.getenv(KEY_SERVICE[service]))
         ]
         try:
-            archive = max([archive, *list_archives(generation)])  # must sort last, even if the clock was set back
+            # The archive must sort last, even if the clock was set back. It is then still rewritten every day.
+            archive = max([todays_archive, *list_archives(generation)])
             files = files_to_save(self._shop_dir)
             for name in (SETTINGS, Path(ERASURES), *(SECRETS / name for name in key_names)):
                 if self._shop_dir / name not in files:  # don't overwrite a good archive while the shop is being deleted
                     return f"{self._shop_dir / name} is missing (normal for a new shop's first few seconds)"
-            state = archive, [(path, path.stat().st_ctime_ns, path.stat().st_size) for path in files]
+            state = todays_archive, archive, [(path, path.stat().st_ctime_ns, path.stat().st_size) for path in files]
             if state != self._archived_state or not archive.exists():
                 _write(archive, self._keys.pack(self._shop_dir, files, saved_ms := now_ms()))
                 self._archived_state = state

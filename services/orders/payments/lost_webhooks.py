@@ -20,11 +20,13 @@ from services.orders.payments.inbox import Inbox
 from services.orders.payments.incidents import track_provider
 from services.orders.payments.reconciliation_rounds import JOBS_CREATED_KEY
 from services.orders.providers.provider import Changes, Provider, ProviderUnknown
+from services.shared.store.clocks import is_misdated
 from services.shared.store.ids import now_ms
 from services.shared.store.owners import Service
 from services.shared.work import jobs
 
 CHANGES_JOB: Final = "changes"  # its subject is the name of the provider
+POLLING_MARKERS: Final = JOBS_CREATED_KEY + b"/"  # followed by the name of each provider that has a job
 # Usually soon enough to see a change before the goods are packed, at a cost of only 288 requests a day.
 POLL_INTERVAL_MS: Final = 300_000
 # Consecutive polls overlap to allow for clock skew, and for events that appear late in the feed.
@@ -36,7 +38,7 @@ log = structlog.get_logger("services.orders")
 async def ensure_polling_jobs(store: kvstore.Client, providers: Iterable[Provider]) -> None:
     """Create the polling job for each provider with an event feed, unless it exists. Called at worker startup."""
     for name in (provider.method.name for provider in providers if isinstance(provider, Changes)):
-        marker = JOBS_CREATED_KEY + b"/" + name.encode()
+        marker = POLLING_MARKERS + name.encode()
         await store.txn(compare=[kvstore.absent(marker)], success=[kvstore.Put(marker, b""), _job(name, 0, since_ms=0)])
 
 
@@ -45,6 +47,8 @@ async def read_changes(store: kvstore.Client, run: JobRun, provider: object, inb
     name = run.job.subject
     arguments = run.job.arguments
     now = now_ms()
+    if is_misdated(int(arguments["since_ms"]) + OVERLAP_MS, now):
+        arguments = {"since_ms": 0}  # it is unknown when the clock went wrong, and the inbox ignores duplicates
     since_ms = int(arguments["since_ms"])
     started_ms = int(arguments.get("began_ms", now))
     next_job = _job(name, POLL_INTERVAL_MS, since_ms=since_ms)  # after a failure, all pages are read again

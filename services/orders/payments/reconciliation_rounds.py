@@ -24,7 +24,7 @@ from services.orders.fulfilment.old_parcels import OLD_PARCELS_JOB, may_have_old
 from services.orders.records.damage import decode_intact
 from services.orders.records.orders import STATE_INDEX, decode_order, order_key
 from services.orders.rules.draft import PAYMENT_JOB, job_subject
-from services.shared.store.ids import ID_MAX, now_ms
+from services.shared.store.ids import ID_MAX, first_id, now_ms
 from services.shared.store.owners import Service
 from services.shared.work import jobs
 
@@ -65,7 +65,7 @@ async def reconcile_page(store: kvstore.Client, run: JobRun) -> None:
     arguments = run.job.arguments
     now = now_ms()
     state = OrderState(arguments.get("state", run.job.subject))
-    started_ms = int(arguments.get("began_ms", now))
+    started_ms = min(int(arguments.get("began_ms", now)), now)  # the clock may have been ahead
     after = str(arguments.get("after", ""))
     prefix = STATE_INDEX + state.encode() + b"/"
     page = await store.range(prefix + after.encode(), kvstore.prefix_end(prefix), limit=PAGE_SIZE, keys_only=True)
@@ -86,7 +86,11 @@ async def reconcile_page(store: kvstore.Client, run: JobRun) -> None:
         for order in recent_orders
         if may_have_old_parcels(order, now)
     ]
-    if page.more and len(recent_orders) == len(orders):  # newest first, so stop at the first order that is too old
+    # The index is sorted by id, newest first. An old order has a recent id if its process once had a fast clock.
+    is_past_window = state is not OrderState.CONFIRMED and any(
+        order.id < first_id(now - CHARGEBACK_WINDOW_MS) for order in orders
+    )
+    if page.more and not is_past_window:
         after = suffixes[-1].decode() + "\0"
         due_ms = now + PAGE_DELAY_MS
     elif state in _NEXT_STATE:

@@ -38,6 +38,7 @@ from services.shared.events.rounds import (
     Outcome,
     Subscriber,
     SubscriptionRound,
+    corrected_due_ms,
     ping,
     run_ordered_round,
 )
@@ -222,7 +223,7 @@ class Delivery:
             if job.key in records or name in suspended_names:
                 continue
             has_new = last is not None and last.sequence > progress.cursor
-            due_ms = max(progress.paused_until_ms, now if has_new else progress.retry_ms)
+            due_ms = corrected_due_ms(max(progress.paused_until_ms, now if has_new else progress.retry_ms), now)
             if (has_new or progress.retry_ms) and due_ms <= now:
                 unchanged = kvstore.unchanged(key, revision_of(records.get(key)))
                 reserve = [use_reserve(self._service)] if name in self._configured else []

@@ -32,6 +32,7 @@ import kvstore
 from kvstore import unstable
 from services.shared.events.envelope import UNREADABLE_TYPE, Event, sequence_of
 from services.shared.problems import Problem
+from services.shared.store.clocks import is_misdated
 from services.shared.store.ids import now_ms, timestamp
 from services.shared.store.owners import Service
 from services.shared.store.records import encode
@@ -233,8 +234,11 @@ class EventLog:
     async def sweep(self, store: kvstore.Client, now: int) -> str:
         """Delete events older than `RETENTION_S` as of `now` (in milliseconds), archiving the permanent ones.
 
-        Return the sequence of the newest event ever deleted.
+        A misdated event expires with the next correctly dated one, which cannot be older. Return the sequence of the
+        newest event ever deleted.
         """
+        dated_key = b""  # the record whose time, `dated_ms`, applies to the misdated ones before it
+        dated_ms = now
         while True:
             marker = await store.get(self.swept_key)
             last_swept_id = marker.value.decode() if marker is not None else ""
@@ -243,7 +247,12 @@ class EventLog:
             for record in (await store.range(self.prefix, self.end, limit=_SWEEP_BATCH_SIZE)).records:
                 if (stored := None if _is_stray(record) else _try_decode(record)) is None:
                     continue  # no timestamp, so it is deleted with the next valid record
-                if stored.at_ms > now - RETENTION_S * 1000 or len(archive_puts) == _ARCHIVE_BATCH_SIZE:
+                at_ms = stored.at_ms
+                if is_misdated(at_ms, now):
+                    if record.key > dated_key:
+                        dated_key, dated_ms = await self._next_correctly_dated(store, record.key, now)
+                    at_ms = dated_ms
+                if at_ms > now - RETENTION_S * 1000 or len(archive_puts) == _ARCHIVE_BATCH_SIZE:
                     break
                 expired.append(record)
                 if any(type_ in self._permanent_types for type_, _, _ in stored.events):
@@ -258,6 +267,14 @@ class EventLog:
                 [kvstore.unchanged(self.swept_key, marker.mod_revision if marker is not None else 0)],
                 [kvstore.Delete(self.prefix, end), kvstore.Put(self.swept_key, last_swept_id.encode()), *archive_puts],
             )
+
+    async def _next_correctly_dated(self, store: kvstore.Client, start: bytes, now: int) -> tuple[bytes, int]:
+        """Return the key and time of the first record from `start` that is not misdated, or the log's end and `now`."""
+        async for record in store.scan(start, self.end):
+            stored = None if _is_stray(record) else _try_decode(record)
+            if stored is not None and not is_misdated(stored.at_ms, now):
+                return record.key, stored.at_ms
+        return self.end, now
 
 
 def _try_decode(record: kvstore.Record) -> _LogRecord | None:

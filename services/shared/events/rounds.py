@@ -39,6 +39,7 @@ from services.shared.events.envelope import Event, is_event_id, sequence_of
 from services.shared.events.log import EventLog
 from services.shared.events.records import Progress, SubscriberKeys, Undelivered, decode_undelivered, prefix_range
 from services.shared.events.sending import SendResult
+from services.shared.store.clocks import is_misdated
 from services.shared.store.ids import timestamp
 from services.shared.store.records import encode, read_ranges
 from services.shared.store.sealing import SEALED_STRING_PREFIX
@@ -91,6 +92,11 @@ class Outcome(NamedTuple):
     counts: Counter[str]
 
 
+def corrected_due_ms(due_ms: int, now: int) -> int:
+    """Return the stored end of a pause or a retry delay, or `now` if it is misdated."""
+    return now if is_misdated(due_ms, now, _RETRY_DELAY_MAX_S * 1000) else due_ms
+
+
 async def run_ordered_round(
     store: kvstore.Client,
     log: EventLog,
@@ -103,7 +109,8 @@ async def run_ordered_round(
     batch = await log.read_with_archive(store, progress.cursor, _SCANNED_MAX, subscriber.types)
     counts: Counter[str] = Counter()
     deadline_s = time.monotonic() + ROUND_DURATION_S
-    progress = replace(progress, retry_ms=clock_ms())  # the next round is due, unless this one reaches the end
+    # The next round is due, unless this one reaches the end.
+    progress = replace(progress, retry_ms=clock_ms(), paused_until_ms=0)
     for event in filterfalse(subscriber.is_outdated, batch.events):
         prepared = await subscriber.prepare(store, event) if subscriber.prepare else event
         result = await send(prepared, {AFTER_HEADER: progress.acknowledged or NO_EVENT})
@@ -243,9 +250,10 @@ class SubscriptionRound:
         retries = await self._store.range(prefix=self._keys.retries, limit=_SUBJECTS_MAX + 1)
         for index, record in enumerate(retries.records):
             due_ms, subject = self._keys.parse_retry(record.key)
+            due_ms = corrected_due_ms(due_ms, self._clock_ms())
             if index == _SUBJECTS_MAX or due_ms > self._clock_ms():
                 self._retry_times.append(due_ms)
-                break
+                continue  # misdated retries sort last
             subjects[subject] = None
             self._write(kvstore.Delete(record.key))
         per_subject = _EVENTS_MAX // max(1, len(subjects))

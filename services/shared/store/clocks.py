@@ -5,6 +5,9 @@ expire new orders before they could be paid. Every process therefore logs signif
 until their clock is roughly right (`wait_for_correct_clock`).
 
 The comparison uses the median across nodes, which tolerates one bad clock.
+
+On a single machine, all clocks are wrong together. Recurring work therefore never waits for a stored time that a
+correct clock cannot have written (`is_misdated`).
 """
 
 from __future__ import annotations
@@ -28,6 +31,18 @@ _SKEW_WARNING_MS: Final = 30_000  # well above response latency, but below what 
 _SKEW_MAX_MS: Final = 600_000
 
 log = structlog.get_logger("services")
+
+
+def is_misdated(stored_ms: int, now: int, delay_max_ms: int = 0) -> bool:
+    """Return whether a time was stored by a clock that was ahead. All values are in milliseconds.
+
+    `delay_max_ms` is the furthest ahead that the time is ever scheduled, or 0 if it records something that happened.
+    """
+    return stored_ms > latest_plausible_ms(now, delay_max_ms)
+
+
+def latest_plausible_ms(now: int, delay_max_ms: int) -> int:
+    return now + delay_max_ms + _SKEW_MAX_MS
 
 
 @contextlib.asynccontextmanager

@@ -32,6 +32,7 @@ from services.contracts.email_addresses import base_address
 from services.shared.auth import tokens
 from services.shared.auth.public_keys import ALGORITHM, KeySet, PublicKey, PublicKeys
 from services.shared.auth.tokens import ISSUER, TOKEN_AGE_MAX_S, Audience, Role
+from services.shared.store.clocks import is_misdated
 from services.shared.store.ids import now_ms
 from services.shared.store.owners import Service
 from services.shared.store.personal_data import SHOP, personal_data
@@ -109,6 +110,8 @@ class KeyRing(Struct, frozen=True, tag_field="v", tag=1):
 
     def rotated(self) -> KeyRing:
         upcoming, current, *retired = self._in_use()
+        # A key that was retired while the clock was ahead must not stay valid until that time.
+        retired = [replace(key, replaced_ms=min(key.replaced_ms, now_ms())) for key in retired]
         return KeyRing((SigningKey.new(), upcoming, replace(current, replaced_ms=now_ms()), *retired), now_ms())
 
     def public(self) -> KeySet:
@@ -159,7 +162,7 @@ async def rotate(store: kvstore.Client, *, drop_old: bool = False, on_rotate: Ro
 
 
 def _is_rotation_due(ring: KeyRing) -> bool:
-    return now_ms() - ring.rotated_ms >= ROTATION_INTERVAL_S * 1000
+    return now_ms() - ring.rotated_ms >= ROTATION_INTERVAL_S * 1000 or is_misdated(ring.rotated_ms, now_ms())
 
 
 async def _decode_ring(store: kvstore.Client, result: kvstore.RangeResult) -> KeyRing | None:

@@ -55,6 +55,7 @@ from services.shared.events.sending import ALL_NETWORKS, is_internal_address_err
 from services.shared.store.ids import now_ms
 from services.shared.store.records import encode
 from tests.services.shared.store.test_full_store import QUOTA_BYTES, fill_store
+from tests.services.test_wrong_clock import DAY_S, YEAR_S, clock_ahead
 from tests.support.imports import ROOT
 from tests.support.patience import PATIENCE_S, until
 from tests.support.rig.cluster import free_base_port
@@ -510,6 +511,15 @@ def test_only_old_backups_of_this_shop_expire(machine: Machine) -> None:
     machine.backup.expire(current)
     assert [path for path in retained + expired if path.exists()] == retained
     assert list_archives(current)[-1].name == "files-2030-01-12.zip.age"
+
+
+def test_files_are_archived_daily_after_the_clock_was_ahead(machine: Machine) -> None:
+    contents = set()
+    for ahead_s in (YEAR_S, 0, DAY_S):
+        with clock_ahead(ahead_s):
+            assert machine.backup.save_files(machine.disk) == ""
+        contents.add(list_archives(machine.disk)[0].read_bytes())
+    assert len(contents) == 3
 
 
 def test_missing_key_is_reported_and_nothing_is_overwritten(machine: Machine) -> None:

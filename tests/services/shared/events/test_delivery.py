@@ -98,6 +98,20 @@ async def test_failing_event_blocks_only_its_subject_until_dead_lettered(
     assert not (await publisher.shop.store.range(prefix=b"orders/event-")).records
 
 
+async def test_delivery_resumes_after_the_clock_was_ahead(publisher: Publisher, receiver: Receiver) -> None:
+    async def are_both_delivered() -> bool:
+        return receiver.delivered == [1, 2]
+
+    subscription_id = (await publisher.subscribe(url=receiver.url))["id"]
+    publisher.clock.ahead_s = 365 * 24 * 3600
+    receiver.failing = {1}
+    await publisher.emit((1, 1), (1, 2))
+    await publisher.wait_until_idle(subscription_id)
+    receiver.failing.clear()
+    publisher.clock.ahead_s = 0
+    await harness.until(are_both_delivered, PATIENCE_S, "the held events")
+
+
 async def test_events_are_delivered_once_and_in_order_after_an_outage(
     publisher: Publisher, receiver: Receiver, monkeypatch: pytest.MonkeyPatch
 ) -> None:
