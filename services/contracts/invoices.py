@@ -13,7 +13,8 @@ from services.contracts.prices import PriceMode, Taxed
 from services.shared.store.ids import Timestamp
 
 # A restore may lose documents, so it starts a new number series: the Unix time in seconds, followed by 000001. This
-# cannot collide with an earlier series, because no shop issues a million documents per second.
+# cannot collide with an earlier series, because no shop issues a million documents per second. An admin starts one
+# in the same way to return to the true date after a clock was ahead.
 _SERIES_STEP: Final = 10**6
 _RESTORED_SERIES_MIN: Final = 10**15
 
@@ -99,8 +100,8 @@ class Reference(Struct, frozen=True):
 class Summary(Struct, frozen=True):
     """A document without its lines. Amounts are never negative; `kind` gives the direction.
 
-    - `number`: all documents share one gapless series starting at 1. A restore starts a new series.
-    - `issued_on`: the date of `issued_at` in the shop's time zone. `issued_at` never decreases as `number` increases.
+    - `number`: all documents share one gapless series starting at 1. A restore or an admin starts a new series.
+    - `issued_on`: the date of `issued_at` in the shop's time zone. `issued_at` never decreases within a series.
     - `provider`, `charge`: where the money moved. `provider` is `outside` if staff paid a grant by other means.
     - `refund`: the number of the grant, or 0.
     - `refers_to`: for a correction, the credit note. For a credit note or cancellation, the order's first uncancelled
@@ -178,17 +179,31 @@ class DocumentBody(Document, frozen=True, kw_only=True):
     buyer: PostalAddress | None
 
 
+class SeriesBody(Struct, frozen=True):
+    """A new series, whose first document will get `first_number`."""
+
+    first_number: int
+
+
 def format_document_number(number: int) -> str:
-    """Format a document number for printing: "000042", or "1798302602-000042" after a restore."""
+    """Format a document number for printing: "000042", or "1798302602-000042" in a later series."""
     series, sequence = divmod(number, _SERIES_STEP)
     return f"{series}-{sequence:06}" if number >= _RESTORED_SERIES_MIN else f"{number:06}"
 
 
-def series_base(now_ms: int) -> int:
-    """Return the counter value for a series starting now, which is one less than its first number."""
-    return now_ms // 1000 * _SERIES_STEP
+def series_base(now_ms: int, last_number: int) -> int:
+    """Return the counter value for a series starting now, which is one less than its first number.
+
+    It is above `last_number`, even if that number's series was started while the clock was ahead.
+    """
+    return max(now_ms // 1000 * _SERIES_STEP, next_series_base(last_number))
+
+
+def next_series_base(number: int) -> int:
+    """Return the lowest counter value at which a series could start after `number`."""
+    return max(_RESTORED_SERIES_MIN, (number // _SERIES_STEP + 1) * _SERIES_STEP)
 
 
 def is_series_start(number: int) -> bool:
-    """Return whether `number` could be the first of a series started by a restore."""
+    """Return whether `number` could be the first of a later series."""
     return number >= _RESTORED_SERIES_MIN and number % _SERIES_STEP == 1

@@ -102,6 +102,7 @@ PROBLEMS: dict[str, ProblemKind] = {
     "too_many_reissues": ProblemKind(409, "The invoice has been reissued too many times"),
     "no_e_invoice": ProblemKind(409, "This document cannot be represented in EN 16931"),
     "documents_waiting": ProblemKind(409, "Some documents in this period are not numbered yet"),
+    "series_not_ahead": ProblemKind(409, "The invoice series is not dated in the future"),
     "limit_below_uses": ProblemKind(409, "The limit is below the coupon's current usage"),
     "cart_ordered": ProblemKind(409, "The cart has already been ordered"),
     "cart_changed": ProblemKind(409, "The cart has changed"),

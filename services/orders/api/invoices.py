@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Sequence
 from types import SimpleNamespace
 from typing import Annotated, Any, ClassVar, Final
 from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
@@ -14,7 +15,7 @@ from msgspec.structs import asdict, astuple
 
 import kvstore
 from services.contracts.addresses import COUNTRIES, AddressInput, PostalAddress, validate_address
-from services.contracts.invoices import DocumentBody, Invoicing, Seller, Summary
+from services.contracts.invoices import DocumentBody, Invoicing, Seller, SeriesBody, Summary, series_base
 from services.contracts.orders import OrderBody
 from services.orders.invoices.buyers import read_buyer
 from services.orders.invoices.e_invoice import render_xml
@@ -23,16 +24,20 @@ from services.orders.invoices.issuing import issue_all, read_summaries
 from services.orders.order.order_store import OrderStore
 from services.orders.records.damage import decode_intact
 from services.orders.records.invoices import (
+    COUNTER_KEY,
     SETTINGS_KEY,
     SUMMARIES,
     Buyer,
+    Counter,
     StoredInvoicing,
+    decode_counter,
     decode_document,
     decode_settings,
     decode_summary,
     document_key,
 )
 from services.orders.records.prices import BUMP_PRICE_VERSION
+from services.orders.records.releases import RELEASE_3_3
 from services.orders.rules.draft import Draft
 from services.shared.api.endpoints import Access, Call, Condition, Query, get, post, put
 from services.shared.api.etags import check_match, etag, etag_response
@@ -42,8 +47,8 @@ from services.shared.http.bodies import LongText, Name, RequestBody, Text
 from services.shared.http.responses import json_response
 from services.shared.problems import Problem, field_problem, unusable_value
 from services.shared.store.audit_log import AuditLog, Change, diff_fields
-from services.shared.store.idempotency import Response
-from services.shared.store.ids import ID_MAX, Id, TimestampInput
+from services.shared.store.idempotency import Attempt, Response
+from services.shared.store.ids import ID_MAX, Id, TimestampInput, now_ms, timestamp
 from services.shared.store.owners import Service
 from services.shared.store.personal_data import SHOP, personal_data
 from services.shared.store.records import body_of, encode, revision_of
@@ -118,6 +123,42 @@ class InvoiceApi:
 
         _, revision = await self._audit.update(call.staff, SETTINGS_KEY, plan)
         return json_response(_encode_settings(settings), headers={"ETag": etag(revision)})
+
+    @post(
+        "/v1/invoicing/start-series",
+        {200: SeriesBody},
+        access=Access.ADMIN,
+        idempotent=True,
+        problems=("series_not_ahead", "upgrade_unfinished"),
+    )
+    async def start_invoice_series(self, call: Call) -> Response:
+        """Start a new series of document numbers with the true date
+
+        Dates never decrease within a series, so a clock that was once ahead affects all later documents. This is
+        allowed only while the series is dated over a day ahead. Existing documents do not change.
+        """
+        await RELEASE_3_3.require(self._store)  # the export of 3.2.0 omits documents if dates decrease
+
+        async def prepare(_: Sequence[kvstore.RangeResult]) -> Attempt:
+            record = await self._store.get(COUNTER_KEY)
+            old = decode_counter(record.value) if record else Counter()
+            now = now_ms()
+            if not old.is_dated_ahead(now):
+                raise Problem(
+                    "series_not_ahead", "If new documents have a wrong date, correct the server's clock first"
+                )
+            new = Counter(series_base(now, old.number), now)
+            before, after = (
+                {"next_number": counter.number + 1, "date": timestamp(counter.issued_ms)} for counter in (old, new)
+            )
+            return Attempt(
+                Response(200, encode(SeriesBody(new.number + 1))),
+                [kvstore.unchanged(COUNTER_KEY, revision_of(record))],
+                [kvstore.Put(COUNTER_KEY, encode(new))],
+                change=Change(target="invoicing", before=before, after=after),
+            )
+
+        return await call.command.run(self._store, prepare)
 
     @get("/v1/documents", {200: Page[Summary]}, access=Access.STAFF)
     async def list_documents(self, call: Call, query: PageQuery) -> web.Response:

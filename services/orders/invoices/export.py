@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import AsyncIterator, Iterator
 from typing import Final
 
 import kvstore
 from services.contracts.currencies import format_decimal
-from services.contracts.invoices import Summary, format_document_number
+from services.contracts.invoices import Summary, format_document_number, next_series_base
 from services.contracts.prices import format_rate
 from services.orders.invoices.issuing import issue_all
 from services.orders.records.damage import decode_intact
@@ -23,7 +23,8 @@ from services.orders.records.invoices import (
 )
 from services.shared.problems import Problem, parameter_problem
 from services.shared.spreadsheets import Number, encode_rows
-from services.shared.store.ids import order_number, parse_timestamp
+from services.shared.store.clocks import is_misdated
+from services.shared.store.ids import now_ms, order_number, parse_timestamp
 from services.shared.store.records import read_values
 
 DOCUMENTS_MAX: Final = 100_000  # about 20 MB, buffered by both this service and the storefront
@@ -43,40 +44,81 @@ async def export(store: kvstore.Client, from_ms: int, to_ms: int) -> bytes:
         raise parameter_problem("issued_to", "not_combinable", "issued_to is before issued_from")
     # Pending documents pile up if no worker is running.
     pending_records = (await store.range(prefix=PENDING_DOCUMENTS, limit=1)).records
-    is_due = all(cause.at_ms < to_ms for cause in await decode_intact(store, pending_records, decode_cause))
+    causes = await decode_intact(store, pending_records, decode_cause)
+    # A misdated cause says nothing about the times of those behind it.
+    is_due = all(cause.at_ms < to_ms or is_misdated(cause.at_ms, now_ms()) for cause in causes)
     if pending_records and is_due and not await issue_all(store):
         raise Problem("documents_waiting", "Check that a worker is running, and try again")
     (counter,) = await read_values(store, [COUNTER_KEY], decode_counter) or [Counter()]
-    first, end = [await _first_number_at(store, at_ms, counter) for at_ms in (from_ms, to_ms)]
-    count = (await store.range(summary_key(first), summary_key(end), count_only=True)).count if first < end else 0
+    spans = []
+    count = 0
+    async for start, last in _list_series(store, counter):
+        first, end = [await _first_number_at(store, at_ms, start, last) for at_ms in (from_ms, to_ms)]
+        if first < end:
+            spans.append((first, end))
+            count += (await store.range(summary_key(first), summary_key(end), count_only=True)).count
     if count > DOCUMENTS_MAX:
         detail = f"The period contains {count} documents, but the limit is {DOCUMENTS_MAX}: choose a shorter one"
         raise parameter_problem("issued_to", "period_too_long", detail)
     chunks = [encode_rows([COLUMNS])]
+    for first, end in spans:
+        chunks += await _encode_documents(store, first, end)
+    return b"".join(chunks)
+
+
+async def _list_series(store: kvstore.Client, counter: Counter) -> AsyncIterator[tuple[int, Counter]]:
+    """Yield each series' first number, and the number and time of its last document.
+
+    A later series with a million documents or more is yielded in parts, which does not affect a search.
+    """
+    start = 1
+    while start <= counter.number:
+        page = await store.range(summary_key(start), summary_key(counter.number + 1), limit=1, keys_only=True)
+        if not page.records:  # the newest series is still empty
+            return
+        first = _number_of(page.records[0])
+        start = next_series_base(first)
+        yield first, counter if counter.number < start else await _last_in_series(store, first, start, counter)
+
+
+async def _last_in_series(store: kvstore.Client, first: int, end: int, counter: Counter) -> Counter:
+    """Return the last number in `[first, end)`, with the time of the last undamaged document, or else of `counter`."""
+    last_number = 0
+    while first < end:
+        (record,) = (await store.range(summary_key(first), summary_key(end), limit=1, reverse=True)).records
+        end = _number_of(record)
+        last_number = max(last_number, end)
+        for summary in await decode_intact(store, [record], decode_summary):
+            return Counter(last_number, parse_timestamp(summary.issued_at) or 0)
+    return Counter(last_number, counter.issued_ms)
+
+
+async def _encode_documents(store: kvstore.Client, first: int, end: int) -> list[bytes]:
+    chunks = []
     while first < end:  # summaries are immutable, so pages need not share a revision
         page = (await store.range(summary_key(first), summary_key(end), limit=_PAGE_SIZE)).records
         assert page, "expected at least one more document in the period"
         for record in page:
-            number = int(record.key.removeprefix(SUMMARIES))
+            number = _number_of(record)
             rows = [row for summary in await decode_intact(store, [record], decode_summary) for row in _rows(summary)]
             if not rows:
                 rows = [[format_document_number(number), "damaged", *[""] * (len(COLUMNS) - 2)]]
             chunks.append(encode_rows(rows))
             first = number + 1
-    return b"".join(chunks)
+    return chunks
 
 
-async def _first_number_at(store: kvstore.Client, at_ms: int, counter: Counter) -> int:
-    """Return the number that follows the last document issued before `at_ms`.
+async def _first_number_at(store: kvstore.Client, at_ms: int, first: int, last: Counter) -> int:
+    """Return the number that follows a series' last document issued before `at_ms`, or `first` if there is none.
 
-    Issue times never decrease, which allows a binary search. A number that is unused (between two series) or whose
-    document is damaged takes the issue time of the next readable document.
+    Issue times never decrease within a series, which allows a binary search. A damaged document takes the issue
+    time of the next readable document.
     """
-    low = 1
-    high = counter.number + 1
+    low = first
+    high = last.number + 1
     while low < high:
         middle = (low + high) // 2
-        number, issued_ms = await _next_readable(store, middle, counter)
+        number, issued_ms = await _next_readable(store, middle, last)
         low, high = (number + 1, high) if issued_ms < at_ms else (low, middle)
     return low
 
@@ -87,8 +129,12 @@ async def _next_readable(store: kvstore.Client, first: int, counter: Counter) ->
         (record,) = (await store.range(summary_key(first), summary_key(counter.number + 1), limit=1)).records
         for summary in await decode_intact(store, [record], decode_summary):
             return summary.number, parse_timestamp(summary.issued_at) or 0
-        first = int(record.key.removeprefix(SUMMARIES)) + 1
+        first = _number_of(record) + 1
     return counter.number, counter.issued_ms
+
+
+def _number_of(record: kvstore.Record) -> int:
+    return int(record.key.removeprefix(SUMMARIES))
 
 
 def _rows(summary: Summary) -> Iterator[list[str]]:

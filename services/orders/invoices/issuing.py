@@ -47,6 +47,7 @@ from services.orders.records.invoices import (
     summary_key,
 )
 from services.orders.records.orders import Attention, decode_grant, decode_order, decode_shipment, order_key, part_key
+from services.shared.store.clocks import is_misdated
 from services.shared.store.ids import now_ms
 from services.shared.store.owners import Service
 from services.shared.store.records import encode, read_ranges, read_values, record_of, revision_of
@@ -82,7 +83,7 @@ async def issue_batch(store: kvstore.Client, prefix: bytes = PENDING_DOCUMENTS) 
     settings = decode_settings(settings_read.records[0].value)
     counter = decode_counter(counter_read.records[0].value) if counter_read.records else Counter()
     if counter_read.is_from_backup(record_of(counter_read)):  # the next numbers may already have been issued
-        counter = Counter(max(counter.number, series_base(now_ms())), counter.issued_ms)
+        counter = Counter(series_base(now_ms(), counter.number), counter.issued_ms)
     causes = await decode_intact(store, pending_page.records, decode_cause)
     keys = {order_key(cause.order_id) for cause in causes}
     keys.update(part_key("grant", cause.order_id, cause.refund) for cause in causes if cause.refund)
@@ -109,8 +110,8 @@ async def issue_batch(store: kvstore.Client, prefix: bytes = PENDING_DOCUMENTS) 
         order_id = 0
         try:
             cause = decode_cause(record.value)
-            # A retry must not land in an exported period.
-            at_ms = cause.at_ms if prefix == PENDING_DOCUMENTS else now_ms()
+            # A retry must not land in an exported period, and a misdated cause must not postdate the series.
+            at_ms = cause.at_ms if prefix == PENDING_DOCUMENTS and not is_misdated(cause.at_ms, now_ms()) else now_ms()
             order_id, next_counter = cause.order_id, Counter(counter.number + 1, max(counter.issued_ms, at_ms))
             document = build(cause, next_counter)
             puts = [

@@ -5,7 +5,7 @@
 | `invoicing` | `StoredInvoicing`. Never deleted. Updating it also bumps the price tables' version |
 | `document-waiting/{revision}-{n}` | `Cause`: a document awaiting its number, in commit order |
 | `document-failed/{order}/{revision}-{n}` | `Cause`: a document that could not be built. The order is 0 if unknown |
-| `document-counter` | `Counter`: the last number issued |
+| `document-counter` | `Counter`: the last number issued, or the base of a series that is still empty |
 | `document/{number}` | `StoredSummary` |
 | `order-document/{order}/{number}` | `StoredDocument` |
 | `document-buyer/{order}` | `Buyer`, written before the order's address is changed or erased (`buyers.py`) |
@@ -49,6 +49,7 @@ OUTSIDE: Final = "outside"  # provider name for money paid outside the shop
 # Documents requested within one window are numbered by a single job at its end. The delay is invisible, because reading
 # or exporting documents issues them immediately.
 _BATCH_WINDOW_MS: Final = 1000
+_DATE_AHEAD_MAX_MS: Final = 24 * 3_600_000  # a smaller error ends by itself, and is not worth a new series
 
 
 class StoredInvoicing(Invoicing, frozen=True, tag_field="v", tag=1):
@@ -77,6 +78,10 @@ class Buyer(PostalAddress, frozen=True, tag_field="v", tag=1):
 class Counter(Struct, frozen=True, tag_field="v", tag=1):
     number: int = 0
     issued_ms: int = 0
+
+    def is_dated_ahead(self, now_ms: int) -> bool:
+        """Return whether the next document would be dated over a day ahead, because dates never decrease."""
+        return self.issued_ms > now_ms + _DATE_AHEAD_MAX_MS
 
 
 class Cause(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):

@@ -415,6 +415,7 @@ REFUSALS: Final = {
     "too_many_reissues": N_("This invoice has been reissued too many times. Correct it manually."),
     "no_e_invoice": N_("No e-invoice is available for this document. Please print it instead."),
     "documents_waiting": N_("Some invoices in this period are not numbered yet. Check that a worker is running."),
+    "series_not_ahead": N_("No new series is needed. If invoice dates are wrong, correct the server's clock first."),
     "limit_below_uses": N_("This coupon has already been used more times than that. Deactivate it instead."),
     "country_fixed": N_(
         "Tax and shipping were calculated for a different country. Please cancel this order and place a new one."

@@ -33,7 +33,7 @@ from services.orders.records.movements import MOVEMENTS, decode_movement
 
 DOCUMENT_NUMBERS: Final = declare(
     "document_numbers",
-    "Documents are numbered in chronological order from 1 to the counter, with gaps only where a new series starts.",
+    "Documents are numbered from 1 to the counter. Within a series, they have no gaps and are in chronological order.",
 )
 DOCUMENT_CHANGED: Final = declare("document_changed", "Documents are never rewritten, and match their summaries.")
 DOCUMENT_SUMS: Final = declare(
@@ -111,10 +111,11 @@ class DocumentPass:
                 [b"%b%d/%016d" % (DOCUMENTS, summary.order_id, summary.number) for _, summary in summaries]
             )
             for (record, summary), stored in zip(summaries, document_records, strict=True):
-                is_next = summary.number == last_number + 1 or is_series_start(summary.number)
+                starts_series = summary.number > last_number + 1 and is_series_start(summary.number)
+                is_next = summary.number == last_number + 1 or starts_series
                 if not is_next or record.key != b"%b%016d" % (SUMMARIES, summary.number):
                     findings.add(DOCUMENT_NUMBERS, record.key, f"number {last_number + 1}", summary.number)
-                if summary.issued_at < last_issued_at:
+                if summary.issued_at < last_issued_at and not starts_series:
                     findings.add(DOCUMENT_NUMBERS, record.key, f"{last_issued_at} or later", summary.issued_at)
                 last_number = summary.number
                 last_issued_at = summary.issued_at
@@ -128,6 +129,8 @@ class DocumentPass:
                     findings.add(DOCUMENT_CHANGED, record.key, "one write", max(record.version, stored.version))
         (counter_record,) = await view.get([COUNTER_KEY])
         counter = counter_record and view.decode(decode_counter, counter_record)
+        if counter and counter.number > last_number and is_series_start(counter.number + 1):
+            last_number = counter.number  # an admin has started a series, which is still empty
         if (actual := (counter.number if counter else 0, self._document_count)) != (last_number, count):
             findings.add(DOCUMENT_NUMBERS, COUNTER_KEY, f"counter {last_number} and {count} documents", actual)
         async for record in view.scan(MOVEMENTS):
