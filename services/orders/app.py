@@ -46,6 +46,7 @@ from services.orders.checkout.placement import OrderPlacement
 from services.orders.emails.follower import NotificationFollower
 from services.orders.emails.sending import OrderEmails
 from services.orders.fulfilment.restore_confirmation import finish_confirmations
+from services.orders.invoices.issuing import check_invoice_dates
 from services.orders.migrations import MIGRATIONS
 from services.orders.order.contacts import verify_guest
 from services.orders.order.order_store import OrderStore
@@ -226,7 +227,12 @@ def create_app(
     app.cleanup_ctx.append(background_task(partial(watch_schedules, store)))
     app.cleanup_ctx.append(background_task(partial(finish_confirmations, store)))
     app.cleanup_ctx.append(background_task(partial(watch_backups, store)))
-    checks = (app[CERTIFICATES].check, delivery.check_given_up, WorkerWatchdog(store).check)
+    checks = (
+        app[CERTIFICATES].check,
+        delivery.check_given_up,
+        WorkerWatchdog(store).check,
+        partial(check_invoice_dates, store),
+    )
     app.cleanup_ctx.append(background_task(partial(incident_tracker(store).run, store, Service.ORDERS, *checks)))
     app.cleanup_ctx.append(background_task(partial(watch_alarms, store, Service.ORDERS, put_store_alert)))
     app.cleanup_ctx.append(background_task(partial(keep_unlocked, store, Service.ORDERS, read_restore)))

@@ -45,6 +45,8 @@ from services.shared.api.paging import Page, PageQuery, parse_time_parameter, re
 from services.shared.api.uploads import Media
 from services.shared.http.bodies import LongText, Name, RequestBody, Text
 from services.shared.http.responses import json_response
+from services.shared.incidents.kinds import IncidentKind
+from services.shared.incidents.records import incident_key
 from services.shared.problems import Problem, field_problem, unusable_value
 from services.shared.store.audit_log import AuditLog, Change, diff_fields
 from services.shared.store.idempotency import Attempt, Response
@@ -154,7 +156,10 @@ class InvoiceApi:
             return Attempt(
                 Response(200, encode(SeriesBody(new.number + 1))),
                 [kvstore.unchanged(COUNTER_KEY, revision_of(record))],
-                [kvstore.Put(COUNTER_KEY, encode(new))],
+                [
+                    kvstore.Put(COUNTER_KEY, encode(new)),
+                    kvstore.Delete(incident_key(Service.ORDERS, IncidentKind.INVOICES_DATED_AHEAD, "")),
+                ],
                 change=Change(target="invoicing", before=before, after=after),
             )
 

@@ -47,8 +47,10 @@ from services.orders.records.invoices import (
     summary_key,
 )
 from services.orders.records.orders import Attention, decode_grant, decode_order, decode_shipment, order_key, part_key
+from services.shared.incidents.kinds import IncidentKind
+from services.shared.incidents.tracker import incident_tracker
 from services.shared.store.clocks import is_misdated
-from services.shared.store.ids import now_ms
+from services.shared.store.ids import now_ms, timestamp
 from services.shared.store.owners import Service
 from services.shared.store.records import encode, read_ranges, read_values, record_of, revision_of
 from services.shared.time_zone import shop_zone
@@ -171,6 +173,15 @@ async def retry_failed_documents(store: kvstore.Client, orders: OrderStore, run:
             await orders.apply(order_id, lambda draft: draft.flag_for_review(Attention.DOCUMENT_FAILED))
         raise
     await orders.finish(run, order_id, lambda draft: draft.clear_flags(Attention.DOCUMENT_FAILED))
+
+
+async def check_invoice_dates(store: kvstore.Client) -> None:
+    """Report an incident while new documents get a future date. Raises `KvError`."""
+    (counter,) = await decode_intact(store, [await store.get(COUNTER_KEY)], decode_counter) or [Counter()]
+    if counter.is_dated_ahead(now_ms()):
+        incident_tracker(store).record_failure(IncidentKind.INVOICES_DATED_AHEAD, detail=timestamp(counter.issued_ms))
+    else:
+        incident_tracker(store).record_success(IncidentKind.INVOICES_DATED_AHEAD)
 
 
 async def read_summaries(

@@ -18,6 +18,8 @@ from services.pages.shop.invoices import attachment
 from services.pages.visitor.backend import Refusal, invalid_field
 from services.pages.visitor.visit import Visit
 from services.shared.api import paging
+from services.shared.api.alarms_api import IncidentsBody
+from services.shared.incidents.kinds import IncidentKind
 from services.shared.time_zone import shop_zone
 
 _SETTINGS_PATH: Final = "/v1/invoicing"
@@ -26,12 +28,25 @@ _DOCUMENTS_PER_PAGE: Final = 50
 
 async def show_documents(visit: Visit) -> View:
     after = visit.parameter("starting_after")
-    page, (settings, etag), countries = await asyncio.gather(
+    page, (settings, etag), countries, is_dated_ahead = await asyncio.gather(
         visit.orders.get("/v1/documents", paging.Page[Summary], limit=_DOCUMENTS_PER_PAGE, starting_after=after),
         _read_settings(visit),
         read_countries(visit),
+        _is_dated_ahead(visit),
     )
-    return View("staff/invoices.html", page=page, settings=settings, etag=etag, home=countries.home)
+    return View(
+        "staff/invoices.html",
+        page=page,
+        settings=settings,
+        etag=etag,
+        home=countries.home,
+        is_dated_ahead=is_dated_ahead,
+    )
+
+
+async def _is_dated_ahead(visit: Visit) -> bool:
+    body = await visit.orders.find("/v1/incidents", IncidentsBody)  # version 3.2.0 lacks the endpoint
+    return body is not None and any(incident.kind == IncidentKind.INVOICES_DATED_AHEAD for incident in body.incidents)
 
 
 async def _read_settings(visit: Visit) -> tuple[Invoicing | None, str]:
@@ -62,6 +77,11 @@ async def save_settings(visit: Visit) -> None:
     visit.flash(N_("Your changes have been saved."))
 
 
+async def start_series(visit: Visit) -> None:
+    await visit.command(f"{_SETTINGS_PATH}/start-series")
+    visit.flash(N_("The next invoice starts a new series. Tell your accountant."))
+
+
 async def export(visit: Visit) -> web.Response:
     """Export the documents in a date range as CSV. Dates are in the invoicing time zone."""
     first = _parse_date(visit, "issued_from")
@@ -82,5 +102,10 @@ def _parse_date(visit: Visit, name: str) -> date:
 
 
 PAGES: Final = [
-    Page("/staff/invoices", show_documents, Access.STAFF, {"save": save_settings, "export": export}),
+    Page(
+        "/staff/invoices",
+        show_documents,
+        Access.STAFF,
+        {"save": save_settings, "start-series": start_series, "export": export},
+    ),
 ]

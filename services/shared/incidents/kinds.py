@@ -15,6 +15,7 @@ class IncidentKind(StrEnum):
     WORKER_STALLED = "worker_stalled"
     EMAIL_LOGIN_REJECTED = "email_login_rejected"
     EMAIL_SERVER_FAILING = "email_server_failing"
+    INVOICES_DATED_AHEAD = "invoices_dated_ahead"
     WEBHOOKS_GIVEN_UP = "webhooks_given_up"
     SERVICE_CERTIFICATE_EXPIRES = "service_certificate_expires"
 
@@ -64,6 +65,10 @@ INCIDENT_ADVICE: Final[dict[str, str]] = {
     IncidentKind.EMAIL_SERVER_FAILING: (
         "Emails are not being sent, because the mail server is unreachable or rejects the sender. Check MAIL_URL in "
         "settings.env and your account with the email provider. Then retry the email jobs."
+    ),
+    IncidentKind.INVOICES_DATED_AHEAD: (
+        "New invoices are dated in the future, so they are missing from the accounting export. Check the server’s "
+        "clock. If it is correct now, ask an admin to start a new series under “Invoices”."
     ),
     IncidentKind.WEBHOOKS_GIVEN_UP: (
         "A connected program has missed events, because its webhooks failed for three days. Repair the program and "

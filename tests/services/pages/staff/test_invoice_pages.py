@@ -2,9 +2,19 @@ from __future__ import annotations
 
 import pytest
 
+from services.orders.records.invoices import COUNTER_KEY, Counter
+from services.orders.records.settings import StoredOwner, owner_write
 from services.shared.auth.tokens import Role
+from services.shared.incidents import tracker
+from services.shared.incidents.records import read_incidents
+from services.shared.store.ids import now_ms
+from services.shared.store.owners import Service
+from services.shared.store.records import encode
+from tests.services.orders.emails.test_owner_emails import pop_summaries
 from tests.services.pages.conftest import Pages
 from tests.services.pages.visitor import ADDRESS
+from tests.support.patience import PATIENCE_S
+from tests.support.rig.cluster import until
 
 pytestmark = pytest.mark.integration
 
@@ -54,3 +64,34 @@ async def test_invoices_can_be_enabled_viewed_reissued_and_exported(pages: Pages
         "export", {"issued_from": "2020-01-01", "issued_to": "2999-01-01"}
     )
     assert '"0","25.00","0.00","25.00"' in staff.html
+
+
+@pytest.fixture
+def frequent_checks(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(tracker, "CHECK_INTERVAL_S", 0.05)
+
+
+async def test_future_invoice_date_alerts_until_an_admin_starts_a_series(frequent_checks: None, pages: Pages) -> None:
+    async def is_open() -> bool:
+        return bool(await read_incidents(pages.store, Service.ORDERS))
+
+    async def is_closed() -> bool:
+        return "No problems" in (await admin.open("/staff")).text("#attention")
+
+    admin = await (await pages.staff(Role.ADMIN)).open("/staff/invoices")
+    await admin.submit("save", {**ADDRESS, "tax_number": "12/345", "keep_years": 8})
+    assert "start-series" not in admin.forms()
+    await pages.store.txn(success=[await owner_write(pages.store, StoredOwner("owner@example.com"))])
+    await pages.store.put(COUNTER_KEY, encode(Counter(0, now_ms() + 25 * 3_600_000)))
+    await until(is_open, PATIENCE_S, "the alert")
+    assert "dated in the future" in (await admin.open("/staff")).text("#attention")
+    assert [summary["alarms"] for summary in await pop_summaries(pages.store)] == [
+        ["incident:orders:invoices_dated_ahead"]
+    ]
+    assert "start-series" not in (await (await pages.staff()).open("/staff/invoices")).forms()
+
+    await (await admin.open("/staff/invoices")).submit("start-series")
+    await until(is_closed, PATIENCE_S, "the alert to end")
+    customer = await pages.customer()
+    await customer.buy({"cup": 2})
+    await customer.wait_for_text("-000001")
