@@ -204,12 +204,14 @@ class PaymentJobs:
         """Return whether periodic reconciliation should look up this payment.
 
         Polls are skipped while the rate limiter is congested, so that waiting customers go first. If the provider has
-        an event feed, only confirmed orders are polled.
+        an event feed, only orders with goods left to ship are polled, because providers such as Stripe limit reads.
         """
         if payment.provider not in self._providers:
             return True
         has_event_feed = isinstance(self._providers[payment.provider], Changes)
-        is_needed = full_order.order.state is OrderState.CONFIRMED or not has_event_feed
+        order = full_order.order
+        awaits_shipment = order.state is OrderState.CONFIRMED and any(line.open for line in order.lines)
+        is_needed = awaits_shipment or not has_event_feed
         return is_needed and not self._limiters[payment.provider].is_congested
 
     async def _reconcile(self, run: JobRun, order_id: int, attempt: int, refund_number: int = 0) -> None:

@@ -141,6 +141,7 @@ _WEBHOOK_AGE_MAX_S: Final = 300
 _CLOCK_SKEW_S: Final = 300  # the shop's clock may be this far ahead of Stripe's
 _LIST_LAG_S: Final = 30  # a new session may take this long to appear in lists
 _PAGES_MAX: Final = 1000  # listing this many pages takes a few minutes, and about 30 MB for the keys
+_TEST_OBJECT: Final = re.compile(r"a similar object exists in test mode|\bcs_test_")
 _REFUND_STATES: Final = {
     "succeeded": "succeeded",
     "pending": "pending",
@@ -351,6 +352,11 @@ class _ApiError(ProviderUnknown):
         self.error = error
         self.is_replayed = headers.get("Idempotent-Replayed") == "true"
 
+    @property
+    def is_missing_test_object(self) -> bool:
+        """Whether the key cannot see an object that is in test mode. Stripe has no separate error code for this."""
+        return self.error.code == "resource_missing" and _TEST_OBJECT.search(self.error.message or "") is not None
+
 
 def _decode(raw: bytes | bytearray | str, kind: type[T]) -> T:
     try:
@@ -528,6 +534,16 @@ class StripeProvider:
         return await self._refund_result(await _write(call, _Refund), request.charge)
 
     async def find(self, lookup: Lookup, *, traceparent: str | None = None) -> Result | None:
+        try:
+            return await self._find(lookup)
+        except _ApiError as failure:
+            # After the switch to a live key, test payments are out of reach, and never held real money. Any other
+            # missing payment stays unknown, because it may be a real one that reappears once the key is corrected.
+            if failure.is_missing_test_object:
+                return Declined(DeclineCode.OTHER, "The payment was made in test mode", lookup.charge)
+            raise
+
+    async def _find(self, lookup: Lookup) -> Result | None:
         operation = parts_of_key(lookup.key)[2]
         if operation is Operation.REFUND:
             return await self._find_refund(lookup)
