@@ -105,6 +105,7 @@ def check_overlay(folder: Path) -> None:
 
 @main.command("check-provider")
 @click.argument("provider")
+@click.option("--pay", is_flag=True, help="For stripe, run the tests that make payments. Requires a test key.")
 @click.option("--card", default="", help="The token of a test card that succeeds, if the provider takes tokens.")
 @click.option("--declined-card", default="", help="The token of a test card that is declined.")
 @click.option(
@@ -120,6 +121,8 @@ def check_provider(provider: str, card: str, declined_card: str, **options: Any)
 
     PROVIDER is a name, or module:function. The tests make about 15 payments, so use a test account. If a payment
     needs customer action, the command prints a URL at which you complete it.
+
+    For stripe, the default is instead to check the key and the webhook. That moves no money, so a live key is safe.
 
     Exit codes: 0 the adapter passes the tests; 1 it fails.
     """

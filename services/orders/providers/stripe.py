@@ -69,6 +69,7 @@ API_VERSION: Final = "2026-08-26.dahlia"  # `make verify` validates against this
 TIMEOUT_S: Final = 10.0  # API calls are fast, because bank authorisation happens on the Checkout page
 RESPONSE_BYTES_MAX: Final = 4 * 1024 * 1024  # a page of 100 intents with their charges is under 1 MiB
 KEY_FIELD: Final = "shop_request"  # the metadata field that holds our request key
+_CHECK_KEY_FIELD: Final = "shop_check"  # replaces it in `check-provider`, so that no shop claims those payments
 # All other event types are ignored.
 EVENTS: Final = {
     "checkout.session.completed": News.RESULT,
@@ -164,10 +165,9 @@ class _Object(Struct, frozen=True, kw_only=True):
     id: str
     metadata: dict[str, str] | None = None
 
-    @property
-    def key(self) -> str:
-        """Our request key, or "" if the shop did not create the object."""
-        key = (self.metadata or {}).get(KEY_FIELD, "")
+    def key(self, field: str) -> str:
+        """Return the request key in a metadata field, or "" if we did not create the object."""
+        key = (self.metadata or {}).get(field, "")
         return key if is_request_key(key) else ""
 
 
@@ -267,6 +267,17 @@ class _Event(_Object, frozen=True, kw_only=True):
         if self.type == "charge.dispute.created" and self.data.object.status in _UNDEBITED_DISPUTE_STATES:
             return HoldReason.PAYMENT_INQUIRY
         return _WARNINGS.get(self.type)
+
+
+class _EventDelivery(_Event, frozen=True, kw_only=True):
+    pending_webhooks: int
+
+
+class WebhookEndpoint(_Object, frozen=True, kw_only=True):
+    url: str
+    status: str
+    enabled_events: list[str]
+    application: str | None = None  # set if the endpoint belongs to a Connect application
 
 
 T = TypeVar("T")
@@ -428,15 +439,20 @@ class StripeProvider:
         url: str = stripe.DEFAULT_API_BASE,
         timeout_s: float = TIMEOUT_S,
         method: Method = STRIPE,
+        key_field: str = KEY_FIELD,
     ) -> None:
         stripe.enable_telemetry = False  # the SDK only offers this as a global setting
         self.method = method
         self._api_key = api_key
         self._secrets = webhook_secrets
         self._url = url
+        self._timeout_s = timeout_s
+        self._key_field = key_field
         self._transport = _Transport(session, timeout_s)
         self._client: tuple[str, stripe.StripeClient] | None = None
-        self._sessions = _SessionIndex(lambda parameters: self._api.v1.checkout.sessions.list_async(parameters))
+        self._sessions = _SessionIndex(
+            lambda parameters: self._api.v1.checkout.sessions.list_async(parameters), key_field
+        )
 
     @property
     def _api(self) -> stripe.StripeClient:
@@ -473,11 +489,11 @@ class StripeProvider:
                     },
                 }
             ],
-            "metadata": {KEY_FIELD: request.key},
+            "metadata": {self._key_field: request.key},
             "payment_intent_data": {
                 "capture_method": "automatic" if request.capture else "manual",
                 "description": request.reference,
-                "metadata": {KEY_FIELD: request.key},
+                "metadata": {self._key_field: request.key},
             },
         }
         if request.currency == "CNY" and request.capture:  # required by WeChat Pay, which has no manual capture
@@ -528,7 +544,7 @@ class StripeProvider:
 
     async def refund(self, request: Refund, *, traceparent: str | None = None) -> Result:
         call = self._api.v1.refunds.create_async(
-            {"payment_intent": request.charge, "amount": request.amount, "metadata": {KEY_FIELD: request.key}},
+            {"payment_intent": request.charge, "amount": request.amount, "metadata": {self._key_field: request.key}},
             {"idempotency_key": request.key},
         )
         return await self._refund_result(await _write(call, _Refund), request.charge)
@@ -568,9 +584,8 @@ class StripeProvider:
         if lookup.refund:
             refund = await _read(self._api.v1.refunds.retrieve_async(lookup.refund), _Refund)
             return await self._refund_result(refund, lookup.charge)
-        match = next(
-            (candidate for candidate in await self._list_refunds(lookup.charge) if candidate.key == lookup.key), None
-        )
+        refunds = await self._list_refunds(lookup.charge)
+        match = next((refund for refund in refunds if refund.key(self._key_field) == lookup.key), None)
         return None if match is None else await self._refund_result(match, lookup.charge)
 
     # --- webhooks -----------------------------------------------------------------------------------------------------
@@ -605,9 +620,9 @@ class StripeProvider:
         if event.type not in EVENTS:
             return ()
         subject = event.data.object
-        key = subject.key
+        key = subject.key(self._key_field)
         if not key and subject.payment_intent:  # a dispute, a warning, or a refund from Stripe's dashboard
-            key = (await self._intent(subject.payment_intent)).key
+            key = (await self._intent(subject.payment_intent)).key(self._key_field)
         if not key:
             return ()
         charge_id = subject.payment_intent or subject.id
@@ -621,7 +636,9 @@ class StripeProvider:
         async with aclosing(_iter_pages(list_method, _Page[_Intent], after, expand=["data.latest_charge"])) as pages:
             async for page in pages:
                 if entries := [
-                    ChargeEntry(intent.key, await self._charge(intent)) for intent in page if intent.was_authorised
+                    ChargeEntry(intent.key(self._key_field), await self._charge(intent))
+                    for intent in page
+                    if intent.was_authorised
                 ]:
                     return entries
         return []
@@ -630,10 +647,60 @@ class StripeProvider:
         page = await _fetch_page(self._api.v1.refunds.list_async, _Page[_Refund], after)
         return [
             RefundEntry(
-                refund.id, refund.key, refund.payment_intent or "", refund.amount, refund.currency.upper(), refund.state
+                refund.id,
+                refund.key(self._key_field),
+                refund.payment_intent or "",
+                refund.amount,
+                refund.currency.upper(),
+                refund.state,
             )
             for refund in page.data
         ]
+
+    # --- for `check-provider` -----------------------------------------------------------------------------------------
+
+    def for_checks(self, session: aiohttp.ClientSession) -> StripeProvider:
+        """Return an adapter for the same account, whose payments the shop and the auditor ignore.
+
+        It never reloads its key, so that tests which start with a test key cannot continue with a live one.
+        """
+        api_key = current_value(self._api_key)
+        return StripeProvider(
+            session,
+            api_key,
+            self._secrets,
+            url=self._url,
+            timeout_s=self._timeout_s,
+            method=replace(self.method, is_test=_is_test_key(api_key)),
+            key_field=_CHECK_KEY_FIELD,
+        )
+
+    def list_readers(self) -> dict[str, Callable[[], Awaitable[object]]]:
+        """Return a function for each list that the shop needs, which reads a page or raises `ProviderUnknown`."""
+        api = self._api.v1
+        return {
+            "Checkout Sessions": lambda: _fetch_page(api.checkout.sessions.list_async, _Page[_Session], ""),
+            "PaymentIntents": lambda: _fetch_page(
+                api.payment_intents.list_async, _Page[_Intent], "", expand=["data.latest_charge"]
+            ),
+            "refunds": self.refunds,
+            "disputes": lambda: _fetch_page(api.disputes.list_async, _Page[_Dispute], ""),
+            "events": lambda: _fetch_page(api.events.list_async, _Page[_Event], "", types=list(EVENTS)),
+        }
+
+    async def webhook_endpoints(self) -> list[WebhookEndpoint]:
+        """Return the account's webhooks. Raises `ProviderUnknown`."""
+        pages = _iter_pages(self._api.v1.webhook_endpoints.list_async, _Page[WebhookEndpoint])
+        return [endpoint async for page in pages for endpoint in page]
+
+    async def pending_webhooks(self, session_id: str) -> int | None:
+        """Return how many webhooks have yet to accept the event for a session that has just expired.
+
+        Returns None if the event is not listed yet. Raises `ProviderUnknown`.
+        """
+        list_method = self._api.v1.events.list_async
+        page = await _fetch_page(list_method, _Page[_EventDelivery], "", types=["checkout.session.expired"])
+        return next((event.pending_webhooks for event in page.data if event.data.object.id == session_id), None)
 
     # --- from Stripe's objects to results -----------------------------------------------------------------------------
 
@@ -710,8 +777,9 @@ class _SessionIndex:
     change.
     """
 
-    def __init__(self, list_method: _ListMethod) -> None:
+    def __init__(self, list_method: _ListMethod, key_field: str) -> None:
         self._list_method = list_method
+        self._key_field = key_field
         self._ids: dict[str, str] = {}
         self._from_s = self._until_s = 0  # `_ids` contains every session created in this interval
         self._last_started_scan = self._last_finished_scan = 0  # scan sequence numbers
@@ -731,7 +799,7 @@ class _SessionIndex:
             ids: dict[str, str] = {}
             until_s = self._until_s if is_covered else since_s
             async for page in _iter_pages(self._list_method, _Page[_Session], created={"gte": until_s}):
-                ids |= {session.key: session.id for session in page}
+                ids |= {session.key(self._key_field): session.id for session in page}
                 until_s = max([until_s, *(session.created - _LIST_LAG_S for session in page)])
             if not is_covered:
                 self._ids = {}
@@ -739,6 +807,10 @@ class _SessionIndex:
             self._ids |= ids
             self._until_s, self._last_finished_scan = until_s, self._last_started_scan
             return self._ids.get(key)
+
+
+def _is_test_key(api_key: str) -> bool:
+    return api_key.startswith(("sk_test_", "rk_test_"))
 
 
 def _is_session(charge_id: str) -> bool:
@@ -761,7 +833,7 @@ def open_stripe(session: aiohttp.ClientSession) -> StripeProvider:
     secrets = _load_secret(
         "STRIPE_WEBHOOK_SECRETS", r"whsec_\S+(\s+whsec_\S+)*", "your webhook signing secret, whsec_…"
     )
-    if is_test := "_test_" in api_key():
+    if is_test := _is_test_key(api_key()):
         log.warning("STRIPE_API_KEY is a test key: anyone can pay with a test card, and no money is collected")
     rate = read_env("STRIPE_CALLS_PER_S") or str(_TEST_CALLS_PER_S if is_test else STRIPE.calls_per_s)
     if not re.fullmatch(r"[1-9][0-9]{0,4}", rate):

@@ -13,6 +13,7 @@ from pathlib import Path
 import pytest
 from jsonschema import ValidationError
 
+from services.admin.check_stripe import AccountCheck
 from services.orders.providers.contract_tests import CHECKS, Check
 from services.orders.providers.provider import Lookup, Succeeded
 from services.orders.providers.stripe import API_VERSION, EVENTS
@@ -101,6 +102,20 @@ async def test_dashboard_refund_is_reported_as_payment_change(fake: FakeStripe) 
     payment = await fake.provider().find(lookup)
     assert isinstance(payment, Succeeded)
     assert payment.charge.refunded == 300
+
+
+@pytest.mark.parametrize("fake", ["fake alone"], indirect=True)
+async def test_account_check_uses_only_documented_requests(fake: FakeStripe) -> None:
+    fake.add_webhook_endpoint()
+    for _, step in AccountCheck(fake.provider().for_checks(fake.session), 1000, "EUR").steps():
+        assert await step() is None
+        fake.events[-1]["pending_webhooks"] = 0
+
+
+async def test_account_check_reads_the_lists_of_a_used_account(fake: FakeStripe) -> None:
+    await complete_payment(fake, "4000000000000259")
+    for read_list in fake.provider().list_readers().values():
+        await read_list()
 
 
 def test_spec_matches_our_version_and_events_and_rejects_bad_input(openapi: OpenApi) -> None:

@@ -23,7 +23,7 @@ from aiohttp.test_utils import TestServer
 
 from services.orders.providers.contract_tests import Rig
 from services.orders.providers.provider import Authorise, Lookup, Operation, RequiresAction, request_key
-from services.orders.providers.stripe import API_VERSION, KEY_FIELD, StripeProvider
+from services.orders.providers.stripe import API_VERSION, EVENTS, KEY_FIELD, StripeProvider
 from tests.support.patience import PATIENCE_S
 
 API_KEY = "sk_test_fake"
@@ -175,6 +175,7 @@ class FakeStripe:
         self.url = ""
         self.ledger = _Ledger(self._emit)
         self.sessions: dict[str, Json] = {}
+        self.webhook_endpoints: dict[str, Json] = {}
         self.events: list[Json] = []
         self.exchanges: list[Exchange] = []
         self.headers: list[Mapping[str, str]] = []
@@ -220,6 +221,12 @@ class FakeStripe:
             self._emit("checkout.session.async_payment_succeeded", self.sessions[checkout_url.rpartition("/")[2]])
 
         return confirm
+
+    def add_webhook_endpoint(self, **overrides: Any) -> None:
+        """List a webhook that is configured as docs/shop/stripe.md describes. Nothing is delivered to it."""
+        fields = {"url": "https://shop.example/v1/webhooks/stripe", "status": "enabled", "enabled_events": list(EVENTS)}
+        endpoint = _new_object("webhook_endpoint", "we", livemode=False, metadata={}, **fields | overrides)
+        self.webhook_endpoints[endpoint["id"]] = endpoint
 
     async def post_upstream(self, path: str, form: Json) -> Json:
         """POST directly to the upstream server, to simulate an action by a customer or a dashboard user."""
@@ -269,6 +276,7 @@ class FakeStripe:
     def _read(self, path: str, params: Json) -> Json:
         kinds = {
             "sessions": self.sessions,
+            "webhook_endpoints": self.webhook_endpoints,
             "events": {event["id"]: event for event in self.events},
             **self.ledger.objects,
         }
