@@ -17,6 +17,7 @@ from services.shared.store.ids import Timestamp
 # in the same way to return to the true date after a clock was ahead.
 _SERIES_STEP: Final = 10**6
 _RESTORED_SERIES_MIN: Final = 10**15
+_SERIES_SKIPPED_MAX: Final = 10**6  # makes a collision unlikely, and leaves room for thousands of series in 16 digits
 
 
 class Seller(Struct, frozen=True):
@@ -194,9 +195,14 @@ def format_document_number(number: int) -> str:
 def series_base(now_ms: int, last_number: int) -> int:
     """Return the counter value for a series starting now, which is one less than its first number.
 
-    It is above `last_number`, even if that number's series was started while the clock was ahead.
+    It is above `last_number`, even if that number's series was started while the clock was ahead. It then still
+    depends on the time, because a restore may have lost a series that followed the same number.
     """
-    return max(now_ms // 1000 * _SERIES_STEP, next_series_base(last_number))
+    now_s = now_ms // 1000
+    lowest = next_series_base(last_number)
+    if now_s * _SERIES_STEP >= lowest:
+        return now_s * _SERIES_STEP
+    return lowest + now_s % _SERIES_SKIPPED_MAX * _SERIES_STEP
 
 
 def next_series_base(number: int) -> int:

@@ -94,3 +94,9 @@ def test_new_series_follows_the_last_number_whatever_the_clock_says(at_ms: int, 
     base = series_base(at_ms, last_number)
     assert base > last_number
     assert is_series_start(base + 1)
+
+
+def test_each_restore_of_a_series_from_the_future_starts_a_different_one() -> None:
+    delays_s = (0, 1, 3600, DAY_S, YEAR_S)
+    bases = {series_base(1_800_000_000_000 + delay_s * 1000, 1_900_000_000_000_042) for delay_s in delays_s}
+    assert len(bases) == len(delays_s)
