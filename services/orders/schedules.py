@@ -15,7 +15,7 @@ from msgspec.structs import replace
 import kvstore
 from services.contracts.shop import Alarm
 from services.orders.emails.owner import BURST_SIZE, DIGEST_INTERVAL_MS, decode_unsent
-from services.orders.payments.lost_webhooks import CHANGES_JOB, POLL_INTERVAL_MS, POLLING_MARKERS
+from services.orders.payments.lost_webhooks import CHANGES_JOB, POLL_INTERVAL_MS, POLLING_MARKERS, rewound_cursor
 from services.orders.payments.reconciliation_rounds import RECONCILE_JOB, ROUND_INTERVAL_MS, ROUNDS
 from services.orders.records.damage import decode_intact
 from services.orders.records.settings import STORE_ALERTS, UNSENT_KEY, alert_key, decode_alert
@@ -77,14 +77,14 @@ async def _reset_digest(store: kvstore.Client) -> None:
 
 
 async def _restart_job(store: kvstore.Client, kind: str, subject: str, interval_ms: int) -> None:
-    """Make a misdated recurring job due now. Its handler corrects the times in its arguments."""
+    """Make a misdated recurring job due now. A reconciliation continues its round, and a feed is replayed."""
     queue = jobs.queue_of(Service.ORDERS)
     if await queue.find_keys(store, kind, subject, latest_plausible_ms(now_ms(), interval_ms)):
         return  # the usual case, which avoids scanning years of delayed jobs
     for record in await store.get_many(await queue.find_keys(store, kind, subject, _END_OF_TIME_MS)):
         job = record and queue.read(record)
         if record and job and is_misdated(job.due_ms, now_ms(), interval_ms):
-            restarted = queue.put(kind, subject, job.arguments)
+            restarted = queue.put(kind, subject, rewound_cursor() if kind == CHANGES_JOB else job.arguments)
             await _reset(store, record, kvstore.Delete(record.key), restarted)
 
 

@@ -13,7 +13,7 @@ import kvstore
 from services.contracts.shop import Alarm
 from services.orders import schedules
 from services.orders.payments import reconciliation_rounds
-from services.orders.payments.inbox import Inbox
+from services.orders.payments.inbox import INBOX_TTL_S, Inbox
 from services.orders.payments.lost_webhooks import CHANGES_JOB, ensure_polling_jobs, read_changes
 from services.orders.payments.reconciliation_rounds import (
     RECONCILE_JOB,
@@ -88,13 +88,33 @@ async def test_recurring_jobs_restart_and_delayed_jobs_keep_their_times(store: k
         await store.txn(success=delayed)
     await asyncio.gather(*(schedules.reset_misdated_schedules(store) for _ in range(3)))
     assert await run_due_jobs() == 3
-    provider.changes.assert_awaited_with(0, "")
+    replayed_s = (now_ms() - provider.changes.await_args.args[0]) / 1000
+    assert 27 * DAY_S < replayed_s < INBOX_TTL_S - DAY_S
     assert None not in await store.get_many(put.key for put in delayed)
 
     scheduled = await due_jobs(store, ROUND_INTERVAL_MS)
     assert sorted(decode_job(record.value).kind for record in scheduled) == [CHANGES_JOB, RECONCILE_JOB, RECONCILE_JOB]
     await schedules.reset_misdated_schedules(store)
     assert await due_jobs(store, ROUND_INTERVAL_MS) == scheduled
+
+
+@pytest.mark.parametrize("jump_minutes", [12, 19, 25, 35, 60])
+async def test_small_jump_skips_nothing_in_the_feed(store: kvstore.Client, jump_minutes: int) -> None:
+    provider = Mock(changes=AsyncMock(return_value=ChangesPage((), "")))
+    provider.method.name = "feed"
+
+    async def poll() -> None:
+        (record,) = await due_jobs(store, DAY_S * 1000)
+        await read_changes(store, create_job_run(store, Service.ORDERS, record), provider, Inbox(store))
+
+    await ensure_polling_jobs(store, [provider])
+    polled_ms = now_ms()
+    with clock_ahead(jump_minutes * 60):
+        await poll()
+    with clock_ahead(600):  # the longest time from a poll until the first check after the correction
+        await schedules.reset_misdated_schedules(store)
+        await poll()
+    assert provider.changes.await_args.args[0] <= polled_ms
 
 
 async def test_old_order_with_a_future_id_does_not_end_the_round(

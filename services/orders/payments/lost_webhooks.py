@@ -16,11 +16,10 @@ import structlog
 
 import kvstore
 from kvstore.unstable import JobRun
-from services.orders.payments.inbox import Inbox
+from services.orders.payments.inbox import INBOX_TTL_S, Inbox
 from services.orders.payments.incidents import track_provider
 from services.orders.payments.reconciliation_rounds import JOBS_CREATED_KEY
 from services.orders.providers.provider import Changes, Provider, ProviderUnknown
-from services.shared.store.clocks import is_misdated
 from services.shared.store.ids import now_ms
 from services.shared.store.owners import Service
 from services.shared.work import jobs
@@ -29,8 +28,11 @@ CHANGES_JOB: Final = "changes"  # its subject is the name of the provider
 POLLING_MARKERS: Final = JOBS_CREATED_KEY + b"/"  # followed by the name of each provider that has a job
 # Usually soon enough to see a change before the goods are packed, at a cost of only 288 requests a day.
 POLL_INTERVAL_MS: Final = 300_000
-# Consecutive polls overlap to allow for clock skew, and for events that appear late in the feed.
-OVERLAP_MS: Final = 600_000
+# Consecutive polls overlap to allow for events that appear late in the feed, and for a clock that was up to 20 minutes
+# ahead, which `schedules.py` may not notice.
+OVERLAP_MS: Final = 1_800_000
+# Replay only what the inbox surely remembers, or an old fraud warning would put a released order on hold again.
+_REPLAY_MS: Final = int(INBOX_TTL_S * 1000) - 2 * 24 * 3_600_000
 
 log = structlog.get_logger("services.orders")
 
@@ -47,8 +49,8 @@ async def read_changes(store: kvstore.Client, run: JobRun, provider: object, inb
     name = run.job.subject
     arguments = run.job.arguments
     now = now_ms()
-    if is_misdated(int(arguments["since_ms"]) + OVERLAP_MS, now):
-        arguments = {"since_ms": 0}  # it is unknown when the clock went wrong, and the inbox ignores duplicates
+    if int(arguments["since_ms"]) > now:  # the clock was corrected during the previous poll
+        arguments = rewound_cursor()
     since_ms = int(arguments["since_ms"])
     started_ms = int(arguments.get("began_ms", now))
     next_job = _job(name, POLL_INTERVAL_MS, since_ms=since_ms)  # after a failure, all pages are read again
@@ -66,6 +68,11 @@ async def read_changes(store: kvstore.Client, run: JobRun, provider: object, inb
             else:
                 next_job = _job(name, POLL_INTERVAL_MS, since_ms=started_ms - OVERLAP_MS)
     await run.finish(success=[next_job])
+
+
+def rewound_cursor() -> dict[str, Any]:
+    """Return job arguments that replay the feed, because it is unknown when the clock went wrong."""
+    return {"since_ms": now_ms() - _REPLAY_MS}
 
 
 def _job(name: str, delay_ms: int, **arguments: Any) -> kvstore.Put:
