@@ -176,3 +176,14 @@ async def test_signing_keys_rotate_and_retire(store: kvstore.Client) -> None:
     with clock_ahead(RETIRED_KEY_TTL_S + 1):
         assert await keys.current() == third
         assert not {key.kid for key in (await keys.published()).keys} & {first.kid, second.kid}
+
+
+async def test_machines_whose_clocks_disagree_do_not_keep_rotating(store: kvstore.Client) -> None:
+    correct = SigningKeys(store)
+    fast = SigningKeys(store)
+    key_ids = []
+    for _ in range(4):
+        with clock_ahead(2 * DAY_S):
+            await fast.current()
+        key_ids.append((await correct.current()).kid)
+    assert len(set(key_ids[1:])) == 1

@@ -127,12 +127,18 @@ class SigningKeys(PublicKeys):
     """The signing keys in the store. Use one instance per process."""
 
     _ring: KeyRing
+    _next_correction_s = float("-inf")  # on the monotonic clock
 
     async def current(self) -> SigningKey:
-        """Return the current signing key, rotating first if it is a day old."""
+        """Return the current signing key, rotating first if it is a day old or misdated."""
         await self.reload()
         if _is_rotation_due(self._ring):
             await _update_ring(self.store, lambda ring: ring.rotated() if _is_rotation_due(ring) else ring)
+            await self.reload()
+        elif _is_ring_misdated(self._ring) and self._clock_s() >= self._next_correction_s:
+            await _update_ring(self.store, lambda ring: ring.rotated() if _is_ring_misdated(ring) else ring)
+            # Once a day, or machines whose clocks disagree would take turns to invalidate each other's tokens.
+            self._next_correction_s = self._clock_s() + ROTATION_INTERVAL_S
             await self.reload()
         return self._ring.current
 
@@ -162,7 +168,11 @@ async def rotate(store: kvstore.Client, *, drop_old: bool = False, on_rotate: Ro
 
 
 def _is_rotation_due(ring: KeyRing) -> bool:
-    return now_ms() - ring.rotated_ms >= ROTATION_INTERVAL_S * 1000 or is_misdated(ring.rotated_ms, now_ms())
+    return now_ms() - ring.rotated_ms >= ROTATION_INTERVAL_S * 1000
+
+
+def _is_ring_misdated(ring: KeyRing) -> bool:
+    return is_misdated(ring.rotated_ms, now_ms())
 
 
 async def _decode_ring(store: kvstore.Client, result: kvstore.RangeResult) -> KeyRing | None:
