@@ -225,7 +225,10 @@ class Backup:
             if other.is_symlink() or not _GENERATION_PATTERN.fullmatch(other.name):
                 continue
             modified_at = max(path.stat().st_mtime for path in (other, *other.glob("store")))
-            if not other.samefile(current) and modified_at < time.time() - _RETENTION_S:
+            age_s = time.time() - modified_at
+            # A generation dated far ahead would keep erased data until then. It is really older than the current one.
+            is_expired = age_s > _RETENTION_S or (age_s < -_RETENTION_S and _covers_retention_period(current))
+            if is_expired and not other.samefile(current):
                 _delete(shutil.rmtree, other.parents[1], other)
 
     @asynccontextmanager

@@ -513,6 +513,18 @@ def test_only_old_backups_of_this_shop_expire(machine: Machine) -> None:
     assert list_archives(current)[-1].name == "files-2030-01-12.zip.age"
 
 
+def test_generation_from_the_future_expires_a_week_after_it_was_replaced(machine: Machine) -> None:
+    misdated, current = (machine.disk / machine.keys.shop / name for name in ("a-0123abcd", "a-0123abcd.1"))
+    for generation in (misdated, current):
+        (generation / "store").mkdir(parents=True)
+    write_manifest(misdated, days_ago=14)
+    os.utime(misdated, (0, now_ms() / 1000 + YEAR_S))
+    for days_ago, is_kept in ((6.9, True), (7.1, False)):
+        write_manifest(current, days_ago=days_ago)
+        machine.backup.expire(current)
+        assert misdated.exists() == is_kept
+
+
 def test_files_are_archived_daily_after_the_clock_was_ahead(machine: Machine) -> None:
     contents = set()
     for ahead_s in (YEAR_S, 0, DAY_S):
