@@ -19,7 +19,7 @@ from services.orders.payments.lost_webhooks import CHANGES_JOB, POLL_INTERVAL_MS
 from services.orders.payments.reconciliation_rounds import RECONCILE_JOB, ROUND_INTERVAL_MS, ROUNDS
 from services.orders.records.damage import decode_intact
 from services.orders.records.settings import STORE_ALERTS, UNSENT_KEY, alert_key, decode_alert
-from services.shared.store.clocks import is_misdated, latest_plausible_ms, wait_for_correct_clock
+from services.shared.store.clocks import END_OF_TIME_MS, is_misdated, latest_plausible_ms, wait_for_correct_clock
 from services.shared.store.ids import now_ms
 from services.shared.store.owners import Service, use_reserve
 from services.shared.store.records import encode
@@ -28,7 +28,6 @@ from services.shared.work import jobs
 # Not more often, because a check scans parts of the queue, and because each reset lets a machine whose clock is still
 # ahead email the owner again.
 _CHECK_INTERVAL_S: Final = 300.0
-_END_OF_TIME_MS: Final = 10**15  # later than any clock can be set
 
 log = structlog.get_logger("services.orders")
 
@@ -81,7 +80,7 @@ async def _restart_job(store: kvstore.Client, kind: str, subject: str, interval_
     queue = jobs.queue_of(Service.ORDERS)
     if await queue.find_keys(store, kind, subject, latest_plausible_ms(now_ms(), interval_ms)):
         return  # the usual case, which avoids scanning years of delayed jobs
-    for record in await store.get_many(await queue.find_keys(store, kind, subject, _END_OF_TIME_MS)):
+    for record in await store.get_many(await queue.find_keys(store, kind, subject, END_OF_TIME_MS)):
         job = record and queue.read(record)
         if record and job and is_misdated(job.due_ms, now_ms(), interval_ms):
             restarted = queue.put(kind, subject, rewound_cursor() if kind == CHANGES_JOB else job.arguments)

@@ -168,7 +168,7 @@ class PaymentJobs:
         """Authorise, capture, void or reconcile a payment, depending on its state."""
         order_id, attempt = _parse_subject(run)  # the payment's number, not the retry count `run.job.attempt`
         # `once` jobs are polls enqueued by webhooks and reconciliation, and are never retried.
-        is_new = not (run.job.attempt or run.job.once) and now_ms() - run.job.created_ms < _NEW_REQUEST_AGE_MAX_MS
+        is_new = not (run.job.attempt or run.job.once) and abs(now_ms() - run.job.created_ms) < _NEW_REQUEST_AGE_MAX_MS
         full_order = snapshot_from_job(run.job.arguments, run.revision) if is_new else None
         full_order = full_order or await self._orders.read(order_id)
         payment = full_order.payments.get(attempt) if full_order is not None else None

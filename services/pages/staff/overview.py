@@ -62,7 +62,11 @@ async def _read_queues(visit: Visit) -> list[QueueStatus]:
         parked, waiting, due = await asyncio.gather(
             service.page("/v1/parked-jobs", paging.Page[ParkedJobBody], _JOBS_PER_PAGE, starting_after=after["parked"]),
             service.page(
-                "/v1/waiting-jobs", paging.Page[WaitingJobBody], _JOBS_PER_PAGE, starting_after=after["waiting"]
+                "/v1/waiting-jobs",
+                paging.Page[WaitingJobBody],
+                _JOBS_PER_PAGE,
+                starting_after=after["waiting"],
+                include_misdated=visit.parameter("include_misdated"),
             ),
             service.get("/v1/due-jobs", DueJobsBody),
         )

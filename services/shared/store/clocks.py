@@ -29,6 +29,7 @@ _STATUS_TIMEOUT_S: Final = 1.0  # a slower node is considered down
 _SKEW_WARNING_MS: Final = 30_000  # well above response latency, but below what the services tolerate
 # More than an unsynchronised clock drifts in years, but well within the 30-minute payment deadline.
 _SKEW_MAX_MS: Final = 600_000
+END_OF_TIME_MS: Final = 10**15  # later than any clock can be set
 
 log = structlog.get_logger("services")
 

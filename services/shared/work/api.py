@@ -56,6 +56,12 @@ class WaitingJobBody(Struct, frozen=True, rename={"attempt": "attempts"}):
     arguments: dict[str, Any]
 
 
+class WaitingJobsQuery(PageQuery, frozen=True):
+    include_misdated: Annotated[
+        bool, Meta(description="Also search for jobs that were queued while a clock was ahead. This is slower.")
+    ] = False
+
+
 class DueJobsBody(Struct, frozen=True):
     """Jobs that are due but unfinished. At most 100 are counted, and `has_more` is true if there are more. `due_since`
     is when the oldest counted job became due, or null."""
@@ -136,14 +142,16 @@ class WorkEndpoints:
         return json_response(encode(DueJobsBody(len(jobs), has_more, since)))
 
     @get("/v1/waiting-jobs", {200: Page[WaitingJobBody]}, access=Access.STAFF)
-    async def list_waiting_jobs(self, call: Call, query: PageQuery) -> web.Response:
+    async def list_waiting_jobs(self, call: Call, query: WaitingJobsQuery) -> web.Response:
         """List waiting jobs
 
         A waiting job is background work that failed and will be retried. Ordered by due time. A page may be short or
         even empty, so check `has_more`.
         """
         after = key_after_cursor(query.starting_after).removesuffix(b"\0")
-        result = await list_waiting(self._store, self._service, after, query.limit)
+        result = await list_waiting(
+            self._store, self._service, after, query.limit, include_misdated=query.include_misdated
+        )
         cursor = encode_cursor(result.last) if result.last else None
         page = Page([_waiting_body(job) for job in result.jobs], cursor is not None, cursor)
         return json_response(encode(page))

@@ -18,6 +18,7 @@ GATED: Final[dict[str, Release]] = {
 
 # Written immediately. Say what the last release does with each, and why that does no harm.
 HARMLESS: Final[dict[str, str]] = {
+    "endpoint.shared /v1/waiting-jobs GET query": "the new parameter is optional, and sent only when staff ask for it",
     "key.*incident/": "3.2.0 never reads these records, and they expire by themselves after a rollback",
     "key.orders/shop/user-incident/": "3.2.0 never reads these records, and they expire within minutes",
 }

@@ -170,6 +170,15 @@ async def test_dead_lettered_jobs_of_both_services_can_be_retried(pages: Pages) 
         assert "The job is being retried" in staff.text()
 
 
+async def test_job_delayed_by_a_wrong_clock_can_be_run(pages: Pages) -> None:
+    staff = await pages.staff()
+    future_ms = 10**13
+    put = jobs.queue_of(Service.ORDERS).write(unstable.Job("refund", "1-1", future_ms, future_ms))
+    await pages.store.txn(success=[put])
+    await (await staff.open("/staff/jobs?include_misdated=true")).submit("try-orders-refund-1-1")
+    assert await pages.store.get(put.key) is None
+
+
 async def test_failed_emails_name_their_order_and_can_be_discarded(pages: Pages) -> None:
     staff = await pages.staff()
     order = await pages.paid_shop.place_order()

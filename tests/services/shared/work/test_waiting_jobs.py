@@ -12,6 +12,8 @@ import pytest
 import kvstore
 from kvstore import unstable
 from kvstore.unstable import Job
+from services.orders.records.invoices import ISSUE_JOB
+from services.orders.rules.draft import EXPIRY_JOB, FORGET_ORDER_JOB, PAYMENT_JOB, REFUND_JOB
 from services.shared.store.idempotency import Idempotency, Response
 from services.shared.store.ids import now_ms
 from services.shared.store.owners import Service
@@ -235,3 +237,20 @@ async def test_failed_order_emails_are_listed_among_other_jobs_by_due_time(
     for limit in (1, 3, 100):
         pages = await subjects_by_page(shop, staff, limit)
         assert [int(subject) for page in pages for subject in page] == [200, 210, 220, 230, 240, 250, 260, 890]
+
+
+async def test_staff_can_find_and_run_jobs_that_were_queued_while_the_clock_was_ahead(shop: Shop) -> None:
+    staff = await shop.staff()
+    year_ms = 365 * 24 * 3_600_000
+    next_year_ms = now_ms() + year_ms
+    stranded = [Job(kind, "1", next_year_ms, next_year_ms) for kind in (ISSUE_JOB, PAYMENT_JOB, REFUND_JOB)]
+    stranded.append(failed_job("2", 2 * year_ms))
+    scheduled = [Job(kind, "3", next_year_ms, next_year_ms) for kind in (EXPIRY_JOB, FORGET_ORDER_JOB)]
+    scheduled.append(Job(PAYMENT_JOB, "3", next_year_ms, now_ms()))
+    await put_jobs(shop.store, *stranded, *scheduled)
+    page = await (await shop.orders.get(f"{LIST_PATH}?include_misdated=true", headers=staff.headers)).json()
+    assert [(job["kind"], job["subject"]) for job in page["data"]] == [(job.kind, job.subject) for job in stranded]
+    for job in stranded + scheduled:
+        response = await shop.orders.post(RUN_PATH.format(job.kind, job.subject), headers=staff.command_headers())
+        assert response.status == (200 if job in stranded else 404)
+    assert [job.subject for job in await all_jobs(shop.store) if job.due_ms > now_ms()] == ["3"] * 3
