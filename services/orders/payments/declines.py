@@ -8,6 +8,8 @@ temporarily rejected. Guests are identified by IP address (`order/contacts.py`).
   limit, because a fraudster could follow each test with a good card and then cancel those orders.
 - The shop cannot see attempts on a provider's hosted page, which the provider limits itself. Each page counts as one
   attempt, which is declined if the page closes without a payment.
+- A request that the provider refuses is not a decline, and raises no alert here. Its attempt stays open for the hour,
+  because a visitor could otherwise exhaust the provider's rate limit with invalid tokens or return URLs.
 
 An attacker with many IP addresses can stay below these limits. A shop-wide limit would let them block all card sales,
 so instead the owner is alerted when the shop's hourly declines reach the limit for one IP address.
@@ -41,7 +43,7 @@ from services.orders.records.declined_cards import (
     window_start_key,
 )
 from services.orders.records.orders import Payment, decode_payment
-from services.orders.rules.draft import NOT_DECLINES
+from services.orders.rules.draft import PROVIDER_REFUSED, WITHDRAWN
 from services.shared.http.limits import Limit
 from services.shared.problems import Problem
 from services.shared.store.idempotency import Response
@@ -115,12 +117,12 @@ class DeclineCounter:
 
     def observe(self, key: bytes, payment: Payment, revision: int) -> None:
         """Close an attempt once its payment has a result. A declined one stays open until the decline is counted."""
-        if payment.state in UNRESOLVED_STATES:
+        if payment.state in UNRESOLVED_STATES or payment.failure == PROVIDER_REFUSED:
             return
         if payment.authorised and not payment.is_unwanted:
             for sender in self.close(key):
                 self._forgive(sender)
-        elif revision <= self._counted_revision or payment.failure in NOT_DECLINES:
+        elif revision <= self._counted_revision or payment.failure == WITHDRAWN:
             self.close(key)
 
     def record_decline(self, key: bytes, revision: int) -> None:

@@ -129,7 +129,7 @@ EXPIRY_JOB: Final = "expire"
 FORGET_ORDER_JOB: Final = "forget-guest"  # see `erasure.py`; stored jobs use this name, so it cannot change
 WITHDRAWN: Final = "withdrawn"  # the `failure` of a payment that was never sent
 PROVIDER_REFUSED: Final = "provider_refused"  # the `failure` of a payment or refund whose request was rejected
-NOT_DECLINES: Final = (WITHDRAWN, PROVIDER_REFUSED)  # no card was tried
+_NOT_DECLINES: Final = (WITHDRAWN, PROVIDER_REFUSED)  # no card was tried
 
 # The first payment's job embeds a snapshot of the order up to this size (about 35 lines). A larger snapshot would cost
 # the store more than the read that it saves.
@@ -373,7 +373,7 @@ class Draft:
 
     def _record_if_declined(self, payment: Payment) -> None:
         """Log a card payment that just failed or was voided. Voids count because they can also test a stolen card."""
-        if payment.flow.takes_cards and payment.state not in UNRESOLVED_STATES and payment.failure not in NOT_DECLINES:
+        if payment.flow.takes_cards and payment.state not in UNRESOLVED_STATES and payment.failure not in _NOT_DECLINES:
             prune, entry = record_decline(payment)
             self._writes |= {prune.start: prune, entry.key: entry}
 

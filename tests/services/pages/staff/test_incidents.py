@@ -92,7 +92,7 @@ async def owner(store: kvstore.Client, tmp_path: Path, monkeypatch: pytest.Monke
     async with (
         fake_stripe() as stripe,
         PaidShop(
-            store, tmp_path, with_users=True, mailer=inbox, extra_providers=[stripe.provider], declined_cards=1
+            store, tmp_path, with_users=True, mailer=inbox, extra_providers=[stripe.provider], declined_cards=3
         ) as shop,
         AsyncExitStack() as stack,
     ):
@@ -128,6 +128,14 @@ async def test_errors_about_one_payment_are_not_reported(owner: Owner, store: kv
         await owner.shop.wait_for_payment(await owner.start_payment(), "failed")
         await tracker.incident_tracker(worker_store).save(worker_store, Service.ORDERS)
         assert not await read_incidents(store, Service.ORDERS)
+
+
+async def test_visitor_cannot_repeat_refused_requests_without_limit(owner: Owner) -> None:
+    owner.stripe.errors["POST"] = 400, error_body("Not a valid URL")
+    for _ in range(3):
+        await owner.shop.wait_for_payment(await owner.start_payment(), "failed")
+    with pytest.raises(AssertionError, match="too_many_declines"):
+        await owner.start_payment()
 
 
 @pytest.mark.parametrize(
