@@ -3,7 +3,14 @@
 from __future__ import annotations
 
 import kvstore
-from services.shared.emails.mailers import EmailMessage, Mailer, MailServerFailed, NotSent
+from services.shared.emails.mailers import (
+    EMAIL_REFUSED,
+    EmailMessage,
+    Mailer,
+    MailServerFailed,
+    NotSent,
+    UnknownRecipient,
+)
 from services.shared.incidents.kinds import IncidentKind
 from services.shared.incidents.tracker import incident_tracker
 
@@ -25,9 +32,15 @@ async def send_tracked(
         else:
             tracker.record_failure(IncidentKind.EMAIL_SERVER_FAILING, detail=error.summary, may_be_transient=True)
         raise
-    except (NotSent, OSError) as error:
-        if isinstance(error, OSError) or is_for_owner:
-            tracker.record_failure(IncidentKind.EMAIL_SERVER_FAILING, may_be_transient=True)
+    except NotSent as error:
+        if is_for_owner and not isinstance(error, UnknownRecipient):
+            is_retried = error.code != EMAIL_REFUSED  # otherwise there may be no second failure until tomorrow
+            tracker.record_failure(
+                IncidentKind.EMAIL_SERVER_FAILING, detail="owner_email_rejected", may_be_transient=is_retried
+            )
+        raise
+    except OSError:
+        tracker.record_failure(IncidentKind.EMAIL_SERVER_FAILING, may_be_transient=True)
         raise
     tracker.record_success(IncidentKind.EMAIL_LOGIN_REJECTED)
     tracker.record_success(IncidentKind.EMAIL_SERVER_FAILING)

@@ -149,6 +149,19 @@ async def test_rejected_recipient_counts_only_for_the_owner(store: kvstore.Clien
             assert bool(await save_and_read(store)) == is_for_owner
 
 
+@pytest.mark.parametrize(("reply", "is_outage"), [("550 relaying denied", True), ("550 5.1.1 no such user", False)])
+async def test_final_rejection_of_the_owner_is_an_outage_unless_the_address_is_mistyped(
+    store: kvstore.Client, monkeypatch: pytest.MonkeyPatch, reply: str, is_outage: bool
+) -> None:
+    async with EmailServer.open() as server:
+        server.rcpt_reply = lambda: reply
+        for time_s in (0, 600):
+            monkeypatch.setattr(tracker, "monotonic", Mock(return_value=time_s))
+            with pytest.raises(NotSent):
+                await send_tracked(store, SmtpMailer(server.url), _EMAIL, is_for_owner=True)
+            assert bool(await save_and_read(store)) == is_outage
+
+
 async def test_certificates_are_reported_until_they_are_renewed(
     store: kvstore.Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
