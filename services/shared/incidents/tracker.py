@@ -30,6 +30,8 @@ from services.shared.store.owners import Service, use_reserve
 CHECK_INTERVAL_S: Final = 30.0  # also bounds the writes, however many requests fail
 # Longer than a restart. Retry delays double, so a lasting failure is still reported within five minutes.
 TRANSIENT_GRACE_S: Final = 90.0
+# Longer than any retry delay. Failures further apart are unrelated, because another process may have succeeded between.
+_FAILURE_GAP_MAX_S: Final = 3600.0
 
 _Topic = tuple[str, str]  # an incident's kind and subject
 
@@ -38,19 +40,23 @@ log = structlog.get_logger("services")
 
 class IncidentTracker:
     def __init__(self) -> None:
-        self._failing_since_s: dict[_Topic, float] = {}
+        self._failure_times_s: dict[_Topic, tuple[float, float]] = {}  # the first and last of consecutive failures
         self._unsaved: dict[_Topic, Incident | None] = {}  # None closes the incident
 
     def record_failure(
         self, kind: IncidentKind, subject: str = "", detail: str = "", *, may_be_transient: bool = False
     ) -> None:
         """Open an incident. If `may_be_transient`, wait until there have been only failures for `TRANSIENT_GRACE_S`."""
-        since_s = self._failing_since_s.setdefault((kind, subject), monotonic())
-        if not may_be_transient or monotonic() - since_s >= TRANSIENT_GRACE_S:
+        now_s = monotonic()
+        first_s, last_s = self._failure_times_s.get((kind, subject), (now_s, now_s))
+        if now_s - last_s > _FAILURE_GAP_MAX_S:
+            first_s = now_s
+        self._failure_times_s[kind, subject] = (first_s, now_s)
+        if not may_be_transient or now_s - first_s >= TRANSIENT_GRACE_S:
             self._unsaved[kind, subject] = Incident(kind.value, subject, detail)
 
     def record_success(self, kind: IncidentKind, subject: str = "") -> None:
-        self._failing_since_s.pop((kind, subject), None)
+        self._failure_times_s.pop((kind, subject), None)
         self._unsaved[kind, subject] = None
 
     async def run(self, store: kvstore.Client, service: Service, *checks: Callable[[], Awaitable[None]]) -> None:

@@ -69,7 +69,8 @@ async def test_transient_failure_must_last(store: kvstore.Client, monkeypatch: p
     assert not await fail_at(60)
     incident_tracker(store).record_success(_KIND)
     assert not await fail_at(120)
-    assert await fail_at(240)
+    assert not await fail_at(86_400), "another process may have handled yesterday's retry"
+    assert await fail_at(86_520)
 
 
 async def test_incident_survives_a_store_outage_and_a_restart(store: kvstore.Client) -> None:
