@@ -13,6 +13,7 @@ from services.shared.incidents.tracker import incident_tracker
 
 # A key may have only some permissions, so these incidents end only when the same call succeeds.
 _KIND_BY_CALL: Final = {"authorise": IncidentKind.PAYMENTS_REFUSED, "changes": IncidentKind.PROVIDER_EVENTS_UNREADABLE}
+_READ_CALLS: Final = ("find", "changes")  # these can succeed while every payment fails
 
 
 @contextmanager
@@ -40,5 +41,10 @@ def track_provider(store: kvstore.Client, provider: str, call: str, *, is_new_pa
             tracker.record_failure(IncidentKind.PROVIDER_FAILING, provider, may_be_transient=True)
         raise
     tracker.record_success(IncidentKind.PROVIDER_KEY_REJECTED, provider)
-    tracker.record_success(IncidentKind.PROVIDER_FAILING, provider)
     tracker.record_success(call_kind, call_subject)
+    if call not in _READ_CALLS:
+        record_accepted_write(store, provider)
+
+
+def record_accepted_write(store: kvstore.Client, provider: str) -> None:
+    incident_tracker(store).record_success(IncidentKind.PROVIDER_FAILING, provider)

@@ -37,7 +37,7 @@ from services.contracts.states import CAPTURED_STATES, OrderState, PaymentState,
 from services.orders.order.contacts import read_contacts
 from services.orders.order.order_store import OrderStore, commit
 from services.orders.payments.inbox import Inbox
-from services.orders.payments.incidents import track_provider
+from services.orders.payments.incidents import record_accepted_write, track_provider
 from services.orders.payments.lost_webhooks import CHANGES_JOB, read_changes
 from services.orders.payments.reconciliation_rounds import RECONCILE_JOB, reconcile_page
 from services.orders.payments.unknown_payments import UNKNOWN_PAYMENT_JOB, UnknownPayments
@@ -503,9 +503,12 @@ class PaymentJobs:
         await self._limiters[payment.provider].acquire()
         try:
             with client_span("provider find", {}), self._track(payment.provider, "find", payment):
-                return await provider.find(lookup, traceparent=traceparent() or None)
+                result = await provider.find(lookup, traceparent=traceparent() or None)
         except ProviderUnknown as error:
             raise await self._mark_unknown(payment) from error
+        if result is not None and payment.state is PaymentState.UNKNOWN:  # only the response was lost
+            record_accepted_write(self._store, payment.provider)
+        return result
 
     def _track(self, provider_name: str, call: str, payment: Payment) -> AbstractContextManager[None]:
         is_new = payment.state in (PaymentState.AUTHORISING, PaymentState.UNKNOWN) and not payment.charge

@@ -8,11 +8,14 @@ from contextlib import AsyncExitStack
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 
 import kvstore
 from services.orders.payments import lost_webhooks
+from services.orders.providers.provider import ProviderUnknown
+from services.orders.providers.stripe import StripeProvider
 from services.orders.records.declined_cards import DECLINES
 from services.orders.records.settings import StoredOwner, owner_write
 from services.shared.events.records import SubscriberKeys
@@ -152,11 +155,23 @@ async def test_event_feed_reveals_a_bad_key_without_any_sale(
     await owner.expect_recovery()
 
 
-async def test_failing_provider_is_reported(owner: Owner, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(tracker, "TRANSIENT_GRACE_S", 0)
-    owner.stripe.errors[""] = 503, error_body(_PRIVATE)
+@pytest.mark.parametrize("requests", ["", "POST"], ids=["all", "writes"])
+async def test_failing_provider_is_reported(owner: Owner, monkeypatch: pytest.MonkeyPatch, requests: str) -> None:
+    monkeypatch.setattr(tracker, "TRANSIENT_GRACE_S", 0.001)  # takes a retry, which starts with a lookup
+    owner.stripe.errors[requests] = 503, error_body(_PRIVATE)
     await owner.start_payment()
     await owner.expect_alert("provider_failing", "status page", 503)
+    owner.stripe.errors.clear()
+    await owner.expect_recovery()
+
+
+async def test_finding_a_lost_response_ends_the_alert(owner: Owner, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(tracker, "TRANSIENT_GRACE_S", 0)
+    owner.stripe.errors["GET"] = 503, error_body(_PRIVATE)
+    with monkeypatch.context() as patch:
+        patch.setattr(StripeProvider, "_session_result", AsyncMock(side_effect=ProviderUnknown("timeout", "")))
+        await owner.start_payment()
+        await owner.expect_alert("provider_failing", "status page", 503)
     owner.stripe.errors.clear()
     await owner.expect_recovery()
 
