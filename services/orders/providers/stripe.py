@@ -342,6 +342,8 @@ class _Error(Struct, frozen=True):
 
         Such errors often lack a code. Those about a customer's input have a code or name a parameter.
         """
+        if (self.message or "").startswith("No valid payment method types"):  # none is activated for the currency
+            return True
         if self.code or self.param:
             return self.code in ("account_invalid", "testmode_charges_only")
         return "account" in (word.rstrip(".,") for word in (self.message or "").lower().split())

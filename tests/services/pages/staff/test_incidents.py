@@ -120,6 +120,12 @@ async def test_inactive_account_is_reported_and_is_not_a_declined_card(owner: Ow
     await owner.expect_recovery()
 
 
+async def test_account_without_payment_methods_is_reported(owner: Owner) -> None:
+    owner.stripe.errors["POST"] = 400, error_body("No valid payment method types for this Checkout Session.")
+    await owner.start_payment()
+    await owner.expect_alert("orders:payments_refused", "account is activated", 503)
+
+
 async def test_errors_about_one_payment_are_not_reported(owner: Owner, store: kvstore.Client) -> None:
     worker_store = client_for(store, "worker")
     for error in (
