@@ -76,7 +76,7 @@ TOTAL_MAX: Final = 2**53 - 1  # JavaScript's largest safe integer
 MIGRATED_TO_GRANT: Final = "now_a_grant"  # the `failure` of a 2.0.0 refund that was awaiting staff action
 # Guards against unbounded growth if a bug derives codes from data. Fewer than half this many codes exist
 # (docs/shop/orders.md), so none is dropped in practice.
-ATTENTION_CODES_MAX: Final = 100
+ATTENTION_CODES_MAX: Final = 128
 # The sequence numbers of a new order's events (`first_events`). `Order.events` is the number of the latest event.
 PLACED_SEQ: Final = 1
 INITIAL_PAYMENT_SEQ: Final = 2  # only if the order was placed with a payment
