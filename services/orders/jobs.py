@@ -55,8 +55,8 @@ DEAD_LETTER_REASONS: Final = {
     "contended": "There were too many concurrent updates to the order. Retry.",
     MAILER_FAILED: "The mail server has been failing for hours. Check the service's log, and retry once the server "
     "has recovered.",
-    EMAIL_REFUSED: "The mail server rejected this email or its recipient. If the server is at fault, fix it, then "
-    "retry. Otherwise discard the email.",
+    EMAIL_REFUSED: "The mail server rejected this email or its recipient. If the address is correct, ask your email "
+    "provider to allow sending to other domains, then retry. Otherwise discard the email.",
     TEMPLATE_FAILED: "An email template contains an error. Check the service's log, fix the template, restart the "
     "service, then retry.",
     Worker.STORE_REFUSED: "The store rejected the write. Check the worker's log, fix the cause, then retry.",

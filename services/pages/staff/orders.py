@@ -225,7 +225,7 @@ async def send_replacement(visit: Visit) -> None:
 
 async def correct_email(visit: Visit) -> None:
     await visit.command(order_path(visit, "/email"), {"email": visit.text("email")})
-    visit.flash(N_("Order link revoked. The customer will receive a new one by email."))
+    visit.flash(N_("Email address changed. The customer will receive a new order link there."))
 
 
 async def hold(visit: Visit) -> None:

@@ -31,7 +31,7 @@ class OwnCertificates:
             "server": None if self.server is None else self.server.expires_at_s,
         }
         details = [
-            f"{role} {timestamp(expiry_s * 1000).partition('T')[0]}"
+            f"{role} expires {timestamp(expiry_s * 1000).partition('T')[0]}"
             for role, expiry_s in expiries_s.items()
             if expiry_s is not None and expiry_s - now_ms() / 1000 < unstable.EXPIRY_WARNING_S
         ]

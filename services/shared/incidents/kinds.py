@@ -40,7 +40,7 @@ INCIDENT_ADVICE: Final[dict[str, str]] = {
     ),
     IncidentKind.PROVIDER_KEY_REJECTED: (
         "Payments and refunds have stopped, because the payment provider rejects the API key. Create a new key in its "
-        "dashboard, put it in settings.env, and restart the shop."
+        "dashboard, put it in settings.env, and restart the shop. Then retry any failed jobs."
     ),
     IncidentKind.PROVIDER_PERMISSION_MISSING: (
         "Some payments or refunds are stuck, because the API key lacks a permission. Grant it in the payment "
@@ -48,15 +48,15 @@ INCIDENT_ADVICE: Final[dict[str, str]] = {
     ),
     IncidentKind.PROVIDER_EVENTS_UNREADABLE: (
         "The shop cannot read the payment provider’s events, so it may miss fraud warnings and chargebacks. In the "
-        "provider’s dashboard, check that the API key may read events."
+        "provider’s dashboard, check that the API key may read events. Do not ship orders until this alert clears."
     ),
     IncidentKind.PROVIDER_FAILING: (
         "Customers cannot pay, because requests to the payment provider keep failing. Check its status page, the API "
         "key and your server’s network connection."
     ),
     IncidentKind.WORKER_STALLED: (
-        "Payments, refunds and invoices are waiting, because the worker has stopped or hangs. Read its log, and "
-        "restart the shop."
+        "Payments, refunds and invoices are waiting, because the worker has stopped or hangs. Restart the shop. If "
+        "this alert stays, read the worker’s log."
     ),
     IncidentKind.EMAIL_LOGIN_REJECTED: (
         "Emails are not being sent, because the mail server rejects the user name or password. Correct MAIL_URL in "

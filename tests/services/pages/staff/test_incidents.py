@@ -186,7 +186,7 @@ async def test_stalled_worker_is_reported(owner: Owner, monkeypatch: pytest.Monk
     monkeypatch.setattr(tracker, "TRANSIENT_GRACE_S", 0)
     await owner.shop.stop_workers()
     await owner.start_payment()
-    await owner.expect_alert("worker_stalled", "restart the shop", 503)
+    await owner.expect_alert("worker_stalled", "Restart the shop", 503)
     owner.shop.start_workers(1)
     await owner.expect_recovery()
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import ssl
 from pathlib import Path
 from unittest.mock import AsyncMock, Mock
@@ -180,7 +181,7 @@ async def test_certificates_are_reported_until_they_are_renewed(
         async with listening(ServiceRunner(app), serving.host, serving.port, serving=serving):
             await app[CERTIFICATES].check()
             (incident,) = await save_and_read(store, incident_tracker(client))
-            assert incident.detail.split()[::2] == ["client", "server"]
+            assert re.fullmatch(r"client expires [\d-]{10}, server expires [\d-]{10}", incident.detail)
             renew(days=31)
             await app[CERTIFICATES].check()
             assert not await save_and_read(store, incident_tracker(client))
