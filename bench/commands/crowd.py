@@ -24,7 +24,7 @@ from bench.common.results import BenchError, Machine, write_json
 from bench.crowd.figures import TIMELINE_STEP_S
 from bench.crowd.measure import KINDS, Result, Run, Scenario, measure
 from bench.crowd.shop import PROXIES
-from bench.crowd.visitors import VisitorTiming
+from bench.crowd.visitors import BROWSER_CONNECTIONS, VisitorTiming
 from tests.support.rig.process import Process, python
 
 _DEFAULT_SCENARIOS = "ample:0.7,ample:2,ample:5,ample:10,scarce:10000people,sign-ins:5,crawler:10"
@@ -65,6 +65,8 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     add("--bots", between(0, 10_000), 100, "late buyers with prepared carts in the `scarce` scenario")
     add("--api-bots", between(0, 10_000), 20, "late guests who order through the API in the `scarce` scenario")
     add("--hammerers", between(0, 100), 20, "percentage of the visitors who keep reloading")
+    add("--photos", between(0, 10), 4, "photos of the product on sale")
+    add("--connections", between(1, BROWSER_CONNECTIONS), BROWSER_CONNECTIONS, "parallel connections per browser")
     add("--products", between(10, 99_999), 1000, "catalogue size")
     add("--page-processes", between(1, 64), 1, "storefront processes")
     add("--cores", between(1, 64), 1, "cores that the shop and its proxy share")
@@ -96,6 +98,8 @@ def run(options: argparse.Namespace, console: Console) -> int:
         window_s=options.window,
         proxy=options.proxy,
         has_tls=options.tls,
+        photos=options.photos,
+        connections=options.connections,
         via_cart=options.via_cart,
         bots=options.bots,
         api_bots=options.api_bots,
@@ -135,6 +139,7 @@ def format_results(results: Sequence[Result]) -> Iterator[str]:
                 columns.setdefault(result.scenario, []).append(result)
         names = dict.fromkeys(name for result in results for name in result.figures)
         rows = [(name, *(format_median(rounds, name) for rounds in columns.values())) for name in names]
+        rows.append(("the generator kept up, in all rounds", *map(_format_validity, columns.values())))
         audits = ("clean" if all(result.is_clean for result in rounds) else "**FAILED**" for rounds in columns.values())
         yield markdown.table((system, *columns), [*rows, ("audit, in all rounds", *audits)])
         timelines = {
@@ -162,6 +167,11 @@ def format_median(rounds: Sequence[Result], name: str) -> str:
         return ""
     middle = median(values)
     return f"{middle:,.0f}" if middle == round(middle) else markdown.number(middle)
+
+
+def _format_validity(rounds: Sequence[Result]) -> str:
+    invalid_count = sum(not result.has_kept_up for result in rounds)
+    return f"**NO: {invalid_count} of {len(rounds)} invalid**" if invalid_count else "yes"
 
 
 def _measure_tree(tree: Path, data: Path, log: Callable[[str], None]) -> list[Result]:

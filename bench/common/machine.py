@@ -70,6 +70,11 @@ def resident_bytes(pids: Iterable[int]) -> int:
     return sum(int(_stat_fields(pid)[21]) for pid in pids) * os.sysconf("SC_PAGE_SIZE")
 
 
+def open_descriptors(pids: Iterable[int]) -> int:
+    # Since Linux 6.2, the directory's size is the count. Listing thousands of entries would delay the caller.
+    return sum(os.stat(f"/proc/{pid}/fd").st_size or len(os.listdir(f"/proc/{pid}/fd")) for pid in pids)
+
+
 def pin(pids: Iterable[int], cores: Collection[int]) -> None:
     """Restrict all threads of these processes, and their future children, to these cores."""
     for pid in pids:

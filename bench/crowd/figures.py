@@ -56,6 +56,8 @@ def outcome_figures(observations: Observations) -> dict[str, float]:
         QUEUED_BUYERS: sum(buyer.has_waited for buyer in buyers),
         "waiting pages for buyers": observations.responses["waiting"],
         "polls and reloads": observations.responses["queue file"],
+        "images and stylesheets loaded": observations.responses["file"],
+        "images and stylesheets that failed": observations.responses["file failed"],
         "429s for buyers": observations.responses["limited"],
         "errors for buyers": observations.responses["error"],
         "streams that failed": observations.responses["stream failed"],

@@ -77,6 +77,8 @@ class Run(Struct, frozen=True, kw_only=True):
     cores: int
     proxy: str
     has_tls: bool
+    photos: int
+    connections: int
     via_cart: bool
     bots: int
     api_bots: int
@@ -86,13 +88,15 @@ class Run(Struct, frozen=True, kw_only=True):
 class Result(Struct, kw_only=True):
     """The result of one scenario in one round.
 
-    `figures` is keyed by report row, and each timeline contains one value per `TIMELINE_STEP_S`.
+    `figures` is keyed by report row, and each timeline contains one value per `TIMELINE_STEP_S`. `has_kept_up` is
+    false if the generator fell behind or ran out of descriptors.
     """
 
     scenario: str
     figures: dict[str, float]
     warnings: list[str]
     timelines: dict[str, list[float]] = {}
+    has_kept_up: bool = True
     is_clean: bool = False
     system: str = ""
     round: int = 0
@@ -146,7 +150,9 @@ class _Round:
         self._provider_auth = auth_header
         self._log = log
         self._catalogue = Catalogue(run.products)
-        self._new_visitor = partial(Visitor, shop.port, has_tls=run.has_tls, via_cart=run.via_cart)
+        self._new_visitor = partial(
+            Visitor, shop.port, has_tls=run.has_tls, via_cart=run.via_cart, connections=run.connections
+        )
 
     async def run(self) -> tuple[list[Result], int]:
         """Return the results and the total number of charges."""
@@ -174,7 +180,7 @@ class _Round:
 
     async def _warm_up(self) -> str:
         """Sell a few units of a new product, and return the path of its page."""
-        path = await self._shop.add_product("warm-up", STOCK)
+        path = await self._shop.add_product("warm-up", STOCK, self._run.photos)
         observations = Observations()
         count = _WARMUP_BUYERS * self._run.page_processes
         timing = VisitorTiming(0, 60, reading_s=0.2)
@@ -183,6 +189,7 @@ class _Round:
         return path
 
     async def _check_and_drain(self, observations: Observations) -> None:
+        observations.close()
         if failed := [buyer.outcome for buyer in observations.visitors if buyer.outcome != COMPLETED]:
             raise BenchError(f"{len(failed)} purchases failed under normal load. First failure: {failed[0]}")
         if not await self._shop.wait_until_idle(self._provider):
@@ -219,6 +226,7 @@ class _Round:
             "**CPU ms per purchase**": sum(costs_ms.values()),
             **costs_ms,
             "streamed pages per purchase": observations.responses.pop("streamed page", 0) / len(observations.visitors),
+            "images and stylesheets per purchase": observations.responses.pop("file", 0) / len(observations.visitors),
         }
         if observations.responses:
             warnings.append(
@@ -231,7 +239,7 @@ class _Round:
         run = self._run
         buyers = Observations()
         others = Observations()
-        path = await self._shop.add_product(sku, run.units if scenario.kind == SCARCE else STOCK)
+        path = await self._shop.add_product(sku, run.units if scenario.kind == SCARCE else STOCK, run.photos)
         arrivals_s = scenario.arrivals_s or run.arrivals_s
         arrivals = _arrival_times(scenario.people / arrivals_s or scenario.multiple * capacity, arrivals_s)
         groups: list[tuple[Iterator[Visitor], list[float], _Visit]] = []
@@ -251,16 +259,19 @@ class _Round:
             api_bots = (ApiBot(self._shop.port, run.timing, buyers, has_tls=run.has_tls) for _ in api_arrivals)
             groups.append((api_bots, api_arrivals, lambda bot: bot.order(sku, *self._shop.orders_api)))
         memory_mb: list[float] = []
-        with self._measure_cpu() as (cpu_s, warnings):
+        descriptors: list[int] = []
+        with closing(buyers), closing(others), self._measure_cpu() as (cpu_s, warnings):
             started_at = time.monotonic()
             buyers.closes_at = others.closes_at = started_at + arrivals_s + run.drain_s
             crowd = asyncio.gather(*(_start_visitors(started_at, buyers, *group) for group in groups))
             while not crowd.done():
                 await asyncio.wait([crowd], timeout=started_at + len(memory_mb) + 1 - time.monotonic())
                 memory_mb.append(machine.resident_bytes(self._pids["proxy"]) / 1e6)
+                descriptors.append(machine.open_descriptors(self._pids["proxy"]))
             await crowd
         seconds = time.monotonic() - started_at
         lag_s = percentile(sorted(buyers.lags_s + others.lags_s), 0.99)
+        responses = buyers.responses + others.responses
         phases, steps = goodput(
             buyers.visitors, capacity, started_at + run.timing.typing_s + run.provider_s, arrivals_s
         )
@@ -275,6 +286,8 @@ class _Round:
             **(sellout_figures(buyers.visitors, bots, started_at) if scenario.kind == SCARCE else phases),
             **outcome_figures(buyers),
             "peak memory of the proxy, MB": max(memory_mb),
+            "peak descriptors of the proxy": max(descriptors),
+            "idle connections that the generator closed early": responses["closed early"],
             "seconds until the last visitor left": seconds,
             **{f"CPU s: {role}": spent for role, spent in cpu_s.items()},
             "p99 of the generator's lag, ms": lag_s * 1000,
@@ -289,7 +302,7 @@ class _Round:
             warnings.append(f"{len(unexpected)} visitors reached an unexpected page, such as: {unexpected[0]}")
         if lag_s > _LAG_MAX_S:
             warnings.append(f"the generator fell behind by {lag_s:.2f} s at p99, so the load was too light")
-        if unsent_count := (buyers.responses + others.responses)["no descriptor"]:
+        if unsent_count := responses["no descriptor"]:
             warnings.append(
                 f"the generator ran out of file descriptors, causing {unsent_count:,} errors. Raise `ulimit -Hn`"
             )
@@ -300,7 +313,14 @@ class _Round:
             f"{scenario.name}: {len(confirmed):,} of {len(buyers.visitors):,} buyers confirmed in {seconds:.0f} s; "
             f"idle after {time.monotonic() - started_at:.0f} s; goodput {[round(step) for step in steps]}"
         )
-        return Result(scenario=scenario.name, figures=figures, warnings=warnings, timelines=timelines), confirmed
+        result = Result(
+            scenario=scenario.name,
+            figures=figures,
+            warnings=warnings,
+            timelines=timelines,
+            has_kept_up=lag_s <= _LAG_MAX_S and not unsent_count,
+        )
+        return result, confirmed
 
     def _visitors(self, observations: Observations) -> Iterator[Visitor]:
         percent = self._run.hammerers_percent

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import io
 import os
+import random
 import re
 import secrets
 import tempfile
@@ -13,6 +15,7 @@ from collections.abc import Mapping
 from contextlib import closing
 
 import msgspec
+from PIL import Image
 
 import kvstore
 from bench.common import machine, nginx, proxy
@@ -75,14 +78,17 @@ class ShopBehindProxy(OurShop):
             for process in processes:
                 process.check()
 
-    async def add_product(self, sku: str, units: int) -> str:
-        """Create a product with this stock, and return the path of its page. Raises BenchError."""
+    async def add_product(self, sku: str, units: int, photos: int = 0) -> str:
+        """Create a product with this stock and number of photos, and return the path of its page. Raises BenchError."""
         product = msgspec.json.encode({"name": sku, "price": 2900, "currency": "EUR"})
         delivery = msgspec.json.encode({"delta": units, "reason": "received"})
         key = f"Idempotency-Key: {secrets.token_hex(16)}\r\n".encode()
         with closing(ConnectionPool(self._setup.port, 1)) as service:
-            await service.send(f"PUT /v1/products/{sku}".encode(), self._staff_auth(), product)
+            variant = await service.send(f"PUT /v1/products/{sku}".encode(), self._staff_auth(), product)
             await service.send(f"POST /v1/products/{sku}/stock".encode(), self._staff_auth() + key, delivery)
+            upload = b"POST /v1/catalogue/products/%d/pictures" % msgspec.json.decode(variant)["product_id"]
+            for number in range(photos):
+                await service.send(upload, self._staff_auth(), _photo(number), b"image/jpeg")
         return f"/products/{sku}"
 
     async def register(self, customers: int) -> None:
@@ -163,3 +169,11 @@ class ShopBehindProxy(OurShop):
         async with kvstore.connect(self._url(ADMIN)) as store:
             await load_prices(store)
             await load_products(store, SEED, self._products, lambda _: None)
+
+
+def _photo(seed: int) -> bytes:
+    """Return a JPEG of blurred noise, which compresses like a photo. The seed products' drawings are far smaller."""
+    noise = Image.frombytes("RGB", (32, 32), random.Random(seed).randbytes(32 * 32 * 3))
+    file = io.BytesIO()
+    noise.resize((1000, 1000)).save(file, "JPEG")
+    return file.getvalue()

@@ -13,7 +13,8 @@ import ssl
 import time
 from collections import Counter, defaultdict
 from collections.abc import Awaitable, Mapping
-from contextlib import aclosing, closing, suppress
+from contextlib import aclosing, suppress
+from html import unescape
 from urllib.parse import urlencode
 
 import msgspec
@@ -22,7 +23,7 @@ from msgspec import Struct
 from bench.common.results import BenchError
 from bench.crowd import queue_script
 from bench.crowd.stream import StreamingConnection
-from bench.sale.connections import client_address
+from bench.sale.connections import Connection, client_address
 from bench.visit.browser import Browser
 from bench.visit.visitors import PASSWORD, Catalogue, customer_email, search_words
 from services.pages.presentation.wording import LINE_PROBLEMS, REFUSALS
@@ -31,6 +32,7 @@ COMPLETED = "completed"
 GAVE_UP = "gave up"
 SOLD_OUT = "sold out"
 TURNED_AWAY = "turned away"
+BROWSER_CONNECTIONS = 6  # per host over HTTP/1.1, in Chromium, Firefox and Safari
 _AGGRESSIVE_RETRY_DELAY_S = 0.2
 _RETRY_DELAY_S = 2.0  # time to read an error page and click its button
 _RELOAD_INTERVAL_S = 1.0  # for an order page without a live stream, while the payment is pending
@@ -46,7 +48,6 @@ _RETRY_AFTER = re.compile(rb"\r\nretry-after: *(\d+)", re.IGNORECASE)
 _WAITING_HEADER = re.compile(rb"\r\nshop-queue:", re.IGNORECASE)
 _LOCATION = re.compile(rb"\r\nlocation: *([^\r]+)", re.IGNORECASE)
 _NO_STOCK_TEXTS = ('class="badge">Sold out<', LINE_PROBLEMS["insufficient_stock"], REFUSALS["insufficient_stock"])
-_NO_STOCK = re.compile("|".join(map(re.escape, _NO_STOCK_TEXTS)).encode())
 # Only these tags affect what a form submits. Parsing the others would dominate the generator's CPU time.
 _FORM_CONTROLS = re.compile(rb"<(?:/?form|input|select|/?textarea|option [^>]*selected)\b[^>]*>|<button\b[^>]*>[^<]*")
 # Addresses are not reused across scenarios, so the shop's rate limits treat each visitor as a new client.
@@ -55,6 +56,9 @@ _source_addresses = map(client_address, itertools.count())
 _TLS = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
 _TLS.check_hostname = False
 _TLS.verify_mode = ssl.CERT_NONE
+# The system's default may be P-384, which costs four times as much. Browsers prefer X25519, which costs about the same
+# as P-256, but early versions of Python 3.11 cannot select it.
+_TLS.set_ecdh_curve("prime256v1")
 
 
 class VisitorTiming(Struct, frozen=True):
@@ -75,7 +79,8 @@ class Observations:
 
     - `latencies_s`: excludes waiting pages and 429s. An abandoned request counts up to the time it was abandoned.
     - `responses`: counts waiting pages ("waiting"), 429s ("limited"), 5xx and resets ("error"), stream events
-      ("streamed page", "stream failed"), and the generator's own failures ("no descriptor").
+      ("streamed page", "stream failed"), images and stylesheets ("file", "file failed"), and the generator's own lack
+      of descriptors ("no descriptor" for a failed request, "closed early" for an idle connection).
     - `checkout_latencies_s`: the duration of each request for the checkout page, whatever its outcome.
     - `lags_s`: how late the generator woke from each sleep.
     - `closes_at`: the time at which visitors who have not reached the checkout leave.
@@ -89,6 +94,11 @@ class Observations:
         self.lags_s: list[float] = []
         self.closes_at = math.inf
 
+    def close(self) -> None:
+        """Close the connections that the visitors have left open."""
+        for visitor in self.visitors:
+            visitor.close()
+
     async def sleep_until(self, due_at: float) -> None:
         if (remaining_s := due_at - time.monotonic()) > 0:  # always sleeping would allow only one arrival per iteration
             await asyncio.sleep(remaining_s)
@@ -100,7 +110,10 @@ class _VisitEnded(Exception):
 
 
 class Visitor(Browser):
-    """A visitor whose browser loads no images. An aggressive visitor ("hammerer") ignores `Retry-After`.
+    """A visitor with an empty browser cache. An aggressive visitor ("hammerer") ignores `Retry-After`.
+
+    Images and stylesheets load over up to `connections` connections. As in a browser, these outlast the visit, until
+    the proxy's idle timeout or `close`.
 
     After `buy`, `sign_in` or `crawl`, `outcome` is `COMPLETED`, `GAVE_UP`, `SOLD_OUT`, `TURNED_AWAY` by a closed
     queue, or a description of an unexpected page.
@@ -121,13 +134,16 @@ class Visitor(Browser):
         is_aggressive: bool = False,
         has_tls: bool = False,
         via_cart: bool = False,
+        connections: int = BROWSER_CONNECTIONS,
     ) -> None:
         source = next(_source_addresses)
-        super().__init__(StreamingConnection(source, _TLS if has_tls else None), port, source, {}, defaultdict(list))
+        tls = _TLS if has_tls else None
+        super().__init__(StreamingConnection(source, tls), port, source, {}, defaultdict(list))
+        self._connections = [self._connection, *(Connection(source, tls) for _ in range(connections - 1))]
         if has_tls:
             self._origin = f"https://127.0.0.1:{port}"
         self._via_cart = via_cart
-        self._runs_scripts = True
+        self._is_bot = False  # bots run no scripts and load no files
         self._turned_away_at = 0.0
         self.is_aggressive = is_aggressive
         self.has_waited = False
@@ -139,13 +155,17 @@ class Visitor(Browser):
         self._number = len(observations.visitors)
         observations.visitors.append(self)
 
+    def close(self) -> None:
+        for connection in self._connections:
+            connection.close()
+
     async def prepare(self, other_path: str, product_path: str) -> None:
         """Prepare for a sale as a bot would: add another product to the cart, then open the target product's page."""
+        self._is_bot = True
         async with asyncio.timeout(self._timing.patience_s):
             await self.open("product", other_path)
             await self.press("cart", "Add to cart")
             await self.open("product", product_path)
-        self._runs_scripts = False
 
     async def buy(self, product_path: str) -> None:
         self.started_at = time.monotonic()
@@ -166,10 +186,11 @@ class Visitor(Browser):
         for _ in range(_REDIRECTS_MAX):
             status, head = await self._load(path, form)
             while _is_unavailable(status) or _WAITING_HEADER.search(head):  # bounded by the caller's timeout
+                await self._load_files()
                 place = queue_script.read_place(self.page) if _WAITING_HEADER.search(head) else None
                 if place is not None and place.state == "sold-out":
                     raise _VisitEnded(SOLD_OUT)
-                if place is not None and self._runs_scripts:
+                if place is not None and not self._is_bot:
                     await self._wait_in_queue(place)
                     if place.number:  # otherwise the queue has reopened, and the visitor repeats their click
                         path = place.url
@@ -184,10 +205,52 @@ class Visitor(Browser):
                 break
             path = self._resolve_url(path, location[1].decode())
             form = form if status == 307 else None
-        if kind != "sign in" and _NO_STOCK.search(self.page):  # signing in leads to a list of other products
+        await self._load_files()
+        is_sold_out = any(text.encode() in self.page for text in _NO_STOCK_TEXTS)
+        if kind != "sign in" and is_sold_out:  # signing in leads to a list of other products
             raise _VisitEnded(SOLD_OUT)
         if status != 200:
             raise self._failure(f"returned status {status}")
+
+    async def _load_files(self) -> None:
+        """Load the page's uncached images and stylesheets in parallel. The visit continues even if some fail."""
+        if self._is_bot:
+            return
+        files = dict.fromkeys(self._uncached_files())
+        pending = iter(files)
+
+        async def load_pending(connection: Connection) -> None:
+            for kind, file in pending:
+                await self._load_file(connection, kind, file)
+
+        if files:
+            await asyncio.gather(*map(load_pending, self._connections[: len(files)]))
+            for connection in self._connections[1:]:
+                self._close_if_short_of_descriptors(connection)
+
+    async def _load_file(self, connection: Connection, kind: str, file: bytes) -> None:
+        try:
+            if connection.transport is None:
+                await connection.open(self._port)
+            response = await connection.send(self._encode_request(unescape(file.decode()), "*/*", None))
+            self._store_file(kind, file, *response)
+        except (OSError, BenchError) as error:
+            self._count_missing_descriptor(error)
+            self._observations.responses["file failed"] += 1
+        else:
+            self._observations.responses["file"] += 1
+
+    def _count_missing_descriptor(self, error: Exception) -> None:
+        if "too many open files" in str(error).lower():
+            self._observations.responses["no descriptor"] += 1
+
+    def _close_if_short_of_descriptors(self, connection: Connection) -> None:
+        if (transport := connection.transport) and not transport.is_closing():
+            # Linux assigns the lowest free descriptor, so a high one means that few are left.
+            limit, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
+            if transport.get_extra_info("socket").fileno() > max(limit - _SPARE_DESCRIPTORS, limit // 2):
+                self._observations.responses["closed early"] += 1
+                connection.close()
 
     async def _wait_in_queue(self, place: queue_script.Place) -> None:
         """Poll as the page's script does, until the ticket is called or the closed queue reopens."""
@@ -217,7 +280,8 @@ class Visitor(Browser):
         """Return the file, or an empty string after an error."""
         try:
             status, _, body = await self._request(path, "*/*", None)
-        except BenchError:
+        except BenchError as error:
+            self._count_missing_descriptor(error)
             self._connection.close()
             status = 502
         self._observations.responses["queue file" if status == 200 else "error"] += 1
@@ -227,14 +291,17 @@ class Visitor(Browser):
         await super().press(kind, button, values, b"".join(_FORM_CONTROLS.findall(page or self.page)))
 
     async def _attempt(self, steps: Awaitable[None]) -> None:
-        with closing(self._connection):  # like closing the tab
-            try:
-                await steps
-                self._end(COMPLETED)
-            except TimeoutError:
-                self._end(GAVE_UP)
-            except (_VisitEnded, BenchError) as error:
-                self._end(str(error))
+        try:
+            await steps
+            self._end(COMPLETED)
+        except TimeoutError:
+            self._end(GAVE_UP)
+        except (_VisitEnded, BenchError) as error:
+            self._end(str(error))
+        for connection in self._connections:
+            if not connection.is_idle:  # closing the tab aborts its requests
+                connection.close()
+        self._close_if_short_of_descriptors(self._connection)
         self.page = b""
 
     def _end(self, outcome: str) -> None:
@@ -311,11 +378,8 @@ class Visitor(Browser):
             raise self._failure(f"returned status {status}")
 
     async def _sleep(self, seconds: float) -> None:
-        if (transport := self._connection.transport) and not transport.is_closing():
-            # Linux assigns the lowest free descriptor, so a high one means that few are left.
-            limit, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
-            if seconds and transport.get_extra_info("socket").fileno() > max(limit - _SPARE_DESCRIPTORS, limit // 2):
-                self._connection.close()
+        if seconds:
+            self._close_if_short_of_descriptors(self._connection)
         await self._observations.sleep_until(time.monotonic() + seconds)
 
     async def _request(self, path: str, accept: str, form: bytes | None) -> tuple[int, bytes, bytes]:
@@ -345,8 +409,7 @@ class Visitor(Browser):
             try:
                 status, head, body = await self._request(path, "text/html", form)
             except BenchError as error:
-                if "too many open files" in str(error).lower():
-                    observations.responses["no descriptor"] += 1
+                self._count_missing_descriptor(error)
                 self._connection.close()
                 status = 502
                 head = b""

@@ -41,14 +41,16 @@ class ConnectionPool:
         except OSError as error:
             raise BenchError(f"cannot open {len(self._connections):,} connections: {error}") from None
 
-    async def send(self, line: bytes, headers: bytes, body: bytes = b"") -> bytes:
+    async def send(
+        self, line: bytes, headers: bytes, body: bytes = b"", media_type: bytes = b"application/json"
+    ) -> bytes:
         """Send a request such as `GET /path`, and return the response body. Each header must end with CRLF.
 
         A 503 is retried with backoff. Raises BenchError if the final status is 300 or above, or the connection fails.
         """
         request = b"%b HTTP/1.1\r\nHost: 127.0.0.1:%d\r\n%b" % (line, self._port, headers)
         if body:
-            request += b"Content-Type: application/json\r\nContent-Length: %d\r\n" % len(body)
+            request += b"Content-Type: %b\r\nContent-Length: %d\r\n" % (media_type, len(body))
         for delay_s in _RETRY_DELAYS_S:
             connection = await self._idle_connections.get()
             try:
@@ -82,6 +84,11 @@ class Connection(asyncio.Protocol):
         self._received = b""
         self._response: asyncio.Future[tuple[int, bytes, bytes]] | None = None
 
+    @property
+    def is_idle(self) -> bool:
+        """Whether the last request, if any, has received its complete response."""
+        return self._response is None
+
     async def open(self, port: int) -> None:
         self._received = b""  # the previous connection may have closed mid-response
         await asyncio.get_running_loop().create_connection(
@@ -113,11 +120,13 @@ class Connection(asyncio.Protocol):
             if (content := _decode_chunked(body)) is not None:
                 self._received = b""
                 self._response.set_result((int(head[9:12]), head, content))
+                self._response = None
         elif length is None:
             self._response.set_exception(ConnectionError(f"a response has no Content-Length: {head[:400]!r}"))
         elif len(body) >= int(length[1]):
             self._received = b""
             self._response.set_result((int(head[9:12]), head, body))
+            self._response = None
 
     def connection_lost(self, exc: Exception | None) -> None:
         self.transport = None

@@ -12,7 +12,7 @@ import math
 import re
 import time
 from collections import defaultdict
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from html import escape, unescape
 from html.parser import HTMLParser
 from urllib.parse import urlencode, urljoin
@@ -78,10 +78,8 @@ class Browser:
         self.path, self.page = path, gzip.decompress(body) if b"\r\ncontent-encoding: gzip" in head.lower() else body
         if status != 200:
             raise self._failure(f"returned status {status}")
-        for file_kind, pattern in _ASSET_PATTERNS.items():
-            for file in pattern.findall(self.page):
-                if file not in self._cache:
-                    await self._fetch(file_kind, file)
+        for file_kind, file in self._uncached_files():
+            await self._fetch(file_kind, file)
 
     async def follow(self, kind: str, text: str) -> None:
         link = re.search(rb'<a [^>]*?href="([^"]+)"[^>]*>\s*%b\s*</a>' % re.escape(escape(text).encode()), self.page)
@@ -118,10 +116,20 @@ class Browser:
     def _resolve_url(self, base: str, link: str) -> str:
         return urljoin(base, link).removeprefix(self._origin)
 
+    def _uncached_files(self) -> Iterator[tuple[str, bytes]]:
+        """Yield the kind and URL of each image and stylesheet on the page that is not cached when its turn comes."""
+        for kind, pattern in _ASSET_PATTERNS.items():
+            for file in pattern.findall(self.page):
+                if file not in self._cache:
+                    yield kind, file
+
     async def _fetch(self, kind: str, file: bytes) -> None:
         started_at = time.perf_counter()
         status, head, body = await self._request_with_retries(unescape(file.decode()), "*/*", None)
         self._latencies[kind].append(time.perf_counter() - started_at)
+        self._store_file(kind, file, status, head, body)
+
+    def _store_file(self, kind: str, file: bytes, status: int, head: bytes, body: bytes) -> None:
         head = head.lower()
         if status != 200 or not body or _CONTENT_TYPES[kind] not in head:
             raise BenchError(f"{file.decode()} is not a valid {kind}: {head[:400]!r}")

@@ -2,17 +2,20 @@
 
 from __future__ import annotations
 
+import asyncio
 import math
 import time
 from collections import Counter
+from contextlib import closing
 
 import pytest
 from aiohttp import web
 from aiohttp.test_utils import TestServer
 
+from bench.commands.crowd import format_results
 from bench.common.results import BenchError
 from bench.crowd import figures
-from bench.crowd.measure import count_unconfirmed
+from bench.crowd.measure import Result, count_unconfirmed
 from bench.crowd.visitors import COMPLETED, GAVE_UP, SOLD_OUT, Observations, Visitor, VisitorTiming
 from tests.support.patience import PATIENCE_S
 
@@ -69,7 +72,8 @@ async def buy(
             server.port, VisitorTiming(0, patience_s, reading_s=0), observations, is_aggressive=is_aggressive
         )
         observations.closes_at = time.monotonic() + closes_in_s
-        await visitor.buy("/product")
+        with closing(observations):
+            await visitor.buy("/product")
     return visitor, observations
 
 
@@ -90,6 +94,37 @@ async def test_patient_buyer_obeys_retry_after_and_gives_up(patience_s: float, c
     visitor, observations = await buy(3600, patience_s, is_aggressive=False, closes_in_s=closes_in_s)
     assert (visitor.outcome, visitor.order_id) == (GAVE_UP, 0)
     assert observations.responses["waiting"] <= 1
+
+
+async def test_files_load_once_over_six_connections_that_outlast_the_visit() -> None:
+    images = [f"/{number}.webp" for number in range(8)]
+    page = "".join(f'<img src="{path}">' for path in [*images, *images, "/missing"]) + '<p class="badge">Sold out</p>'
+    transports = set[asyncio.Transport | None]()
+
+    async def respond(request: web.Request) -> web.Response:
+        transports.add(request.transport)
+        if request.path in images:
+            return web.Response(body=b"x", content_type="image/webp", headers={"Cache-Control": "max-age=60"})
+        return web.Response(text=page, status=200 if request.path == "/product" else 404)
+
+    app = web.Application()
+    app.router.add_get("/{path}", respond)
+    async with TestServer(app) as server:
+        assert server.port is not None
+        with closing(Observations()) as observations:
+            visitor = Visitor(server.port, VisitorTiming(0, PATIENCE_S), observations)
+            for _ in range(2):
+                visitor.path = "/"
+                await visitor.buy("/product")
+            assert [transport and transport.is_closing() for transport in transports] == [False] * 6
+    assert visitor.outcome == SOLD_OUT
+    assert observations.responses == {"file": len(images), "file failed": 2}
+
+
+def test_table_says_when_the_generator_fell_behind() -> None:
+    rounds = [Result(scenario="ample:2", figures={}, warnings=[], has_kept_up=number > 0) for number in range(3)]
+    assert "1 of 3 invalid" in "".join(format_results(rounds))
+    assert "invalid" not in "".join(format_results(rounds[1:]))
 
 
 def test_sale_figures_when_a_bot_jumps_the_queue() -> None:

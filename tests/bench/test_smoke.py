@@ -105,6 +105,7 @@ def test_leader_is_measured_under_each_workload(tmp_path: Path) -> None:
 def test_crowd_counts_buyers_and_other_visitors(results: Results) -> None:
     scarce, *mixed_traffic = (result["figures"] for result in read_json(results("crowd"))["results"])
     assert (scarce["buyers"], scarce["buyers confirmed"], scarce["buyers who gave up"]) == (12, 3, 0)
+    assert (scarce["images and stylesheets loaded"], scarce["images and stylesheets that failed"]) == (10 * 6, 0)
     assert scarce["**charged without confirmation**"] == 0
     assert [(figures["buyers confirmed"], figures["of these, served"]) for figures in mixed_traffic] == [(1, 2), (1, 2)]
     assert (results("crowd").parent / "build/bench/crowd.png").exists()
