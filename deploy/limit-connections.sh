@@ -1,5 +1,5 @@
 #!/bin/sh
-# Limits each IPv4 address or IPv6 /64 to 256 connections to the proxy, which is enough for 40 browsers that load a page
+# Limits each IPv4 address or IPv6 /56 to 256 connections to the proxy, which is enough for 40 browsers that load a page
 # at the same moment. This bounds the memory that one client can occupy. Other firewall rules are not affected.
 #
 #     limit-connections.sh [NETWORK ...]    # the networks are exempt, for example those of a CDN
@@ -24,7 +24,7 @@ table inet shop_proxy {
     chain new_connection {
         $exemptions
         add @clients4 { ip saddr ct count over 256 } reject with tcp reset
-        add @clients6 { ip6 saddr & ffff:ffff:ffff:ffff:: ct count over 256 } reject with tcp reset
+        add @clients6 { ip6 saddr & ffff:ffff:ffff:ff00:: ct count over 256 } reject with tcp reset
     }
     chain input {
         type filter hook input priority filter;

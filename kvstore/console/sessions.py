@@ -154,6 +154,6 @@ class Sessions:
 
 
 def _rate_limit_key(address: str) -> str:
-    """Return an IPv4 address unchanged, or the /64 prefix of an IPv6 address, which one host usually controls."""
+    """Return an IPv4 address unchanged, or the /56 prefix of an IPv6 address, which one household controls."""
     ip = ipaddress.ip_address(address)
-    return address if ip.version == 4 else ip.packed[:8].hex()
+    return address if ip.version == 4 else ip.packed[:7].hex()

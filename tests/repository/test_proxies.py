@@ -322,6 +322,15 @@ async def test_requests_per_address_are_limited_on_every_path(harness: ProxyHarn
         await assert_busy(harness, path, None)
 
 
+@only_nginx
+async def test_ipv6_clients_are_limited_by_household(harness: ProxyHarness) -> None:
+    await harness.start(nginx={" clients 256;": " clients 1;", "server_tokens off": "set_real_ip_from 127.0.0.1"})
+    await harness.stall("GET /cart?block=1", "X-Real-IP: 2001:db8:a::1\r\n\r\n")
+    await harness.wait_for_requests(1)
+    for address, status in {"2001:db8:a:ff::1": 503, "2001:db8:a:100::1": 200, "192.0.2.1": 200}.items():
+        assert (await harness.send("/cart", **{"X-Real-IP": address}))[0] == status, address
+
+
 def test_compose_has_the_same_pool_and_cache() -> None:
     def settings(directory: str) -> list[str]:
         return re.sub(r"#.*|[\d.]+:|/\S+", "", (DEPLOY / directory / "services.conf").read_text()).split()

@@ -124,6 +124,11 @@ def test_invalid_options_are_rejected(options: list[str]) -> None:
     assert run(["console", *options]) == 2
 
 
+def test_ipv6_attempts_count_by_household() -> None:
+    first, same_household, neighbour = (sessions._rate_limit_key(f"2001:db8:0:{net}::1") for net in ("0", "ff", "100"))
+    assert first == same_household != neighbour
+
+
 async def test_sessions_attempts_and_connections_are_bounded(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     for name in ("SESSIONS_MAX", "ATTEMPTS_MAX"):
         monkeypatch.setattr(sessions, name, 2)

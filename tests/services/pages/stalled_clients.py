@@ -56,7 +56,13 @@ def test_firewall_limits_each_client_except_trusted_proxies() -> None:
                 count += 1
         return count
 
-    ipv6_counts = {"fd00::1": _CONNECTIONS_MAX, "fd00::2": 0, "fd01::1": _CONNECTIONS_MAX + 1}
+    ipv6_counts = {
+        "fd00::1": _CONNECTIONS_MAX,
+        "fd00::2": 0,
+        "fd00:0:0:ff::1": 0,
+        "fd00:0:0:100::1": _CONNECTIONS_MAX,
+        "fd01::1": _CONNECTIONS_MAX + 1,
+    }
     counts = {ATTACKER: _CONNECTIONS_MAX, "127.9.0.1": _CONNECTIONS_MAX + 1, **ipv6_counts}
     limit_connections(443, "127.9.0.0/16", "fd01::/16")
     for address in ipv6_counts:
