@@ -248,7 +248,8 @@ class Visitor(Browser):
         if (transport := connection.transport) and not transport.is_closing():
             # Linux assigns the lowest free descriptor, so a high one means that few are left.
             limit, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
-            if transport.get_extra_info("socket").fileno() > max(limit - _SPARE_DESCRIPTORS, limit // 2):
+            socket = transport.get_extra_info("socket")  # None if the visitor gave up while connecting
+            if socket is not None and socket.fileno() > max(limit - _SPARE_DESCRIPTORS, limit // 2):
                 self._observations.responses["closed early"] += 1
                 connection.close()
 
