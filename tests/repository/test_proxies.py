@@ -253,7 +253,7 @@ async def test_only_public_pages_are_cached_and_only_for_anonymous_visitors(harn
     assert await count_misses(f"/products/a{public}", Cookie="shop-cart-0=a:1") == 4
     assert await count_misses(f"/products/a{public}", Authorization="Bearer a") == 4
     assert await count_misses("/products/a?Cache-Control=max-age=5") == 4
-    assert await count_misses(f"/pictures/a/small{public}") == 4
+    assert await count_misses(f"/orders/1{public}") == 4
 
 
 def test_http2_is_off_because_its_streams_would_evade_the_connection_limit() -> None:

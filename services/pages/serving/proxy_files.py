@@ -27,7 +27,7 @@ from aiohttp import web
 from aiohttp.typedefs import Handler
 
 PERIOD_S: Final = 100
-# Keep in sync with the Caddyfile. These paths contain a content hash, so the files are identical for all visitors.
+# Keep in sync with the Caddyfile and shop.conf. These paths contain a content hash, so the files never vary.
 _CACHEABLE_PATH: Final = re.compile(r"/(pictures/[A-Za-z0-9_-]{1,64}/(small|large)|style-[0-9a-f]{12}\.css)")
 
 log = structlog.get_logger("services.pages")
