@@ -14,6 +14,7 @@ import time
 from collections import Counter, defaultdict
 from collections.abc import Awaitable, Mapping
 from contextlib import aclosing, suppress
+from functools import lru_cache
 from html import unescape
 from urllib.parse import urlencode
 
@@ -24,7 +25,7 @@ from bench.common.results import BenchError
 from bench.crowd import queue_script
 from bench.crowd.stream import StreamingConnection
 from bench.sale.connections import Connection, client_address
-from bench.visit.browser import Browser
+from bench.visit.browser import PARSED_PAGES_MAX, Browser
 from bench.visit.visitors import PASSWORD, Catalogue, customer_email, search_words
 from services.pages.presentation.wording import LINE_PROBLEMS, REFUSALS
 
@@ -206,8 +207,7 @@ class Visitor(Browser):
             path = self._resolve_url(path, location[1].decode())
             form = form if status == 307 else None
         await self._load_files()
-        is_sold_out = any(text.encode() in self.page for text in _NO_STOCK_TEXTS)
-        if kind != "sign in" and is_sold_out:  # signing in leads to a list of other products
+        if kind != "sign in" and _is_sold_out(self.page):  # signing in leads to a list of other products
             raise _VisitEnded(SOLD_OUT)
         if status != 200:
             raise self._failure(f"returned status {status}")
@@ -289,7 +289,7 @@ class Visitor(Browser):
         return body if status == 200 else b""
 
     async def press(self, kind: str, button: str, values: Mapping[str, str] = {}, page: bytes = b"") -> None:
-        await super().press(kind, button, values, b"".join(_FORM_CONTROLS.findall(page or self.page)))
+        await super().press(kind, button, values, _form_controls(page or self.page))
 
     async def _attempt(self, steps: Awaitable[None]) -> None:
         try:
@@ -420,12 +420,27 @@ class Visitor(Browser):
                 observations.responses[kind] += 1
                 self.has_waited |= kind == "waiting"
             elif b"\r\ncontent-encoding: gzip" in head.lower():
-                body = gzip.decompress(body)
+                body = _decompress(body)
             self.path, self.page = path, body or self.page
             return status, head
         finally:
             if kind not in ("waiting", "limited"):
                 observations.latencies_s.append(time.monotonic() - started_at)
+
+
+@lru_cache(PARSED_PAGES_MAX)
+def _decompress(body: bytes) -> bytes:
+    return gzip.decompress(body)
+
+
+@lru_cache(PARSED_PAGES_MAX)
+def _form_controls(page: bytes) -> bytes:
+    return b"".join(_FORM_CONTROLS.findall(page))
+
+
+@lru_cache(PARSED_PAGES_MAX)
+def _is_sold_out(page: bytes) -> bool:
+    return any(text.encode() in page for text in _NO_STOCK_TEXTS)
 
 
 def _is_unavailable(status: int) -> bool:

@@ -13,6 +13,7 @@ import re
 import time
 from collections import defaultdict
 from collections.abc import Iterator, Mapping
+from functools import lru_cache
 from html import escape, unescape
 from html.parser import HTMLParser
 from urllib.parse import urlencode, urljoin
@@ -22,6 +23,7 @@ from bench.sale.connections import Connection
 
 IMAGE = "image"
 STYLESHEET = "stylesheet"
+PARSED_PAGES_MAX = 64  # most of a crowd receives the same few pages, so each is parsed only once
 _ASSET_PATTERNS = {
     IMAGE: re.compile(rb'<img [^>]*?src="(/[^"]+)"'),
     STYLESHEET: re.compile(rb'<link rel="stylesheet"[^>]*? href="(/[^"]+)"'),
@@ -92,7 +94,7 @@ class Browser:
         label = re.compile(rb"<button\b[^>]*>\s*%b" % re.escape(button.encode()))
         for html in _FORM.findall(page or self.page):
             if match := label.search(html):
-                form = _Form(html.decode(), match[0].decode())
+                form = _parse_form(html, match[0])
                 break
         else:
             raise self._failure(f"has no button {button!r}")
@@ -118,10 +120,7 @@ class Browser:
 
     def _uncached_files(self) -> Iterator[tuple[str, bytes]]:
         """Yield the kind and URL of each image and stylesheet on the page that is not cached when its turn comes."""
-        for kind, pattern in _ASSET_PATTERNS.items():
-            for file in pattern.findall(self.page):
-                if file not in self._cache:
-                    yield kind, file
+        return ((kind, file) for kind, file in _linked_files(self.page) if file not in self._cache)
 
     async def _fetch(self, kind: str, file: bytes) -> None:
         started_at = time.perf_counter()
@@ -177,6 +176,16 @@ class Browser:
             self._cookie_expiries_s[name] = time.monotonic() + int(age[1]) if age else math.inf
         self._drop_expired_cookies()
         return status, head, body
+
+
+@lru_cache(PARSED_PAGES_MAX)
+def _linked_files(page: bytes) -> tuple[tuple[str, bytes], ...]:
+    return tuple((kind, file) for kind, pattern in _ASSET_PATTERNS.items() for file in pattern.findall(page))
+
+
+@lru_cache(PARSED_PAGES_MAX)
+def _parse_form(html: bytes, button: bytes) -> _Form:
+    return _Form(html.decode(), button.decode())
 
 
 class _Form(HTMLParser):
