@@ -38,7 +38,8 @@ _AGGRESSIVE_RETRY_DELAY_S = 0.2
 _RETRY_DELAY_S = 2.0  # time to read an error page and click its button
 _RELOAD_INTERVAL_S = 1.0  # for an order page without a live stream, while the payment is pending
 _RECONNECT_DELAYS_S = (0.5, 1, 2, 5)  # as in live.js
-_SPARE_DESCRIPTORS = 2000  # reserved for requests in flight, at the expense of idle connections
+# Reserved for requests in flight, at the expense of idle connections. 25,000 people a minute open this many in 3 s.
+_SPARE_DESCRIPTORS = 7500
 _LIVE_STREAM_MARKER = b"stream-lost"  # live.js opens a stream if the page contains this class
 _SHOWN_EVENT = re.compile(rb'data-shown-event="(\d+)"')
 _PAID_MARKER = b"<dt>Paid</dt>"
