@@ -156,3 +156,19 @@ async def test_deleted_photo_disappears_even_while_a_throttled_client_refreshes_
 def test_both_caches_together_expire_within_five_minutes() -> None:
     [lifetime_s] = re.findall(r"proxy_cache_valid 200 (\d+)s;", (DEPLOY / "nginx/shop.conf").read_text())
     assert page_cache._FILE_TTL_S + int(lifetime_s) < 300
+
+
+async def test_other_services_and_methods_do_not_share_the_entry(files: FileHarness) -> None:
+    await files.send(PHOTO, Host="orders.shop.example")
+    assert not await files.is_hit(PHOTO)
+    await files.send(PHOTO, "a=1")
+    # Without its length, the body would be read as the next request on the shared connection.
+    assert (files.requests[-1].method, files.requests[-1].content_length) == ("POST", 3)
+
+
+async def test_cached_file_keeps_security_headers_and_ignores_ranges(files: FileHarness) -> None:
+    """Thousands of ranges in one request would cost nginx time and memory, for which no client is charged."""
+    files.headers["X-Content-Type-Options"] = "nosniff"
+    await files.send(PHOTO)
+    status, text, headers = await files.send(PHOTO, Range="bytes=0-0,2-2")
+    assert (status, text, headers["X-Content-Type-Options"], len(files.requests)) == (200, PHOTO, "nosniff", 1)
