@@ -3,7 +3,7 @@
 Applications need only `import kvstore`. This module exists for the services in this repository, which are released
 together with the store. It contains:
 
-- the low-level queue that `Client.queue` is built on: `Queue`, `Worker` and the types of their jobs;
+- the low-level queue that `Client.queue` is built on: `Queue`, `Worker`, its task factory and the types of jobs;
 - `max_staleness`, which moves the reads in a block to a replica;
 - helpers for TLS servers, for the expiry of certificates, and for the keys and revisions that the store generates;
 - the classes of objects that the client returns and that a program never constructs, such as `NodeStatus`. The
@@ -15,6 +15,7 @@ from __future__ import annotations
 from kvstore.client.client import client_certificate_expiry
 from kvstore.client.collections.collection import TransactionCollection
 from kvstore.client.queue.attempts import AttemptOutcome, JobLost, JobRun
+from kvstore.client.queue.failures import create_isolated_task
 from kvstore.client.queue.jobs import Job, ParkedJob, Queue
 from kvstore.client.queue.typed import QueueInTransaction
 from kvstore.client.queue.worker import Worker
@@ -78,5 +79,6 @@ __all__ = [
     "accept_tls",
     "append_key",
     "client_certificate_expiry",
+    "create_isolated_task",
     "max_staleness",
 ]

@@ -27,7 +27,7 @@ async def run_isolated(handler: Callable[[], Awaitable[T]]) -> T:
     caller = asyncio.current_task()
     assert caller is not None
     if loop.get_task_factory() is None:
-        loop.set_task_factory(_create_task)
+        loop.set_task_factory(create_isolated_task)
     try:
         return await asyncio.create_task(_convert_exits(handler))
     except (Exception, KeyboardInterrupt, SystemExit, GeneratorExit):  # the handler's own exits are already converted
@@ -51,7 +51,11 @@ async def _convert_exits(call: Callable[[], Awaitable[T]]) -> T:
         raise RuntimeError(f"the handler raised {error!r}") from error
 
 
-def _create_task(loop: asyncio.AbstractEventLoop, coroutine: Any, **options: Any) -> asyncio.Task[Any]:
+def create_isolated_task(loop: asyncio.AbstractEventLoop, coroutine: Any, **options: Any) -> asyncio.Task[Any]:
+    """Create a task in which `sys.exit` fails only the current job, if a job's handler started it.
+
+    A worker installs this task factory unless the loop already has one, so other factories should delegate to it.
+    """
     if not (_in_handler.get() and asyncio.iscoroutine(coroutine)):
         return asyncio.Task(coroutine, loop=loop, **options)
     task = asyncio.Task(_convert_exits(lambda: coroutine), loop=loop, **options)

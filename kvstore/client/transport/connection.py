@@ -18,6 +18,7 @@ from __future__ import annotations
 import asyncio
 import os
 from collections.abc import Callable
+from contextvars import Context
 from typing import Protocol
 
 from kvstore.client.transport.frames import SILENCE_TIMEOUT_S, ClientProtocol
@@ -128,7 +129,8 @@ class TcpConnector:
                 self._loop, self._next_id, on_connected, on_disconnected, events.on_silent, self._silence_timeout_s
             )
 
-        task = self._loop.create_task(self._connect(address, create_protocol))
+        # All callers share the connection, so it must not inherit the context of the one that needed it first.
+        task = self._loop.create_task(self._connect(address, create_protocol), context=Context())
         self._connect_tasks.add(task)
         task.add_done_callback(on_task_done)
 
