@@ -24,6 +24,7 @@ from services.shared.emails.rendering import SHOP_NAME
 from services.shared.http.connections import create_connector
 from services.shared.http.retries import retry_repeatable
 from services.shared.language import shop_language
+from services.shared.metering import unpaused
 from services.shared.store.ids import Timestamp
 from services.shared.store.sealing import Personal
 
@@ -287,7 +288,7 @@ class ShopCache:
 
     async def get(self) -> ShopBody:
         """Return the cached value, first trying to refresh it if it is older than `SHOP_CACHE_TTL_S`."""
-        async with self._lock:
+        async with unpaused(), self._lock:
             if time.monotonic() - self._updated_at >= SHOP_CACHE_TTL_S and not await self.refresh():
                 self.set(self.shop)  # renew the stale value, so that queued emails don't each time out
         return self.shop

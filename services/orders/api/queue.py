@@ -17,6 +17,7 @@ from services.orders.catalogue.writes import StoredProduct
 from services.shared.api.endpoints import Call, post
 from services.shared.http.client_addresses import client_of
 from services.shared.http.responses import json_response
+from services.shared.metering import unpaused
 from services.shared.problems import Problem
 from services.shared.queue.counters import CALL_TTL_S, Counters
 from services.shared.queue.member import QUEUE
@@ -55,7 +56,7 @@ class StoredQueue:
 
     async def apply(self, report: QueueReport, *, is_storefront: bool) -> Counters:
         """Apply a report, which writes nothing while nobody waits. Raises `KvError`, or `Problem` `contended`."""
-        async with self._lock:
+        async with unpaused(), self._lock:
             if not self._counters().is_changed_by(report):
                 self._record = await self._store.get(COUNTERS_KEY)
             for _ in range(_ATTEMPTS_MAX):

@@ -15,6 +15,7 @@ import kvstore
 from kvstore.unstable import max_staleness
 from services.contracts.catalogue.products import CategoryBody
 from services.orders.records.products import CATEGORIES, Category, category_key, decode_category
+from services.shared.metering import unpaused
 from services.shared.problems import Problem, field_problem
 from services.shared.store.audit_log import UPDATE_ATTEMPTS_MAX, AuditLog, Change, StaffRequest, diff_fields
 from services.shared.store.idempotency import Attempt, IdempotentRequest, Response
@@ -112,7 +113,7 @@ class Categories:
         cached_version = self._tree.version
         marker, *records = await self._store.get_many([VERSION_KEY, *keys])
         version = revision_of(marker)
-        async with self._reload_lock:
+        async with unpaused(), self._reload_lock:
             if version > self._tree.version or version < cached_version:  # the version drops after a restore
                 with max_staleness(0):  # writes trust the cache, so a diverged replica must not fill it
                     scan = self._store.scan(prefix=CATEGORIES, page_records=500)

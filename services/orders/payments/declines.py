@@ -26,6 +26,7 @@ import asyncio
 import time
 from collections import OrderedDict, deque
 from collections.abc import Awaitable, Callable, Iterable
+from contextvars import Context
 from typing import Final
 
 import structlog
@@ -214,7 +215,7 @@ class CardLimit:
         """Start or restart the watch if necessary, and wait until it is established or has failed."""
         if self._watch_task is None or self._watch_task.done():
             ready = self._watch_ready = asyncio.Event()
-            self._watch_task = asyncio.create_task(self._watch(declines))
+            self._watch_task = asyncio.create_task(self._watch(declines), context=Context())  # shared by requests
             self._watch_task.add_done_callback(lambda _: ready.set())
         await self._watch_ready.wait()
 

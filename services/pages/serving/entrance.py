@@ -1,4 +1,4 @@
-"""The first middleware, which answers most of a crowd's requests before they are traced, logged or given a session.
+"""The middleware that answers most of a crowd's requests before they are traced, logged or given a session.
 
 It serves the queue's files, the page of a product whose queue is closed, and new tickets. Tickets are only a shortcut:
 a request that is unusual in any way continues to the router, where `waiting_room.py` makes the same decision.

@@ -41,6 +41,7 @@ from services.pages.visitor.localization import Reader, language_name
 from services.pages.visitor.visit import Site, Visit
 from services.shared.colours import readable_colour, text_colour_for
 from services.shared.emails.rendering import SHOP_COLOUR
+from services.shared.http.time_shares import RETRY_AFTER_S
 from services.shared.overlay import OverlaidTemplates, Overlay
 from services.shared.untrusted_files import open_inside
 
@@ -67,9 +68,10 @@ _RETRY_SCRIPT: Final = (
     "const f=document.forms[0];f.firstChild.hidden=false;f.lastElementChild.hidden=true;"
     "setTimeout(()=>HTMLFormElement.prototype.submit.call(f),f.dataset.retry*1e3)"
 )
+_RELOAD_SCRIPT: Final = f"setTimeout(()=>location.reload(),{RETRY_AFTER_S}e3)"
 _SCRIPT_HASHES: Final = " ".join(
     f"'sha256-{base64.b64encode(hashlib.sha256(script.encode()).digest()).decode()}'"
-    for script in (_PAGE_SCRIPT, _LIVE_SCRIPT, _QUEUE_SCRIPT, _RETRY_SCRIPT)
+    for script in (_PAGE_SCRIPT, _LIVE_SCRIPT, _QUEUE_SCRIPT, _RETRY_SCRIPT, _RELOAD_SCRIPT)
 )
 HTML_HEADERS: Final = {
     "Content-Type": "text/html; charset=utf-8",
@@ -192,6 +194,18 @@ def render_queue_page(overlay: Overlay, shop: ShopBody, language: str, **values:
     }
     templates = _templates(language, overlay)
     return templates.render("queue.html", lambda jinja: jinja.get_template("queue.html").render(values))
+
+
+@lru_cache(256)  # two pages for each language, and room for changes of colour
+def render_throttled_page(overlay: Overlay, colour: str, language: str, *, reloads: bool) -> bytes:
+    values = {
+        "language": language,
+        "reloads": reloads,
+        "style_path": _build_stylesheet(overlay, colour).path,
+        "reload_script": Markup(_RELOAD_SCRIPT),  # noqa: S704  # a constant
+    }
+    name = "throttled.html"
+    return _templates(language, overlay).render(name, lambda jinja: jinja.get_template(name).render(values)).encode()
 
 
 def _personal_fragment(visit: Visit, *call: str) -> Markup:

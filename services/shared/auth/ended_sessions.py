@@ -26,6 +26,7 @@ from collections.abc import Callable, Collection, Iterable
 from typing import Final
 
 import kvstore
+from services.shared.metering import unpaused
 from services.shared.store.ids import now_ms
 from services.shared.store.owners import Service
 from services.shared.store.sessions import all_signed_out_key, signed_out_key
@@ -97,7 +98,7 @@ class EndedSessions:
         self._ended.update(dict.fromkeys(session_ids, self._clock_s()))
 
     async def _load(self) -> None:
-        async with self._load_lock:
+        async with unpaused(), self._load_lock:
             started_at_s = self._clock_s()
             if started_at_s - self._loaded_at_s < POLL_EVERY_S:
                 return  # another request has just reloaded

@@ -30,6 +30,7 @@ from msgspec import Meta, Struct
 
 import kvstore
 from services.shared.http.retries import retry_repeatable
+from services.shared.metering import unpaused
 from services.shared.problems import Problem
 from services.shared.store.records import encode, record_of, revision_of
 
@@ -97,7 +98,7 @@ class PublicKeys(ABC):
         The load is skipped if the key `kid` is already cached.
         """
         started_before_call = self._last_started_load
-        async with self._load_lock:
+        async with unpaused(), self._load_lock:
             if kid in self._keys:
                 return True
             if self._last_finished_load <= started_before_call:

@@ -36,6 +36,7 @@ _IPV6_PREFIX_BITS: Final = 56
 # The prefix of IPv4 clients on IPv6-only networks (RFC 6052).
 _NAT64: Final = ipaddress.IPv6Network("64:ff9b::/96")
 _HOPS_MAX: Final = 16  # longer than any real proxy chain
+_CACHED_HEADER_CHARS_MAX: Final = 2 * _ADDRESS_CHARS_MAX  # a client and a CDN
 _STOREFRONT_MARKER: Final = re.compile(r"%pages=[0-9]{1,9}\Z")
 _WARNINGS_MAX: Final = 8  # bounded, because any client can trigger them
 _AGENT_CHARS_MAX: Final = 200  # browsers send about 120
@@ -48,20 +49,31 @@ class Proxies:
         """`networks` are addresses or networks, such as 10.0.0.0/8. Raises ValueError."""
         self._networks = tuple(map(_parse_network, networks))
         self._logged_warnings: set[str] = set()
+        self._follow_cached = lru_cache(4096)(self._follow)  # a visitor sends many requests in a row
 
     def client_of(self, request: web.Request) -> Client:
-        """Identify a request's client, following `X-Forwarded-For` through trusted proxies."""
-        address = request.remote or ""
-        is_trusted = self._trusts(address)
-        hops = ",".join(request.headers.getall(HEADER, ())).rsplit(",", _HOPS_MAX)
-        if hops == [""]:
-            if is_trusted:
-                self._warn(f"the trusted proxy {address} sends no {HEADER}")
-            elif address_bucket(address) is None:
-                self._warn(f"if a local proxy forwards requests, configure it to set {HEADER} and add --trusted-proxy")
-            return Client(address)
-        if not is_trusted:
+        """Identify a request's client, and log a warning if a proxy appears to be misconfigured."""
+        client = self.identify(request)
+        if client.is_forwarded:
+            return client
+        address = client.address
+        if request.headers.get(HEADER):
             self._warn(f"{HEADER} from {address} is ignored; if this is your proxy, add --trusted-proxy {address}")
+        elif self._trusts(address):
+            self._warn(f"the trusted proxy {address} sends no {HEADER}")
+        elif address_bucket(address) is None:
+            self._warn(f"if a local proxy forwards requests, configure it to set {HEADER} and add --trusted-proxy")
+        return client
+
+    def identify(self, request: web.Request) -> Client:
+        """Identify a request's client, following `X-Forwarded-For` through trusted proxies."""
+        forwarded_for = ",".join(request.headers.getall(HEADER, ()))
+        follow = self._follow_cached if len(forwarded_for) <= _CACHED_HEADER_CHARS_MAX else self._follow
+        return follow(request.remote or "", forwarded_for)
+
+    def _follow(self, address: str, forwarded_for: str) -> Client:
+        hops = forwarded_for.rsplit(",", _HOPS_MAX)
+        if hops == [""] or not self._trusts(address):
             return Client(address)
         for hop in reversed(hops[-_HOPS_MAX:]):
             parsed = _parse(hop.strip()[:_ADDRESS_CHARS_MAX])
@@ -103,6 +115,7 @@ def storefront_forwarded_for(address: str) -> str:
     return f"{address}%pages=0"
 
 
+@lru_cache(4096)  # called for every request
 def address_bucket(address: str) -> str | None:
     """Return the rate limit bucket for an address: the address itself for IPv4, or its /56 network for IPv6.
 

@@ -19,6 +19,7 @@ from aiohttp import web
 from services.shared.http.connections import connections_max
 from services.shared.http.responses import CONTEXT
 from services.shared.http.slow_clients import SlowClients
+from services.shared.metering import unpaused
 from services.shared.problems import Problem
 
 # Enough orders to fill the store's write pipeline. More would only add latency, so they are rejected early.
@@ -95,7 +96,7 @@ async def read_body(request: web.Request) -> bytes:
     state = request.app[STATE]
     try:
         with state.waiting(request):
-            async with asyncio.timeout(None) as scope:
+            async with unpaused(), asyncio.timeout(None) as scope:  # a pause must not count as a slow upload
                 state.arriving.add(scope, partial(scope.reschedule, 0.0))
                 try:
                     body = await request.read()

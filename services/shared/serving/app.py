@@ -35,6 +35,8 @@ from services.shared.http.responses import (
     new_request_id,
     problem_response,
 )
+from services.shared.http.time_shares import TIME_SHARES, TimeShares
+from services.shared.metering import unpaused
 from services.shared.problems import PROBLEMS, Problem, ProblemType
 from services.shared.serving.monitor import Monitor
 from services.shared.store.refusals import store_full_problem, transient_problem
@@ -79,6 +81,10 @@ def create_public_app(
     """
     app = _create_base_app(State(), Metrics(), access_log, header_bytes_max)
     app[PROXIES] = Proxies()
+    shares = app[TIME_SHARES] = TimeShares(app[METRICS].registry)
+    app.middlewares.insert(0, shares.middleware)
+    app.on_startup.append(shares.start)
+    app.on_cleanup.append(shares.stop)
     app[REQUIRED_STORE] = store
     health = app[HEALTH] = Health(store, app[STATE])
     app.add_routes([web.get("/readyz", health.handle_public)])
@@ -265,7 +271,7 @@ class Health:
             return await self.orders.problem()
         if not _needs_writes(request):
             return await self._read_monitor.problem()
-        async with self._check_lock:
+        async with unpaused(), self._check_lock:
             if time.monotonic() - self._last_check[0] >= READY_CACHE_TTL_S:
                 problem = await self._check(needs_writes=True)
                 self._last_check = time.monotonic(), problem

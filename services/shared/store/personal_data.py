@@ -51,6 +51,7 @@ from cryptography.hazmat.primitives.hmac import HMAC
 from msgspec import Struct
 
 import kvstore
+from services.shared.metering import unpaused
 from services.shared.problems import Problem
 from services.shared.store.ids import now_ms
 from services.shared.store.master_keys import load_master_key
@@ -365,7 +366,7 @@ class PersonalData:
         if self._clock_s() - self._polled_at_s > POLL_EVERY_S and not (
             self._poll_lock.locked() and self._keys is not None
         ):
-            async with self._poll_lock:
+            async with unpaused(), self._poll_lock:
                 if self._clock_s() - self._polled_at_s > POLL_EVERY_S:
                     self._keys = await self._read()
                     self._polled_at_s = self._clock_s()

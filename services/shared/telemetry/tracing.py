@@ -220,7 +220,7 @@ def join(earlier_trace: str) -> None:
 
 
 def server_middlewares() -> list[Middleware]:
-    """Return the middlewares that trace incoming requests. They must be installed first."""
+    """Return the middlewares that trace incoming requests. They must precede the one that logs requests."""
     return [_server_middleware] if is_recording() else []
 
 

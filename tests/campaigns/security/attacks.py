@@ -78,6 +78,11 @@ TESTS: Final[dict[str, tuple[str, ...]]] = {
         "services/pages/test_waiting_room.py::test_rate_limit_counts_only_uncached_requests",
     ),
     "front-door-flood": ("services/pages/test_floods.py",),
+    "costly-flood": (
+        "services/shared/http/test_time_shares.py",
+        "services/pages/test_throttling.py",
+        "services/pages/test_costly_floods.py",
+    ),
     "unpaid-priority": (
         "services/shared/http/test_admission.py::test_unpaid_orders_from_one_address_share_its_priority_budget",
     ),

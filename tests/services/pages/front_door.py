@@ -18,6 +18,8 @@ import os
 import re
 import shutil
 import subprocess
+import time
+from collections import Counter
 from collections.abc import AsyncIterator, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass
@@ -57,33 +59,37 @@ class PatientVisitor(Visitor):
 
 
 @dataclass
-class FrontDoor:
+class Door:
     """The shop behind a proxy at `url`. `proxy.name` is "caddy" or "nginx"."""
 
-    pages: Pages
     proxy: Process
     url: URL
     stack: AsyncExitStack
+    product = "a-cup"
+    address = ADDRESS
+    paid_text = "Paid €12.50"
 
     async def guest(self, source: str) -> Visitor:
         """Return a visitor who connects from the loopback address `source`."""
-        connector = aiohttp.TCPConnector(local_addr=(source, 0))
+        connector = aiohttp.TCPConnector(local_addr=(source, 0), force_close=True)  # never races the idle timeout
         session = aiohttp.ClientSession(connector=connector, cookie_jar=aiohttp.CookieJar(unsafe=True))
         return PatientVisitor(await self.stack.enter_async_context(session), self.url)
 
-    def raw_request(self, target: str, *headers: str, body: bytes = b"") -> bytes:
-        lines = f"{target} HTTP/1.1", f"Host: {self.url.authority}", f"Content-Length: {len(body)}"
+    def raw_request(self, target: str, *headers: str, body: bytes = b"", host: str = "") -> bytes:
+        lines = f"{target} HTTP/1.1", f"Host: {host or self.url.authority}", f"Content-Length: {len(body)}"
         return "\r\n".join([*lines, *headers, "", ""]).encode() + body
 
     @asynccontextmanager
     async def flood(
-        self, requests: Sequence[bytes], url: URL | None = None, source: str = ATTACKER
-    ) -> AsyncIterator[None]:
+        self, requests: Sequence[bytes], url: URL | None = None, source: str = ATTACKER, *, withheld_bytes: int = 0
+    ) -> AsyncIterator[Counter[int]]:
         """Repeat the requests until the block exits, on one connection each or as many as the firewall allows.
 
-        `url` bypasses the proxy.
+        `url` bypasses the proxy. All connections send the last `withheld_bytes` of their requests together, once a
+        second. Yields the number of responses by status.
         """
         target = url or self.url
+        statuses: Counter[int] = Counter()
         started = asyncio.Event()
         pending = itertools.cycle(requests)
 
@@ -100,8 +106,11 @@ class FrontDoor:
                 try:
                     await started.wait()
                     for request in pending:
-                        writer.write(request)
-                        await _discard_response(reader)
+                        writer.write(request[: len(request) - withheld_bytes])
+                        if withheld_bytes:
+                            await asyncio.sleep(1 - time.monotonic() % 1)
+                            writer.write(request[-withheld_bytes:])
+                        statuses[await _read_status(reader)] += 1
                 except (ConnectionError, asyncio.IncompleteReadError):
                     continue
                 finally:
@@ -113,15 +122,15 @@ class FrontDoor:
                 tasks.append(group.create_task(repeat(attempted := asyncio.Event())))
                 await attempted.wait()
             started.set()
-            yield
+            yield statuses
             for task in tasks:
                 task.cancel()
 
     async def buy(self, source: str) -> Visitor:
-        """Buy a cup as a guest from `source`, and return that guest once the confirmation shows the payment."""
-        guest = await (await self.guest(source)).start_checkout("a-cup")
-        await guest.submit("order", {**ADDRESS, "email": f"guest-{source}@example.com", "way": "sandbox:tok_ok"})
-        await guest.wait_for_text("Paid €12.50", "#sums")
+        """Buy `product` as a guest from `source`, and return that guest once the confirmation shows the payment."""
+        guest = await (await self.guest(source)).start_checkout(self.product)
+        await guest.submit("order", {**self.address, "email": f"guest-{source}@example.com", "way": "sandbox:tok_ok"})
+        await guest.wait_for_text(self.paid_text, "#sums")
         return guest
 
     async def assert_guests_can_buy(self) -> None:
@@ -136,18 +145,30 @@ class FrontDoor:
         return int(re.findall(r"VmHWM:\s*(\d+) kB", status)[0]) * 1024
 
 
+@dataclass
+class FrontDoor(Door):
+    """A door to a shop that runs in the test's own process."""
+
+    pages: Pages
+
+
+def cookie_header(visitor: Visitor) -> str:
+    return "Cookie: " + "; ".join(f"{morsel.key}={morsel.value}" for morsel in visitor.session.cookie_jar)
+
+
 def limit_connections(port: int | None, *exempt_networks: str) -> None:
     assert not subprocess.check_output(["ip", "route"]), "this test changes the firewall; use a network namespace"
     script = (ROOT / "deploy/limit-connections.sh").read_text().replace("80, 443", str(port))
     subprocess.run(["sh", "-c", script, "sh", *exempt_networks], check=True)
 
 
-async def _discard_response(reader: asyncio.StreamReader) -> None:
+async def _read_status(reader: asyncio.StreamReader) -> int:
     head = await reader.readuntil(b"\r\n\r\n")
     if length := re.search(rb"Content-Length: (\d+)", head):
         await reader.readexactly(int(length[1]))
     else:
         await reader.readuntil(b"0\r\n\r\n")  # the last chunk
+    return int(head.split(maxsplit=2)[1])
 
 
 @pytest.fixture(params=_PROXIES)
@@ -171,4 +192,4 @@ async def door(
     directory.mkdir()
     async with AsyncExitStack() as stack:
         process = stack.enter_context(_PROXIES[request.param](directory, port, upstreams))
-        yield FrontDoor(pages, process, URL(f"http://127.0.0.1:{port}/"), stack)
+        yield FrontDoor(process, URL(f"http://127.0.0.1:{port}/"), stack, pages)

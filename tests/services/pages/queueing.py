@@ -4,15 +4,21 @@ from __future__ import annotations
 
 import itertools
 import json
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Any
+from unittest.mock import patch
 
 import pytest
+from aiohttp import web
 
 from services.pages.serving import waiting_room
 from services.pages.visitor import cookie
+from services.shared.http import time_shares
 from services.shared.http.client_addresses import PROXIES, Proxies
 from services.shared.queue import counters, member
 from services.shared.queue.member import QUEUE, QueueMember
+from services.shared.queue.messages import REPORTS_PATH
 from tests.services.pages.conftest import Pages
 from tests.services.pages.visitor import Visitor
 from tests.support.patience import until
@@ -49,9 +55,8 @@ async def queue(pages: Pages, monkeypatch: pytest.MonkeyPatch) -> ManualQueue:
     monkeypatch.setattr(counters, "_BUSY_WAITING", 0)
     monkeypatch.setattr(member, "TICK_S", 0.02)
     monkeypatch.setattr(waiting_room, "SLOTS", 0)  # nobody enters without a ticket
-    monkeypatch.setattr(waiting_room, "WAIT_TIMEOUT_S", 0)
     monkeypatch.setattr(cookie, "_PROXY_HEADERS", ())  # otherwise cookies would need https
-    monkeypatch.setattr(pages.paid_shop.shop.orders.app[PROXIES], "_networks", Proxies(["127.0.0.1"])._networks)
+    monkeypatch.setattr(pages.paid_shop.shop.orders.app[PROXIES], "identify", Proxies(["127.0.0.1"]).identify)
     await pages.serve()
     return manual
 
@@ -64,3 +69,13 @@ async def buy_now(visitor: Visitor, sku: str = "cup") -> Visitor:
 
 def place_of(visitor: Visitor) -> Any:
     return json.loads(str(visitor.page.select("main")[0]["data-place"]))
+
+
+@contextmanager
+def throttled(app: web.Application) -> Iterator[None]:
+    """Make an application's time shares reject every request except the queue's reports."""
+    with (
+        patch.object(time_shares._RequestMeter, "may_run", return_value=False),
+        patch.object(app[time_shares.TIME_SHARES], "_has_room", lambda _, request, __: request.path == REPORTS_PATH),
+    ):
+        yield

@@ -18,6 +18,7 @@ from services.shared.http.limits import Limit
 from services.shared.http.responses import CONTEXT
 from services.users.app import create_app
 from tests.services.pages.conftest import Pages
+from tests.services.pages.queueing import throttled
 from tests.services.pages.visitor import ADDRESS
 
 pytestmark = pytest.mark.integration
@@ -46,7 +47,6 @@ async def test_only_probes_and_staff_bypass_admission_control(pages: Pages, monk
     monkeypatch.setattr(Gate, "enter", Mock(side_effect=Overloaded(0)))
     monkeypatch.setattr(routing, "parse_qsl", parse := Mock())
     requests: list[tuple[str, str, dict[str, Any]]] = [
-        *(("GET", path, {}) for path in ("/nothing", "/static/x", "/problems/internal", "/staff")),
         ("POST", "/cart", {"data": b"%%"}),
         ("PUT", "/cart", {}),
         ("POST", "/robots.txt", {}),
@@ -56,8 +56,11 @@ async def test_only_probes_and_staff_bypass_admission_control(pages: Pages, monk
         ("POST", "/cart", {"data": b"%41" * 30_000}),
         ("POST", "/staff/import", {"headers": {"Content-Type": "multipart/form-data"}}),
     ]
-    for method, path, options in requests:
-        assert (await guest.request(method, guest.url.with_path(path), **options)).status == 503, (method, path)
+    for path in ("/nothing", "/static/x", "/problems/internal", "/staff"):
+        assert (await guest.open(path)).status == 503, path
+    with throttled(pages.server.app):  # these need only CPU time, and no slot
+        for method, path, options in requests:
+            assert (await guest.request(method, guest.url.with_path(path), **options)).status == 429, (method, path)
     assert (parse.called, (await guest.open("/livez")).status) == (False, 200)
     for api, post_path in ((shop.users, "/v1/sessions"), (shop.orders, "/v1/quote")):
         for path in ("/nothing", "/docs", "/openapi.json"):

@@ -16,7 +16,7 @@ from services.pages.visitor.backend import Reply, Service
 from services.pages.visitor.cookie import Cookies, Memory
 from services.shared.queue.member import QUEUE, QueueMember
 from tests.services.pages.conftest import SECRET
-from tests.services.pages.front_door import ATTACKER, SCALE, FrontDoor, door
+from tests.services.pages.front_door import ATTACKER, SCALE, FrontDoor, cookie_header, door
 from tests.services.pages.queueing import buy_now, place_of
 from tests.services.pages.visitor import ADDRESS, Visitor
 from tests.support.patience import until
@@ -31,10 +31,6 @@ def running_queue(door: FrontDoor, monkeypatch: pytest.MonkeyPatch) -> QueueMemb
     """Make every guest take a ticket. Numbers are called at the real pace."""
     monkeypatch.setattr(waiting_room, "SLOTS", 0)
     return door.pages.server.app[QUEUE]
-
-
-def cookie_header(visitor: Visitor) -> str:
-    return "Cookie: " + "; ".join(f"{morsel.key}={morsel.value}" for morsel in visitor.session.cookie_jar)
 
 
 async def test_guests_can_buy_during_flood_of_cache_hits_with_costly_cookies(door: FrontDoor) -> None:

@@ -8,7 +8,6 @@ import secrets
 import pytest
 
 from services.pages.presentation import wording
-from services.pages.serving import waiting_room
 from services.pages.visitor import cookie
 from services.pages.visitor.backend import Refusal
 from services.shared.auth.tokens import Role
@@ -122,7 +121,6 @@ async def test_input_survives_a_vanished_form_and_rate_limiting(pages: Pages, mo
 
     await pages.serve(limit=(limit := Limit("pages", 1)))
     monkeypatch.setattr(cookie, "_PROXY_HEADERS", ())  # otherwise its cookies would need https
-    monkeypatch.setattr(waiting_room, "WAIT_TIMEOUT_S", 0)
     ada.url = ada.url.with_port(pages.server.port)
     ada.session.headers["X-Forwarded-For"] = "192.0.2.1"
     await ada.open("/account/addresses")

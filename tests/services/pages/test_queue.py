@@ -13,7 +13,7 @@ from services.orders.api.queue import COUNTERS_KEY, StoredQueue
 from services.pages.serving import proxy_files
 from services.pages.visitor import checkout_pass
 from services.shared.http import admission
-from services.shared.http.client_addresses import PROXIES
+from services.shared.http.client_addresses import PROXIES, Proxies
 from services.shared.problems import Problem
 from services.shared.queue import counters, member
 from services.shared.queue.member import QUEUE
@@ -256,7 +256,7 @@ async def test_only_the_storefront_may_report(pages: Pages, queue: ManualQueue) 
 async def test_untrusted_storefront_queues_on_its_own(
     pages: Pages, queue: ManualQueue, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(pages.paid_shop.shop.orders.app[PROXIES], "_networks", ())
+    monkeypatch.setattr(pages.paid_shop.shop.orders.app[PROXIES], "identify", Proxies().identify)
     first, second = [await queue.arrive() for _ in range(2)]
     await queue.call(1)
     await queue.reported(2)

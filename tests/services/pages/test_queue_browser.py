@@ -14,7 +14,7 @@ from bench.crowd import queue_script
 from services.pages.serving.queue_page import STATUS_PATH, QueuePage
 from services.shared.queue.messages import QueueStatus
 from tests.services.pages.conftest import Pages
-from tests.services.pages.queueing import ManualQueue, queue
+from tests.services.pages.queueing import ManualQueue, queue, throttled
 from tests.support.browser import NO_CHROMIUM, find_chromium
 from tests.support.patience import PATIENCE_S, until
 
@@ -80,3 +80,12 @@ async def test_closed_page_returns_to_the_product(pages: Pages, queue: ManualQue
     await queue.call(5)
     await page.clock.fast_forward(1000 * queue_script.RECHECK_S)
     await expect(page.get_by_role("button", name="Buy now")).to_be_visible(timeout=TIMEOUT_MS)
+
+
+async def test_throttled_form_is_resent(pages: Pages, browser: Browser) -> None:
+    page = await browser.new_page()
+    await page.goto(str(pages.server.make_url("/products/a-cup")))
+    with throttled(pages.server.app):
+        await page.get_by_role("button", name="Buy now").click()
+        await expect(page.get_by_text("too many requests")).to_be_visible(timeout=TIMEOUT_MS)
+    await expect(page.get_by_role("button", name=re.compile("Order and pay"))).to_be_visible(timeout=TIMEOUT_MS)

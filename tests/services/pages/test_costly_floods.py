@@ -1,0 +1,148 @@
+"""Guests must be able to buy while one address sends the costliest requests that it can.
+
+The services run as separate processes on one core. On a shared event loop, they would also block the flood.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import os
+import shutil
+from collections.abc import AsyncIterator, Iterator
+from contextlib import AsyncExitStack
+from dataclasses import dataclass
+from typing import Any
+from unittest.mock import patch
+from uuid import uuid4
+
+import pytest
+from yarl import URL
+
+from bench.crowd.shop import PROXIES, ShopBehindProxy
+from bench.sale import measure as sale
+from services.contracts.orders import LINES_MAX
+from tests.services.pages.front_door import Door, cookie_header
+from tests.services.pages.visitor import ADDRESS
+from tests.support.patience import until
+from tests.support.rig.shop import ServiceProcess
+from tests.support.shop.shop import PASSWORD
+
+pytestmark = pytest.mark.slow
+CONNECTIONS = 250  # the proxies allow one address 256
+_attackers = (f"127.66.1.{number}" for number in itertools.count(1))  # each test starts within its rate limits
+
+
+@dataclass
+class ShopDoor(Door):
+    attacker: str
+    product = "lamp"
+    address = ADDRESS | {"country": "DE", "city": "Berlin", "postal_code": "10115"}
+    paid_text = "Paid €"
+
+    def locate(self, service: str, path: str) -> tuple[str, str]:
+        """Return the host and the path at which the proxy serves a service's `path`."""
+        if service == "pages":
+            return self.url.authority, path
+        if self.proxy.name == "nginx":
+            return f"{service}.localhost", path
+        return self.url.authority, f"/api/{service}{path}"
+
+    async def assert_harmless(self, request: bytes, status: int, *, withheld_bytes: int = 0) -> None:
+        """Check that eight guests can buy and one can register. `status` proves that the flood reached its target."""
+        flood = self.flood([request] * CONNECTIONS, source=self.attacker, withheld_bytes=withheld_bytes)
+        async with flood as statuses:
+            await until(lambda: statuses[status])
+            await self.assert_guests_can_buy()
+            visitor = await (await self.guest(self.attacker.replace(".66.", ".2."))).open("/register")
+            await visitor.submit("register", {"name": "Ada", "email": f"{uuid4()}@example.com", "password": PASSWORD})
+        print(f"responses to the flood: {dict(statuses)}")
+
+
+@pytest.fixture(scope="module", params=PROXIES)
+def shop(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[ShopBehindProxy]:
+    if not (shutil.which(request.param) or shutil.which(request.param, path="/usr/sbin")):
+        pytest.skip(f"{request.param} is not installed")
+    start = ServiceProcess.start
+
+    def start_costly(process: ServiceProcess) -> Any:
+        process.command[2] = "tests.services.pages.costly_service"
+        return start(process)
+
+    shop = ShopBehindProxy(10, 1, request.param, 1, has_tls=False)
+    with (
+        patch.dict(os.environ),
+        patch.object(ServiceProcess, "start", start_costly),
+        sale.running(shop, sale.Run(has_documents=True), (), tmp_path_factory.mktemp("shop")),
+    ):
+        asyncio.run(shop.add_product("lamp", 10_000))
+        yield shop
+        shop.check()
+
+
+@pytest.fixture
+async def door(shop: ShopBehindProxy) -> AsyncIterator[ShopDoor]:
+    async with AsyncExitStack() as stack:
+        yield ShopDoor(shop._roles["proxy"][0], URL(f"http://127.0.0.1:{shop.port}/"), stack, next(_attackers))
+
+
+async def test_form_with_many_fields(door: ShopDoor) -> None:
+    body = b"do=add&sku=lamp" + b"".join(b"&field%d=%b" % (number, b"%3C" * 6) for number in range(513))
+    await door.assert_harmless(door.raw_request("POST /products/lamp", "Sec-Fetch-Site: same-origin", body=body), 422)
+
+
+async def test_cart_of_invented_skus(door: ShopDoor) -> None:
+    session = cookie_header(await (await door.guest(door.attacker)).add_to_cart("lamp"))
+    cart = "|".join(f"fake-{number}:1" for number in range(LINES_MAX))
+    await door.assert_harmless(door.raw_request("GET /cart", f"{session}; shop-cart-1={cart}"), 200)
+
+
+async def test_page_of_a_large_unpaid_order(door: ShopDoor, shop: ShopBehindProxy) -> None:
+    skus = [f"part-{number}" for number in range(LINES_MAX)]
+    for sku in skus:
+        await shop.add_product(sku, 1)
+    lines = [{"sku": sku, "quantity": 1} for sku in skus]
+    body = {"lines": lines, "ship_to": ADDRESS, "contact": {"email": "bot@example.com"}}
+    attacker = await door.guest(door.attacker)
+    host, path = door.locate("orders", "/v1/guest-orders")
+    headers = {"Host": host, "Idempotency-Key": str(uuid4())}
+    async with attacker.session.post(door.url.with_path(path), json=body, headers=headers) as reply:
+        placed = await reply.json()
+        assert reply.status == 201, placed
+    await attacker.open(f"/orders/{placed['order']['id']}?token={placed['token']}")
+    await door.assert_harmless(door.raw_request(f"GET {attacker.url.path}", cookie_header(attacker)), 200)
+
+
+async def test_large_json_body(door: ShopDoor) -> None:
+    host, path = door.locate("orders", "/v1/guest-orders")
+    body = b'{"lines":[%b[]]}' % (b"[]," * 160_000)
+    request = door.raw_request(f"POST {path}", "Content-Type: application/json", body=body, host=host)
+    await door.assert_harmless(request, 422)
+
+
+@pytest.mark.parametrize("moment", ["immediately", "after-await", "in-child", "after-body"])
+@pytest.mark.parametrize("service", ["pages", "orders", "users"])
+async def test_endpoint_that_burns_100_ms(door: ShopDoor, service: str, moment: str) -> None:
+    host, path = door.locate(service, f"/burn/{moment}")
+    if moment == "after-body":  # Caddy does not buffer a chunked body
+        head = f"POST {path} HTTP/1.1\r\nHost: {host}\r\nTransfer-Encoding: chunked\r\n\r\n"
+        await door.assert_harmless(head.encode() + b"1\r\nx\r\n0\r\n\r\n", 200, withheld_bytes=5)
+    else:
+        await door.assert_harmless(door.raw_request(f"POST {path}", host=host), 200)
+
+
+async def test_fifty_shoppers_behind_one_address_all_buy(door: ShopDoor) -> None:
+    async with asyncio.TaskGroup() as group:
+        for _ in range(50):
+            group.create_task(door.buy("127.3.0.1"))
+        group.create_task(door.assert_guests_can_buy())
+
+
+async def test_one_address_is_not_rejected_by_an_idle_shop(door: ShopDoor) -> None:
+    session = (await door.guest(door.attacker)).session
+
+    async def burn() -> int:
+        async with session.post(door.url.with_path("/burn/immediately")) as response:
+            return response.status
+
+    assert await asyncio.gather(*(burn() for _ in range(30))) == [200] * 30
