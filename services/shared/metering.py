@@ -7,7 +7,7 @@ To a coroutine, a pause looks like a slow event loop.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Awaitable, Generator
+from collections.abc import AsyncIterator, Awaitable, Coroutine, Generator
 from contextlib import asynccontextmanager
 from contextvars import Context, ContextVar
 from time import thread_time
@@ -64,22 +64,34 @@ def create_task(loop: asyncio.AbstractEventLoop, work: Any, **options: Any) -> a
     """Create a task that inherits the meter of its context. Install it with `loop.set_task_factory`."""
     context: Context | None = options.get("context")
     meter = _current_meter.get() if context is None else context.get(_current_meter)
-    if meter is None:
-        return unstable.create_isolated_task(loop, work, **options)
-    task = unstable.create_isolated_task(loop, _run_child(work, meter), **options)
-    task.add_done_callback(lambda _: work.close())  # the task may be cancelled before it starts
-    return task
+    return unstable.create_isolated_task(loop, work if meter is None else _Child(work, meter), **options)
 
 
-async def _run_child(work: Awaitable[T], meter: Meter) -> T:
-    if not meter.may_run():
-        await meter.wait_for_turn()
-    return await _run_steps(work.__await__(), meter)
+class _Child(Coroutine[Any, None, T]):
+    """A task's metered coroutine. Unlike an `async def`, it passes on a cancellation that precedes its first step."""
+
+    def __init__(self, work: Awaitable[T], meter: Meter) -> None:
+        self._steps = _run_steps(work.__await__(), meter, suspends_first=True)
+        next(self._steps)
+
+    def send(self, value: None) -> Any:
+        return self._steps.send(value)
+
+    def throw(self, *error: Any) -> Any:
+        return self._steps.throw(*error)
+
+    def close(self) -> None:
+        self._steps.close()
+
+    def __await__(self) -> Generator[Any, None, T]:
+        return (yield from self._steps)
 
 
 @coroutine
-def _run_steps(steps: Generator[Any, None, T], meter: Meter) -> Generator[Any, None, T]:
-    error: BaseException | None = None
+def _run_steps(
+    steps: Generator[Any, None, T], meter: Meter, *, suspends_first: bool = False
+) -> Generator[Any, None, T]:
+    error = (yield from _suspend(None, steps, meter)) if suspends_first else None
     while True:
         started_s = thread_time()
         try:
@@ -90,16 +102,28 @@ def _run_steps(steps: Generator[Any, None, T], meter: Meter) -> Generator[Any, N
         finally:
             error = None
             meter.charge(thread_time() - started_s)
+        error = yield from _suspend(awaited, steps, meter)
+        del awaited  # a failed future would form a cycle with this frame
+
+
+def _suspend(
+    awaited: Any, steps: Generator[Any, None, Any], meter: Meter
+) -> Generator[Any, None, BaseException | None]:
+    """Wait for `awaited` and then for a turn. Return the exception, if any, that the next step must receive."""
+    error = None
+    try:
         try:
-            try:
-                yield awaited
-            except Exception as failure:
-                error = failure
-            del awaited  # a failed future would form a cycle with this frame
-            if not meter.may_run():
-                yield from meter.wait_for_turn().__await__()
-        except GeneratorExit:  # from the garbage collector, so there may be no event loop
-            steps.close()
-            raise
-        except BaseException as cancellation:  # delivered without delay
-            error = cancellation
+            yield awaited
+        except Exception as failure:
+            error = failure
+        if not meter.may_run():
+            yield from meter.wait_for_turn().__await__()
+    except GeneratorExit:  # from the garbage collector, so there may be no event loop
+        steps.close()
+        raise
+    except BaseException as cancellation:  # delivered without delay
+        return cancellation
+    else:
+        return error
+    finally:
+        del awaited, error  # the exception's traceback refers to this frame

@@ -1,7 +1,8 @@
 """Shares a process's CPU time between client addresses, because a client chooses what its requests cost.
 
 Each address is charged for the time that its requests run (`shared/metering.py`), and past usage decays. An address
-with more than `_FREE_USAGE_S` is **in debt**. Other addresses never wait here.
+with more than `_FREE_USAGE_S` is **in debt**, and remains so while any of its requests is paused, so that new ones
+cannot overtake them. Other addresses never wait here.
 
 1. Addresses in debt run in short turns, and the one with the lowest usage goes first.
 2. After each turn, they give way in proportion to the time that other addresses use, but together they keep about a
@@ -51,7 +52,9 @@ _GIVE_WAY_FACTOR: Final = 3  # times the others' usage, which excludes HTTP pars
 _ARRIVAL_ITERATIONS: Final = 6  # of the event loop, for a request on a new connection to reach the middleware
 _WAKE_BATCH: Final = 32  # about as many steps as fit into a turn
 _UNSTARTED_MAX: Final = 4096  # one address may use a quarter, which is four times what the proxies allow it
-# Other visitors wait unseen in the proxy while a request occupies its pool, so such a request joins no longer backlog.
+# Other visitors wait unseen in the proxy while requests occupy its pool. An address may therefore exceed a quarter of
+# the pool only while its requests start promptly.
+_POOL_SHARE: Final = 64
 _POOL_BACKLOG_MAX_S: Final = 2.0
 _ACCOUNTS_MAX: Final = 20_000  # about 10 MB, and more addresses than a process can serve while usage decays
 _LOG_EVERY_S: Final = 60.0
@@ -70,13 +73,14 @@ class _Step(NamedTuple):
 
 
 class _Account:
-    __slots__ = ("_charged_at_s", "_usage_s", "paused", "unstarted")
+    __slots__ = ("_charged_at_s", "_usage_s", "paused", "pooled", "unstarted")
 
     def __init__(self) -> None:
         self._usage_s = 0.0
         self._charged_at_s = monotonic()
         self.paused: list[_Step] = []  # a heap
-        self.unstarted: dict[int, float] = {}  # arrival times by request number, oldest first
+        self.unstarted = 0
+        self.pooled: dict[int, float] = {}  # arrival times of the unstarted requests in the proxy's pool, oldest first
 
     def usage_s(self) -> float:
         return self._usage_s * math.exp((self._charged_at_s - monotonic()) / _DECAY_S)
@@ -86,7 +90,7 @@ class _Account:
         now_s = monotonic()
         self._usage_s = self._usage_s * math.exp((self._charged_at_s - now_s) / _DECAY_S) + cpu_s
         self._charged_at_s = now_s
-        return self._usage_s > _FREE_USAGE_S
+        return self._usage_s > _FREE_USAGE_S or bool(self.paused)
 
 
 class _Turns:
@@ -164,7 +168,7 @@ class _RequestMeter:
     def may_run(self) -> bool:
         if self._turns.dispatcher is None or self.request is None or self.unpaused_blocks:
             return True
-        return self._account.usage_s() <= _FREE_USAGE_S
+        return not self._account.paused and self._account.usage_s() <= _FREE_USAGE_S
 
     async def wait_for_turn(self) -> None:
         await self._turns.wait(self._account, self.request is not None and _holds_slot(self.request), self.number)
@@ -217,7 +221,7 @@ class TimeShares:
         if not meter.may_run():
             if not self._has_room(account, request, client):
                 return self._rejection(request, bucket)
-            await self._wait_to_start(account, meter)
+            await self._wait_to_start(account, request, meter)
             if is_disconnected(request):
                 return web.Response(status=429)
         try:
@@ -233,20 +237,23 @@ class TimeShares:
         """
         if client.is_storefront:
             return self._unstarted < self._unstarted_max
-        if len(account.unstarted) >= self._unstarted_max // 2 - self._unstarted:
+        if account.unstarted >= self._unstarted_max // 2 - self._unstarted:
             return False
-        if account.unstarted and request.headers.get("Shop-Proxy") == "pool":
-            return monotonic() - next(iter(account.unstarted.values())) < _POOL_BACKLOG_MAX_S
+        if len(account.pooled) >= _POOL_SHARE and _is_pooled(request):
+            return monotonic() - next(iter(account.pooled.values())) < _POOL_BACKLOG_MAX_S
         return True
 
-    async def _wait_to_start(self, account: _Account, meter: _RequestMeter) -> None:
-        account.unstarted[meter.number] = monotonic()
+    async def _wait_to_start(self, account: _Account, request: web.Request, meter: _RequestMeter) -> None:
+        if _is_pooled(request):
+            account.pooled[meter.number] = monotonic()
+        account.unstarted += 1
         self._unstarted += 1
         try:
             await meter.wait_for_turn()
         finally:
             self._unstarted -= 1
-            del account.unstarted[meter.number]
+            account.unstarted -= 1
+            account.pooled.pop(meter.number, None)
 
     def _rejection(self, request: web.Request, bucket: str) -> web.Response:
         self._rejections.inc()
@@ -258,6 +265,10 @@ class TimeShares:
         response.headers["Retry-After"] = str(RETRY_AFTER_S)
         add_headers(response, request)
         return response
+
+
+def _is_pooled(request: web.Request) -> bool:
+    return request.headers.get("Shop-Proxy") == "pool"
 
 
 def _problem_document(request: web.Request) -> web.Response:

@@ -27,8 +27,7 @@ ADA_HEADERS = {"X-Forwarded-For": "192.0.2.1"}
 @pytest.fixture
 def no_waiting(monkeypatch: pytest.MonkeyPatch) -> None:
     """Reject requests immediately if there is no slot."""
-    for module in (admission, waiting_room):
-        monkeypatch.setattr(module, "WAIT_TIMEOUT_S", 0)
+    monkeypatch.setattr(admission, "WAIT_TIMEOUT_S", 0)
 
 
 @pytest.fixture
@@ -133,7 +132,7 @@ async def test_waiting_page_never_resubmits_passwords_or_cross_site_forms(pages:
         url = ada.url.with_path("/products/cup")
         for headers in ({"Sec-Fetch-Site": "cross-site"}, {"Origin": "https://evil.example"}, {}):
             await ada.request("POST", url, data=form, headers=headers)
-            assert (ada.status, ada.page.select("form[data-retry]")) == (503, [])
+            assert (ada.status, ada.page.select("form[data-retry]")) == (403, [])
         await ada.request("POST", url, data=form | {"form_token": "old"}, headers={"Sec-Fetch-Site": "same-origin"})
     assert "we did not save this form" in (await resubmit(ada)).text()
 

@@ -174,12 +174,13 @@ async def test_full_room_rejects_only_direct_requests_of_the_address(server: Ser
     assert {response.status for response in await asyncio.gather(*others)} == {200}
 
 
-async def test_request_in_the_proxys_pool_joins_no_long_backlog(server: Server) -> None:
+@pytest.mark.parametrize(("pooled", "status"), [(10, 200), (100, 429)])
+async def test_long_backlog_may_fill_only_part_of_the_proxys_pool(server: Server, pooled: int, status: int) -> None:
+    send = partial(server.send, ATTACKER, None, **{"Shop-Proxy": "pool"})
     await server.flood()
-    early = server.send(ATTACKER, None, **{"Shop-Proxy": "pool"})
+    early = [send() for _ in range(pooled)]
     await server.tasks[30]
-    late = server.send(ATTACKER, None, **{"Shop-Proxy": "pool"})
-    assert ((await early).status, (await late).status) == (200, 429)
+    assert ((await send()).status, (await early[-1]).status) == (status, 200)
 
 
 async def test_abandoned_requests_do_not_start(server: Server) -> None:
@@ -206,6 +207,26 @@ async def test_cancellation_reaches_paused_requests_and_their_children(server: S
         task.cancel()
     await asyncio.wait(server.tasks)
     assert (len(ended), server.cpu_s < 1) == (100, True)
+
+
+async def test_stream_is_cleaned_up_if_its_task_is_cancelled_before_it_starts(server: Server) -> None:
+    cleanup = Mock()
+
+    async def events() -> AsyncIterator[None]:
+        try:
+            yield
+        finally:
+            await asyncio.sleep(1)
+            cleanup()
+
+    async def work(_: web.Request) -> None:
+        await anext(stream := events())
+        task = asyncio.ensure_future(anext(stream, None))
+        task.cancel()
+        await asyncio.wait([task])
+        assert cleanup.called
+
+    await server.send(GUEST, work)
 
 
 async def test_jobs_stay_isolated(server: Server) -> None:
