@@ -127,6 +127,13 @@ async def test_smaller_debt_goes_first(server: Server) -> None:
     assert not server.tasks[35].done()
 
 
+async def test_new_request_does_not_overtake_paused_ones_when_usage_has_decayed(server: Server) -> None:
+    await server.flood()
+    server.shares._account_of(ATTACKER)._usage_s = 0
+    await server.send(ATTACKER)
+    assert server.tasks[99].done()
+
+
 async def test_waiting_is_free_and_usage_decays(server: Server) -> None:
     await server.send(GUEST, partial(server.burn, cpu_s=5))
     await server.send(GUEST, lambda _: asyncio.sleep(60))
