@@ -1,5 +1,5 @@
 #!/bin/sh
-# Limits each IPv4 address or IPv6 /56 to 256 connections to the proxy, which is enough for 40 browsers that load a page
+# Limits each IPv4 address or IPv6 /56 to 320 connections to the proxy, which is enough for 50 browsers that load a page
 # at the same moment. This bounds the memory that one client can occupy. Other firewall rules are not affected.
 #
 #     limit-connections.sh [NETWORK ...]    # the networks are exempt, for example those of a CDN
@@ -23,8 +23,8 @@ table inet shop_proxy {
     set clients6 { type ipv6_addr; flags dynamic; size 262144; }
     chain new_connection {
         $exemptions
-        add @clients4 { ip saddr ct count over 256 } reject with tcp reset
-        add @clients6 { ip6 saddr & ffff:ffff:ffff:ff00:: ct count over 256 } reject with tcp reset
+        add @clients4 { ip saddr ct count over 320 } reject with tcp reset
+        add @clients6 { ip6 saddr & ffff:ffff:ffff:ff00:: ct count over 320 } reject with tcp reset
     }
     chain input {
         type filter hook input priority filter;

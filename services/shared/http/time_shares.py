@@ -51,7 +51,7 @@ _GIVE_WAY_MAX: Final = 4  # times the length of the last turn, which a single co
 _GIVE_WAY_FACTOR: Final = 3  # times the others' usage, which excludes HTTP parsing and round trips to the store
 _ARRIVAL_ITERATIONS: Final = 6  # of the event loop, for a request on a new connection to reach the middleware
 _WAKE_BATCH: Final = 32  # about as many steps as fit into a turn
-_UNSTARTED_MAX: Final = 4096  # one address may use a quarter, which is four times what the proxies allow it
+_UNSTARTED_MAX: Final = 4096  # one address may use a quarter, which is three times what the proxies allow it
 # Other visitors wait unseen in the proxy while requests occupy its pool. An address may therefore exceed a quarter of
 # the pool only while its requests start promptly.
 _POOL_SHARE: Final = 64

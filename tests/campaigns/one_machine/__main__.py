@@ -96,7 +96,7 @@ def migrate_with_power_cuts(machine: Machine) -> None:
         assert "deploy/server.sh" in machine.run(f"timeout 120 {_MAKE_SHOP}", fails=True)
     assert "Warning: the backups are on the same disk as the shop" in machine.run(command)
     Visitors(machine, re.findall(r"with the password (\S+)", output)[0]).buy()
-    assert "ct count over 256" in machine.run("sudo nft list table inet shop_proxy")
+    assert "ct count over 320" in machine.run("sudo nft list table inet shop_proxy")
     log("migrated from `make shop` with all data, despite three power cuts during installation")
 
 

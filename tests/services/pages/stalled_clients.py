@@ -16,7 +16,7 @@ from tests.services.pages.front_door import ATTACKER, SCALE, FrontDoor, door, li
 
 __all__ = ["door"]
 
-_CONNECTIONS_MAX = 256
+_CONNECTIONS_MAX = 320
 _HEADERS = f"HTTP/1.1\r\nHost: 127.0.0.1\r\nCookie: a={'x' * 7000}\r\n"
 _FORM_PATHS = ("/products/a-cup", "/checkout", "/queue/add", "/api/orders/v1/orders", "/api/users/v1/sessions")
 _STALLED_REQUESTS = {
