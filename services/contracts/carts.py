@@ -53,6 +53,7 @@ class CartLineBody(Struct, frozen=True, omit_defaults=True):
     - `picture`: the hash of the product's image, if any.
     - `product_id`: omitted if the product is not for sale.
     - `max_quantity`: the limit per order. Omitted unless the problem is `too_many_pieces`.
+    - `is_limited_release`: the checkout should start with `POST /v1/places`. Omitted if false.
 
     The problems `product_changed` and `mixed_currencies` mean that the product has changed since it was added. Add it
     again to accept the change, using a new cart if this one contains other products in the old currency.
@@ -71,6 +72,7 @@ class CartLineBody(Struct, frozen=True, omit_defaults=True):
     needs_shipping: bool = True
     net_quantity: str = ""
     max_quantity: int = 0
+    is_limited_release: bool = False
 
 
 class QuoteBody(Struct, frozen=True):

@@ -179,6 +179,7 @@ class OrderBody(Struct, frozen=True):
       with the `cancel_reason` `sold_out`.
     - `is_handed_over`: the warehouse has been instructed to ship the remaining units.
     - `may_have_left`: the order was handed over, or an upgrade or restore has left that unknown.
+    - `has_limited_release`: the order counts towards a limit per customer, and must be paid online.
     - `proof_kept_until`: after an erasure, a paid order retains its contact details and tracking numbers as hidden
       evidence until this time, or until a dispute that is then open ends.
     """
@@ -206,6 +207,7 @@ class OrderBody(Struct, frozen=True):
     is_unreserved: bool = False
     is_handed_over: bool = False
     may_have_left: bool = False
+    has_limited_release: bool = False
 
 
 class GuestOrderBody(Struct, frozen=True):

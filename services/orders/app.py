@@ -27,6 +27,7 @@ from services.orders.api.import_export import ImportExportApi
 from services.orders.api.invoices import InvoiceApi
 from services.orders.api.orders import OrderEndpoints
 from services.orders.api.payments import PaymentEndpoints, WebhookEndpoints
+from services.orders.api.places import PlaceApi
 from services.orders.api.prices_and_coupons import PriceApi
 from services.orders.api.products import CategoryApi, ProductApi, SearchApi, SkuApi
 from services.orders.api.queue import StoredQueue
@@ -42,7 +43,9 @@ from services.orders.catalogue.search.search import ProductSearch
 from services.orders.catalogue.stock_counts import StockCounts
 from services.orders.checkout.cart_bodies import Quotes
 from services.orders.checkout.carts import Carts
+from services.orders.checkout.limited_releases import LimitedReleases
 from services.orders.checkout.placement import OrderPlacement
+from services.orders.checkout.waitlists import Waitlists
 from services.orders.emails.follower import NotificationFollower
 from services.orders.emails.sending import OrderEmails
 from services.orders.fulfilment.restore_confirmation import finish_confirmations
@@ -146,15 +149,17 @@ def create_app(
     pricing = Pricing(store)
     pay_within_ms = int(settings.pay_within_s * 1000)
     has_emails = settings.mailer is not None
+    waitlists = Waitlists(store)
+    releases = LimitedReleases(store, waitlists, has_emails=has_emails)
     placement = OrderPlacement(
-        store, catalogue, pricing, pay_within_ms, settings.limits, methods, has_emails=has_emails
+        store, catalogue, pricing, pay_within_ms, settings.limits, methods, releases, has_emails=has_emails
     )
     keys = FetchedKeys(store, settings.users_url)
     tokens = Tokens(keys)
     api_keys = ApiKeys(store, tokens.ended)
     decrypt = partial(decrypt_strings, store)
-    stored_queue = StoredQueue(store, catalogue)
-    admission = OrderAdmission(stored_queue)
+    stored_queue = StoredQueue(store, catalogue, waitlists)
+    admission = OrderAdmission(stored_queue, waitlists)
     api = Api(
         "Order service",
         "Products, stock, carts, orders, payments, shipments and returns.",
@@ -184,6 +189,7 @@ def create_app(
     api.add(ImportExportApi(store), tag="Import and export")
     api.add(PriceApi(store, pricing, methods), tag="Tax, shipping and coupons")
     api.add(CartApi(store, carts, catalogue, Quotes(store, pricing, settings.limits)), tag="Carts")
+    api.add(PlaceApi(catalogue, releases), tag="Carts")
     audit = AuditLog(store, Service.ORDERS)
     index = OrderIndex(store)
     feed = EventFeed(store, tokens, streams)
@@ -241,6 +247,7 @@ def create_app(
     app.cleanup_ctx.append(background_task(index.run_cache_refresh))
     app.cleanup_ctx.append(background_task(search.run))
     app.cleanup_ctx.append(background_task(app[QUEUE].run))
+    app.cleanup_ctx.append(background_task(waitlists.run))
     app.cleanup_ctx.append(methods.running)
     app.cleanup_ctx.append(background_task(partial(delivery.run, app[METRICS].registry), drains_with=app))
     if settings.mailer is not None:

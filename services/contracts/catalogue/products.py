@@ -126,6 +126,7 @@ class ProductBody(Struct, frozen=True):
     metadata: dict[str, str] = {}
     safety_information: str = ""
     manufacturer: Manufacturer | None = None
+    is_limited_release: bool = False
 
 
 class SkuBody(Struct, frozen=True, omit_defaults=True):

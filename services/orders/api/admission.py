@@ -2,7 +2,8 @@
 
 Calls from the storefront are always admitted, because its visitors have already queued there. While they queue, an
 order sent directly to the API takes a ticket too. The process remembers it by the order's idempotency key, so a client
-only has to repeat its request.
+only has to repeat its request. A request for a place in a limited release queues likewise, and its holder does not
+queue again.
 """
 
 from __future__ import annotations
@@ -10,15 +11,20 @@ from __future__ import annotations
 import time
 from typing import Final
 
+import msgspec
 import structlog
 from aiohttp import web
 from cachetools import TTLCache
 
 import kvstore
+from services.contracts.orders import LineItem
+from services.contracts.places import PLACES_PATH
 from services.orders.api.queue import StoredQueue
+from services.orders.checkout.waitlists import Waitlists
 from services.shared.api.endpoints import Endpoint
 from services.shared.http.admission import GATE, Overloaded, Stage
 from services.shared.http.client_addresses import client_of
+from services.shared.http.in_flight import read_body
 from services.shared.http.responses import CONTEXT
 from services.shared.problems import Problem
 from services.shared.queue.counters import CALL_TTL_S
@@ -26,15 +32,20 @@ from services.shared.queue.member import HOARDER_RETRY_S, QUEUE, Ticket
 from services.shared.queue.messages import QueueReport, QueueStatus
 
 SLOTS: Final = 128  # concurrent orders share the store's log entries, so fewer would lower the throughput
-_ORDER_PATHS: Final = ("/v1/orders", "/v1/guest-orders")
+_ORDER_PATHS: Final = ("/v1/orders", "/v1/guest-orders", PLACES_PATH)
 _TICKETS_MAX: Final = 50_000  # about 15 MB. Beyond this, the clients that retried longest ago lose their places
 
 log = structlog.get_logger("services")
 
 
+class _OrderedLines(msgspec.Struct):
+    lines: tuple[LineItem]  # exactly one, so that other products cannot skip the queue
+
+
 class OrderAdmission:
-    def __init__(self, stored_queue: StoredQueue) -> None:
+    def __init__(self, stored_queue: StoredQueue, waitlists: Waitlists) -> None:
         self._stored_queue = stored_queue
+        self._waitlists = waitlists
         self._tickets: TTLCache[int, Ticket] = TTLCache(_TICKETS_MAX, CALL_TTL_S)
 
     def stage_of(self, endpoint: Endpoint) -> Stage:
@@ -56,10 +67,25 @@ class OrderAdmission:
             return
         if stage is Stage.ORDER and request.path in _ORDER_PATHS:
             await request.app[QUEUE].refresh()
-            if request.app[QUEUE].is_queueing:
+            if request.app[QUEUE].is_queueing and not await self._has_place(request):
                 await self._take_turn(request)
                 return
         await request.app[GATE].enter(request, stage, time.time())
+
+    async def _has_place(self, request: web.Request) -> bool:
+        """Return whether the request is only for a variant for which its sender already has a place."""
+        user_id = request[CONTEXT].caller_id
+        if not user_id:
+            return False
+        body = await read_body(request)
+        try:
+            if request.path == PLACES_PATH:
+                line = msgspec.json.decode(body, type=LineItem)
+            else:
+                line = msgspec.json.decode(body, type=_OrderedLines).lines[0]
+        except (msgspec.DecodeError, UnicodeError, RecursionError):  # another kind of order, or an invalid one
+            return False
+        return await self._waitlists.has_place(user_id, line.sku)
 
     async def _take_turn(self, request: web.Request) -> None:
         queue = request.app[QUEUE]

@@ -39,6 +39,7 @@ from services.contracts.states import AWAITING_PROVIDER, OrderState
 from services.orders.api.event_stream import EventFeed
 from services.orders.api.payments import WaitQuery
 from services.orders.api.queue import ticket_claim
+from services.orders.checkout.limited_releases import PLACE_PROBLEMS
 from services.orders.checkout.placement import GuestOrderInput, OrderInput, OrderPlacement
 from services.orders.fulfilment.blocked_customers import block_keys
 from services.orders.invoices.buyers import preserve_buyer
@@ -104,6 +105,8 @@ _PLACEMENT_PROBLEMS: Final = (
     "total_changed", "product_changed", "too_many_pieces", "unpaid_limit", "forbidden", "payment_method_unavailable",
     "amount_too_small", "too_many_declines", "payment_needs_account", "unusable_value",
     "email_not_verified", *QuoteProblem,
+    "too_many_releases", "release_needs_account", "release_needs_online_payment", "release_waiting", "place_too_small",
+    *PLACE_PROBLEMS,
 )  # fmt: skip
 
 

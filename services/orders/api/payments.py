@@ -209,6 +209,7 @@ class PaymentEndpoints:
             "too_many_declines",
             "insufficient_stock",
             "email_not_verified",
+            "release_needs_online_payment",
             "payment_needs_account",
             "payment_method_unavailable",
             "amount_too_small",

@@ -14,6 +14,7 @@ from msgspec.structs import replace
 import kvstore
 from services.orders.catalogue.catalogue import Catalogue
 from services.orders.catalogue.writes import StoredProduct
+from services.orders.checkout.waitlists import Waitlists
 from services.shared.api.endpoints import Call, post
 from services.shared.http.client_addresses import client_of
 from services.shared.http.responses import json_response
@@ -33,9 +34,10 @@ _PRODUCT_TTL_S: Final = 10  # handles and variants rarely change during a sale
 
 
 class StoredQueue:
-    def __init__(self, store: kvstore.Client, catalogue: Catalogue) -> None:
+    def __init__(self, store: kvstore.Client, catalogue: Catalogue, waitlists: Waitlists) -> None:
         self._store = store
         self._catalogue = catalogue
+        self._waitlists = waitlists
         self._record: kvstore.Record | None = None  # the last version seen, which saves a read before each write
         self._lock = asyncio.Lock()
         self._products: TTLCache[str, StoredProduct | None] = TTLCache(SKUS_MAX, _PRODUCT_TTL_S)
@@ -49,7 +51,7 @@ class StoredQueue:
         if not client_of(call.request).is_storefront:
             raise Problem("forbidden", "Only the storefront may report tickets. List its address in --trusted-proxy")
         counters, stock = await asyncio.gather(self.apply(body, is_storefront=True), self._read_stock())
-        status = counters.status(time.time(), stock)
+        status = self._waitlists.add_to(counters.status(time.time(), stock))
         if status.issued > status.serving:  # without waiting for this process's own next report
             call.request.app[QUEUE].start_queueing(status)
         return json_response(encode(replace(status, closed_pages=await self._closed_pages(status))))

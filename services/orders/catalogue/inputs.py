@@ -28,11 +28,12 @@ from services.contracts.catalogue.products import (
 from services.contracts.catalogue.unit_prices import NetQuantity
 from services.contracts.currencies import MINOR_DIGITS
 from services.contracts.metadata import Metadata, merge_metadata
+from services.contracts.places import RELEASE_LIMIT_MAX
 from services.contracts.prices import STANDARD_CLASS
 from services.orders.catalogue.prior_prices import with_history
 from services.orders.records.products import Currency, Price, Product, ProductImage, TaxClass, Variant
 from services.shared.http.bodies import MULTILINE, PRINTABLE, RequestBody
-from services.shared.problems import field_problem
+from services.shared.problems import Problem, field_problem
 from services.shared.store.ids import Id
 from services.shared.store.records import body_of
 
@@ -108,8 +109,11 @@ class ProductInput(RequestBody, frozen=True):
     """A product and all its variants. A product without `options` has exactly one variant.
 
     If `is_active` is false, the product is a draft or archived: it cannot be ordered and is visible only to staff.
-    `handle`, `pictures` and `safety_information` are unchanged if omitted. A new product's handle defaults to a slug of
-    its name.
+    `handle`, `pictures`, `safety_information` and `is_limited_release` are unchanged if omitted. A new product's handle
+    defaults to a slug of its name.
+
+    In a limited release, all variants for sale must track their stock and have the same `customer_limit`, from 1 to 10.
+    That limit then covers all of a customer's orders of the product, including paid ones.
     """
 
     bytes_max: ClassVar[int] = 1024 * 1024  # fits the largest record, allowing for \uXXXX escapes
@@ -127,6 +131,7 @@ class ProductInput(RequestBody, frozen=True):
     is_active: bool = True
     metadata: Metadata = msgspec.field(default_factory=dict)
     safety_information: Annotated[str, Meta(max_length=SAFETY_CHARS_MAX, pattern=MULTILINE)] | None = None
+    is_limited_release: bool | None = None
 
 
 def to_input(product: Product) -> ProductInput:
@@ -149,7 +154,7 @@ def build_product(
 ) -> Product:
     """Build a product record, or return `before` itself if `data` changes nothing.
 
-    `new_id` is used only if `before` is None. Raises `Problem` `invalid_body`.
+    `new_id` is used only if `before` is None. Raises `Problem`: `invalid_body`, `invalid_release`.
     """
     if data.currency not in MINOR_DIGITS and (before is None or before.currency != data.currency):
         raise field_problem("/currency", "invalid_value", f"{data.currency} is not a current ISO 4217 currency")
@@ -157,6 +162,7 @@ def build_product(
     images = _build_images(data, before)
     is_clean = before is not None and data.description == before.description
     old_safety_text = before.safety_information if before else ""
+    was_limited = before is not None and before.is_limited_release
     product = Product(
         id=before.id if before else new_id,
         handle=data.handle or (before.handle if before else slugify(data.name)),
@@ -175,11 +181,21 @@ def build_product(
         changed_by=before.changed_by if before else user_id,
         metadata=merge_metadata(before.metadata if before else {}, data.metadata),
         safety_information=old_safety_text if data.safety_information is None else data.safety_information,
+        is_limited_release=was_limited if data.is_limited_release is None else data.is_limited_release,
     )
+    if product.is_limited_release:
+        _check_limited_release(product)
     product = with_history(product, before, at_ms, is_imported=is_imported)
     if before is not None and product == before:
         return before
     return msgspec.structs.replace(product, updated_ms=at_ms, changed_by=user_id)
+
+
+def _check_limited_release(product: Product) -> None:
+    limits = {variant.customer_limit if variant.is_counted else 0 for variant in product.variants if variant.is_active}
+    if len(limits) > 1 or not all(1 <= limit <= RELEASE_LIMIT_MAX for limit in limits):
+        detail = f"Track the stock of all variants, and give them the same customer_limit from 1 to {RELEASE_LIMIT_MAX}"
+        raise Problem("invalid_release", f"{detail}, or turn off is_limited_release")
 
 
 def _check_options(data: ProductInput) -> None:

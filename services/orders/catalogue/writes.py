@@ -200,7 +200,8 @@ def adjustment_operations(*adjustments: Adjustment, allow_negative: bool = False
 
 def _audit_change(old: Product | None, product: Product, adjustments: Sequence[Adjustment]) -> Change:
     """Build the audit entry. `variants` maps SKUs to their changed fields, or to null for an absent variant."""
-    before, after = diff_fields(old, product, _PRODUCT_FIELDS)
+    is_ever_limited = product.is_limited_release or (old is not None and old.is_limited_release)
+    before, after = diff_fields(old, product, _PRODUCT_FIELDS + (("is_limited_release",) if is_ever_limited else ()))
     old_variants = {variant.sku: variant for variant in old.variants} if old else {}
     variants_before: dict[str, Any] = {}
     variants_after: dict[str, Any] = {}

@@ -177,4 +177,5 @@ def _line_body(line: CartLine, offer: _Offer | None, currency: str, limits: Limi
         product.needs_shipping,
         product.net_quantity,
         max_quantity if problem is LineProblem.TOO_MANY_PIECES else 0,
+        product.is_limited_release,
     )

@@ -59,7 +59,7 @@ class CustomerLimits:
         ids = [int(record.key.rpartition(b"/")[2]) for record in recent_orders.records]
         orders = await read_values(self._store, map(order_key, ids), decode_order)
         if recent_orders.more and sum(map(_is_paid, orders)) < len(orders) / 2:
-            detail = f"{min(limits)} has a limit per customer, and most of your last {len(orders)} orders were not paid"
+            detail = f"{min(limits)} has a quantity limit, and most of your last {len(orders)} orders were not paid"
             raise Problem("unpaid_limit", f"{detail}: pay for the open ones, or order without this product")
         held: Counter[str] = Counter()
         for order in orders:

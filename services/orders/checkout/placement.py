@@ -10,7 +10,8 @@ The transaction commits only if these conditions hold (its *comparisons*):
 - the customer's email address is not blocked. If it is, the order is placed on hold (`blocked_customers.py`);
 - each SKU's `Item`, the price tables and the coupons are unchanged. These are cached, and if the cache was stale they
   are reloaded and the order is priced again;
-- the customer has placed no other order in the meantime, if a product has a limit per customer;
+- the customer has placed no other order in the meantime, if a product has a `customer_limit`;
+- for a limited release instead, the buyer's place is unchanged (`limited_releases.py`);
 - the cart is unchanged, if the order is placed from one.
 
 It writes:
@@ -20,6 +21,7 @@ It writes:
 - the long-reservation counters, for a bank transfer or cash on delivery. If one would exceed its limit, the order is
   retried without a reservation, which checks the stock but claims neither stock nor coupon (`unpaid_budget.py`);
 - `Add(uses, 1, max=limit)` for the coupon, if any;
+- `Add(bought, quantity, max=limit)` for a limited release, and the deletion of the buyer's place;
 - the order, its address and index entries, and either its expiry job or its payment and payment job;
 - the cart's new state and the idempotency record. On a retry, the response is rebuilt from the order.
 
@@ -60,6 +62,7 @@ from services.orders.checkout.carts import (
     read_cart,
 )
 from services.orders.checkout.customer_limit import CustomerLimits
+from services.orders.checkout.limited_releases import LimitedReleases, limit_exceeded, limited_release_of
 from services.orders.checkout.unpaid_budget import reservation_for, reservation_limits
 from services.orders.fulfilment.blocked_customers import block_keys
 from services.orders.order.contacts import uses_verified_email
@@ -79,6 +82,7 @@ from services.orders.records.orders import (
     decode_order,
     order_key,
 )
+from services.orders.records.places import BOUGHT
 from services.orders.records.prices import redeem_coupon
 from services.orders.records.products import Currency, Item, reserved_key
 from services.orders.records.releases import upgrade_order
@@ -203,7 +207,8 @@ class _Request(Struct, frozen=True, kw_only=True):
 
     body: OrderInput
     buyer: Shopper
-    is_staff: bool
+    caller: Caller | None
+    response_key: bytes
     ship_to: ShipTo | None
     is_proved: bool  # the email address is verified, or the shop sends no emails
     block_keys: list[bytes]  # one of these exists if the customer is blocked
@@ -245,6 +250,7 @@ class OrderPlacement:
         pay_within_ms: int,
         limits: Limits,
         methods: PaymentMethods,
+        releases: LimitedReleases,
         *,
         has_emails: bool = False,
     ) -> None:
@@ -255,6 +261,7 @@ class OrderPlacement:
         self._pay_within_ms = pay_within_ms
         self._limits = limits
         self._methods = methods
+        self._releases = releases
         self._has_emails = has_emails
         self._customer_limits = CustomerLimits(store, methods)
         self._ids = IdGenerator()
@@ -267,9 +274,10 @@ class OrderPlacement:
         Raises `Problem`: `invalid_body`, `not_found`, `cart_ordered`, `cart_changed`, `cart_empty`,
         `unknown_product`, `product_unavailable`, `product_changed`, `too_many_pieces`, `unpaid_limit`,
         `insufficient_stock`, `mixed_currencies`, `total_too_large`, `total_changed`, `idempotency_key_reused`,
-        `contended`, `invalid_token`, `unusable_value`, and those of `Pricing.terms` and `Terms.price`."""
+        `contended`, `invalid_token`, `unusable_value`, `too_many_releases`, and those of `Pricing.terms`,
+        `Terms.price` and `LimitedReleases.use_place`."""
         try:
-            request = await self._validate(body, buyer, caller)
+            request = await self._validate(body, buyer, caller, command.key)
         except Problem as problem:
             # `coupon_throttled` advises ordering without the coupon, which would duplicate an order that was placed.
             if problem.retryable and (response := await command.stored_response(self._store, self._original_response)):
@@ -309,7 +317,7 @@ class OrderPlacement:
         )
         return await self._build_transaction(request, loaded, checked, payment)
 
-    async def _validate(self, body: OrderInput, buyer: Shopper, caller: Caller | None) -> _Request:
+    async def _validate(self, body: OrderInput, buyer: Shopper, caller: Caller | None, response_key: bytes) -> _Request:
         if (body.lines is UNSET) is (body.cart_id is UNSET):
             raise field_problem("", "invalid_value", "Send either lines or a cart_id")
         if body.cart_id is UNSET and body.cart_version is not UNSET:
@@ -318,7 +326,8 @@ class OrderPlacement:
         return _Request(
             body=body,
             buyer=buyer,
-            is_staff=caller is not None and caller.is_staff,
+            caller=caller,
+            response_key=response_key,
             ship_to=ship_to,
             is_proved=not self._has_emails or uses_verified_email(caller, ship_to),
             # This also counts a wrong coupon code against the buyer's limit, so it runs only once.
@@ -479,6 +488,7 @@ class OrderPlacement:
             is_invoiced=terms.tables.is_invoicing,
             is_mailed=self._has_emails and body.contact is not UNSET,
             is_proved=request.is_proved,
+            limited_release=limited_release_of([product for product, _ in goods]),
         )
 
     # --- 3. check -----------------------------------------------------------------------------------------------------
@@ -495,7 +505,7 @@ class OrderPlacement:
     ) -> _Checked:
         """Apply the rules against abuse, which may flag the order, reject it, or leave it without a reservation."""
         comparisons: list[kvstore.Compare] = []
-        if request.is_staff and (order.quote.coupon or not order.total):
+        if request.caller and request.caller.is_staff and (order.quote.coupon or not order.total):
             order = order.with_attention_code(Attention.OWN_ORDER)  # staff can create coupons and set prices
 
         # Few customers are blocked, so the markers are read only after a comparison has failed.
@@ -504,7 +514,7 @@ class OrderPlacement:
         else:
             comparisons += map(kvstore.absent, request.block_keys)
 
-        items = [stored.item for stored in loaded.products]
+        items = [stored.item for stored in loaded.products if not stored.item.is_limited_release]
         if customer_limits := {item.sku: item.customer_limit for item in items if item.customer_limit}:
             comparisons.append(await self._customer_limits.check(order, customer_limits))
 
@@ -540,6 +550,11 @@ class OrderPlacement:
         if order.reservation is Reservation.LONG or (order.reservation and payment is None):
             writes += [kvstore.Add(reserved_key(sku), units) for sku, units in order.units.items()]
 
+        if order.limited_release is not None:
+            has_place, release_writes = await self._releases.use_place(request.caller, order, request.response_key)
+            compare.append(has_place)
+            writes += release_writes
+
         if (cart := loaded.requested.cart) is not None:
             compare.append(cart.unchanged)
             writes += cart_operations(mark_ordered(cart, order.id))
@@ -570,6 +585,8 @@ def _explain_refusal(
     position = error.operation[0]
     if isinstance(add := writes[position], kvstore.Add) and add.key in checked.reservation_limits:
         raise ReservationLimitExceeded
+    if isinstance(add, kvstore.Add) and add.key.startswith(BOUGHT) and checked.order.limited_release:
+        return limit_exceeded(checked.order.limited_release)
     tracked_lines = [line for line in checked.order.lines if line.is_counted]
     if position < len(tracked_lines):
         return _InsufficientStock(tracked_lines[position], requested, checked.order.units)

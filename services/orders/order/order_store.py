@@ -35,6 +35,7 @@ from services.orders.records.orders import (
     order_key,
     part_key,
 )
+from services.orders.records.places import read_demand, waitlist_write
 from services.orders.records.prices import COUPON_USES, coupon_key, customer_uses_key, decode_coupon, uses_key
 from services.orders.records.products import decode_item, item_key, on_hand_key
 from services.orders.records.releases import upgrade_order
@@ -49,7 +50,7 @@ from services.shared.problems import Problem
 from services.shared.store.audit_log import NO_CHANGE, Change, diff_fields
 from services.shared.store.idempotency import Attempt, IdempotentRequest, Response
 from services.shared.store.ids import now_ms
-from services.shared.store.records import encode
+from services.shared.store.records import encode, read_values
 from services.shared.store.sealing import DataKey
 from services.shared.telemetry import tracing
 
@@ -102,8 +103,13 @@ class OrderStore:
         values = {record.key: record.value for record in await self._store.get_many(keys) if record is not None}
         limit = decode_coupon(values[coupon_key(code)]).limit if code else 0
         use_limits = {uses_key(code): limit, customer_uses_key(code, order.user_id): order.coupon_limit}
+        free_units = {sku: int(values.get(on_hand_key(sku), 0)) for sku in order.units}
+        for sku in free_units:
+            if decode_item(values[item_key(sku)]).is_limited_release:
+                demand, _ = await read_demand(self._store, sku)
+                free_units[sku] = demand.on_hand - demand.claimed_units
         is_sold_out = (
-            any(int(values.get(on_hand_key(sku), 0)) < units for sku, units in order.units.items())
+            any(free_units[sku] < units for sku, units in order.units.items())
             or any(not decode_item(values[item_key(line.sku)]).is_active for line in order.lines if line.open)
             or any(0 < maximum <= int(values.get(key, 0)) for key, maximum in use_limits.items())
         )
@@ -179,7 +185,7 @@ class OrderStore:
             if isinstance(result, Shipment) and caller.api_key and Scope.READ_ORDERS not in caller.scopes:
                 result = replace(result, carrier="", tracking="", reason="")  # free text is personal data
             response = result if isinstance(result, Response) else _response(snapshot, draft.order, result)
-            operations = draft.operations()
+            compare, operations = await self._transaction(draft)
 
             def to_problem(error: kvstore.Refused) -> Problem:
                 problem = _shortage_problem(error, operations, draft)
@@ -188,7 +194,7 @@ class OrderStore:
                 return problem
 
             change = NO_CHANGE if command.staff is None else _audit_change(snapshot, draft, is_flagged=is_flagged)
-            return Attempt(response, [draft.unchanged], operations, on_refused=to_problem, change=change)
+            return Attempt(response, compare, operations, on_refused=to_problem, change=change)
 
         for _ in range(ATTEMPTS_MAX):
             with suppress(_LostStockRace):
@@ -218,7 +224,7 @@ class OrderStore:
             tracing.join(snapshot.order.trace)
             draft = Draft(snapshot, now_ms(), shop_key=shop_key)
             rule(draft)
-            if await commit(write or self._write, snapshot, draft):
+            if await self.commit(write or self._write, snapshot, draft):
                 return True
         raise Again("contended", _RETRY_DELAY_S)
 
@@ -232,15 +238,32 @@ class OrderStore:
     async def _write(self, compare: list[kvstore.Compare], success: list[kvstore.Operation]) -> bool:
         return (await self._store.txn(compare, success)).succeeded
 
+    async def commit(self, write: Write, snapshot: FullOrder, draft: Draft) -> bool:
+        """Commit a draft. Return False after a conflict, or if an unreserved order lost its stock or coupon."""
+        try:
+            return await write(*await self._transaction(draft))
+        except kvstore.Refused as error:
+            if not (snapshot.order.is_waiting_unreserved and error.code == "out_of_range"):
+                raise
+            return False
 
-async def commit(write: Write, snapshot: FullOrder, draft: Draft) -> bool:
-    """Commit a draft. Return False if the order has changed, or is unreserved and lost a race for stock or a coupon."""
-    try:
-        return await write([draft.unchanged], draft.operations())
-    except kvstore.Refused as error:
-        if not (snapshot.order.is_waiting_unreserved and error.code == "out_of_range"):
-            raise
-        return False
+    async def _transaction(self, draft: Draft) -> tuple[list[kvstore.Compare], list[kvstore.Operation]]:
+        """Return a draft's comparisons and writes.
+
+        A late payment or a replacement takes stock without a place, so it may take only a limited release's free units.
+        """
+        compare = [draft.unchanged]
+        operations = draft.operations()
+        skus = draft.skus_taken_from_stock
+        for item in await read_values(self._store, map(item_key, skus), decode_item) if skus else ():
+            if item.is_limited_release:
+                demand, _ = await read_demand(self._store, item.sku)
+                for position, operation in enumerate(operations):
+                    if isinstance(operation, kvstore.Add) and operation.key == on_hand_key(item.sku):
+                        operations[position] = kvstore.Add(operation.key, operation.delta, min=demand.claimed_units)
+                compare.append(demand.unchanged)
+                operations.append(waitlist_write(demand.waitlist))
+        return compare, operations
 
 
 def _response(before: FullOrder, order: Order, part: Part | None) -> Response:

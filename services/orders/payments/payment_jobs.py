@@ -35,7 +35,7 @@ from services.contracts import credit
 from services.contracts.orders import CaptureMode
 from services.contracts.states import CAPTURED_STATES, OrderState, PaymentState, RefundState
 from services.orders.order.contacts import read_contacts
-from services.orders.order.order_store import OrderStore, commit
+from services.orders.order.order_store import OrderStore
 from services.orders.payments.inbox import Inbox
 from services.orders.payments.incidents import record_accepted_write, track_provider
 from services.orders.payments.lost_webhooks import CHANGES_JOB, read_changes
@@ -246,7 +246,7 @@ class PaymentJobs:
                 refund_rules.refund_failed(draft, number, code)
             if charge is not None and not failures:  # the charge may predate a failure; another job rereads it
                 reconciliation_rules.reconcile(draft, attempt, charge)
-            if await commit(run.finish, full_order, draft):
+            if await self._orders.commit(run.finish, full_order, draft):
                 return
         raise Again(PAYMENT_MOVED, 0.0)
 

@@ -1,6 +1,6 @@
 """Jobs that erase personal data from orders when an account or a guest is erased (see `user_events.py`).
 
-Orders are kept, including the now anonymous user id. Addresses, staff notes and carts are deleted, and free text
+Orders are kept, including the now anonymous user id. Addresses, staff notes, carts and places are deleted. Free text
 becomes unreadable along with the address (`records/texts.py`). For a staff member, the audit log keeps their actions
 but drops their IP addresses. Each erased address is reported to the user service, which replays the erasure after a
 restore (`erasure_reports.py`).
@@ -35,6 +35,7 @@ from services.orders.invoices.buyers import preserve_buyer
 from services.orders.invoices.issuing import FORGET_BUYER, read_summaries
 from services.orders.order.order_store import OrderStore
 from services.orders.records.orders import Attention, Order, address_key, decode_order, order_key, user_orders_prefix
+from services.orders.records.places import decode_place, place_writes, user_places_prefix
 from services.orders.records.public_events import EVENT_LOG
 from services.orders.rules.draft import FORGET_ORDER_JOB, Draft
 from services.orders.staff.notes import forget_notes
@@ -61,6 +62,7 @@ async def forget_customer(store: kvstore.Client, orders: OrderStore, run: JobRun
     by_ms = int(run.job.arguments["by_ms"])
     deadline_passed = now_ms() >= by_ms
     await _forget_carts(store, user_id)
+    await _forget_places(store, user_id)
     await AuditReader(store, Service.ORDERS).erase_origins(user_id)
     has_open_orders = await _forget_orders(store, orders, user_id, by_ms, deadline_passed=deadline_passed)
     next_run_ms = int(run.job.arguments.get("tokens_gone_ms", by_ms if has_open_orders and not deadline_passed else 0))
@@ -177,6 +179,13 @@ async def _mark_for_erasure(
 
 def _is_open(order: Order) -> bool:
     return order.state not in CLOSED_STATES or order.owes_refund
+
+
+async def _forget_places(store: kvstore.Client, user_id: int) -> None:
+    """Delete a user's places in limited releases. One that changes concurrently lapses within minutes instead."""
+    async for record in store.scan(prefix=user_places_prefix(user_id)):
+        unchanged = kvstore.unchanged(record.key, record.mod_revision)
+        await store.txn([unchanged], place_writes(decode_place(record.value), None))
 
 
 async def _forget_carts(store: kvstore.Client, user_id: int) -> None:

@@ -131,6 +131,14 @@ class Reservation(StrEnum):
     LONG = "long"
 
 
+class LimitedRelease(Struct, frozen=True):
+    """The line of an order that counts towards its customer's limit for a product, and that limit at placement."""
+
+    product_id: int
+    sku: str
+    limit: int
+
+
 class OrderLine(Struct, frozen=True, omit_defaults=True, gc=False):
     """One product in an order, as it was at placement, and the fulfilment state of its units.
 
@@ -315,6 +323,7 @@ class Order(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
     is_email_wrong: bool = False
     is_email_rejected: bool = False
     is_exported: bool | None = None
+    limited_release: LimitedRelease | None = None
 
     @property
     def may_have_left(self) -> bool:

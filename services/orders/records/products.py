@@ -146,6 +146,7 @@ class Product(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
     - `options`: the attributes that distinguish variants, such as size. Without options there is a single variant.
     - `is_active`: false for drafts and archived products, which only staff can see and nobody can order.
     - `changed_by`: the staff member who last saved it, or 0 for an operator command, which is not audited.
+    - `is_limited_release`: buyers need a place (`places.py`), and `customer_limit` includes their paid orders.
     """
 
     id: int
@@ -165,6 +166,7 @@ class Product(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
     changed_by: int = 0
     metadata: dict[str, str] = {}
     safety_information: str = ""
+    is_limited_release: bool = False
 
 
 class Item(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
@@ -188,6 +190,7 @@ class Item(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
     is_removed: bool = False
     needs_shipping: bool = True
     net_quantity: str = ""
+    is_limited_release: bool = False
 
 
 class Category(Struct, frozen=True, tag_field="v", tag=1):
@@ -240,6 +243,7 @@ def build_item(product: Product, variant: Variant) -> Item:
         picture=variant.picture or (product.pictures[0].hash if product.pictures else ""),
         needs_shipping=variant.needs_shipping,
         net_quantity=variant.net_quantity,
+        is_limited_release=product.is_limited_release,
     )
 
 
@@ -263,7 +267,7 @@ def category_key(category_id: int) -> bytes:
     return b"%b%016d" % (CATEGORIES, category_id)
 
 
-def _escape_sku(sku: str) -> bytes:
+def escape_sku(sku: str) -> bytes:
     return sku.replace("%", "%25").replace("/", "%2F").encode()
 
 
@@ -273,11 +277,11 @@ def unescape_sku(segment: bytes) -> str:
 
 def item_prefix(sku: str) -> bytes:
     """Return the prefix of all items whose SKU matches `sku` case-insensitively."""
-    return ITEMS + _escape_sku(sku.lower()) + b"/"
+    return ITEMS + escape_sku(sku.lower()) + b"/"
 
 
 def item_key(sku: str) -> bytes:
-    return item_prefix(sku) + _escape_sku(sku)
+    return item_prefix(sku) + escape_sku(sku)
 
 
 def image_prefix(image_hash: str) -> bytes:
@@ -302,23 +306,23 @@ def available_units(on_hand: kvstore.Record | None) -> int:
 
 
 def shrinkage_key(sku: str) -> bytes:
-    return UNITS + _escape_sku(sku) + b"/shrinkage"
+    return UNITS + escape_sku(sku) + b"/shrinkage"
 
 
 def on_hand_key(sku: str) -> bytes:
-    return UNITS + _escape_sku(sku) + b"/on_hand"
+    return UNITS + escape_sku(sku) + b"/on_hand"
 
 
 def reserved_key(sku: str) -> bytes:
-    return UNITS + _escape_sku(sku) + b"/reserved"
+    return UNITS + escape_sku(sku) + b"/reserved"
 
 
 def total_key(sku: str) -> bytes:
-    return UNITS + _escape_sku(sku) + b"/total"
+    return UNITS + escape_sku(sku) + b"/total"
 
 
 def adjustments_prefix(sku: str) -> bytes:
-    return STOCK + _escape_sku(sku) + b"/adjustment/"
+    return STOCK + escape_sku(sku) + b"/adjustment/"
 
 
 def adjustment_key(sku: str, adjustment_id: int) -> bytes:

@@ -108,6 +108,7 @@ def build_order_body(order: Order) -> OrderBody:
         proof_kept_until=timestamp(order.proof_until_ms) if order.proof_until_ms else None,
         metadata=order.metadata,
         is_unreserved=order.is_unreserved,
+        has_limited_release=order.limited_release is not None,
         is_handed_over=order.is_handed_over,
         may_have_left=order.may_have_left,
     )

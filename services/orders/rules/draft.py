@@ -22,6 +22,7 @@ On behalf of every rule, a draft:
 - records statistics (`movements.py`), and requests invoices and credit notes;
 - releases the coupon when the order expires, loses its reservation, or is cancelled unpaid or by the shop;
 - updates the reservation counters (`unpaid_counts.py`) and logs declined cards (`declined_cards.py`);
+- deducts expired or cancelled units from the customer's count for a limited release (`places.py`);
 - encrypts free text (`texts.py`);
 - removes an erased customer's personal data once no goods or money are due (`forget_contact`).
 
@@ -91,6 +92,7 @@ from services.orders.records.orders import (
     unreported_key,
     user_order_key,
 )
+from services.orders.records.places import bought_writes
 from services.orders.records.prices import redeem_coupon, release_coupon
 from services.orders.records.public_events import (
     EVENT_LOG,
@@ -595,6 +597,11 @@ class Draft:
     def unchanged(self) -> kvstore.Compare:
         return kvstore.unchanged(order_key(self.order.id), self.before.revision)
 
+    @property
+    def skus_taken_from_stock(self) -> list[str]:
+        """The SKUs whose stock on hand this draft reduces."""
+        return [sku for sku, changes in self._stock.items() if changes[_ON_HAND] < 0]
+
     def operations(self) -> list[kvstore.Operation]:
         """Return the writes that commit this draft, or an empty list if nothing has changed."""
         if self.order is self.before.order and not self._writes:
@@ -628,6 +635,7 @@ class Draft:
         if before.awaits_initial_payment and not order.awaits_initial_payment and is_waiting:
             self.schedule(EXPIRY_JOB, str(order.id), at_ms=order.expires_ms)
         writes += _coupon_writes(before, order)
+        writes += bought_writes(before, order)
         writes += _index_writes(before, order, clear_in_flight=bool(no_longer_in_flight))
         writes += reservation_writes(before, order, self.limits)
         writes += self._outbox_writes(stock)

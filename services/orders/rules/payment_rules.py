@@ -143,8 +143,12 @@ def new_payment(
 ) -> Payment:
     """Build the order's next payment attempt, substituting `{order_id}` in `return_url`.
 
-    Raises `Problem`: `amount_too_small`, `payment_method_unavailable`, `payment_needs_account`, `email_not_verified`.
+    Raises `Problem`: `amount_too_small`, `payment_method_unavailable`, `payment_needs_account`, `email_not_verified`,
+    `release_needs_online_payment`.
     """
+    if order.limited_release is not None and method.flow.is_manual:
+        detail = f"{method.title} is not accepted for a limited release: choose another method"
+        raise Problem("release_needs_online_payment", detail)
     if is_guest(order.user_id) and method.flow.needs_account:
         raise Problem("payment_needs_account", f"{method.title} requires an account: sign in, or choose another method")
     if method.flow is PaymentFlow.ON_DELIVERY and not order.is_proved:

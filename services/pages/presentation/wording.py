@@ -402,7 +402,18 @@ REFUSALS: Final = {
     "insufficient_stock": N_("The requested quantity is not available."),
     "too_many_pieces": N_("This quantity exceeds the limit per order. Please reduce it."),
     "too_many_lines": N_("Your cart is full. Please check out or remove an item."),
-    "unpaid_limit": N_("One of these items has a limit per customer. Please pay for or cancel your open order first."),
+    "unpaid_limit": N_("One of these items has a quantity limit. Please pay for or cancel your open order first."),
+    "invalid_release": N_(
+        "A limited release needs tracked stock and the same limit per order, from 1 to 10, for all variants."
+    ),
+    "too_many_releases": N_("Limited items must be ordered separately. Please keep only one of them in your cart."),
+    "release_needs_account": N_("Please sign in to buy this limited item."),
+    "release_needs_verified_email": N_("To buy this limited item, verify your email address in your account settings."),
+    "release_needs_online_payment": N_("Limited items must be paid for online. Please choose another payment method."),
+    "release_limit": N_("This exceeds the limit per customer, which includes your earlier orders, paid or not."),
+    "release_waiting": N_("All remaining items are in other customers' checkouts."),
+    "release_full": N_("All remaining items are in other customers' checkouts."),
+    "place_too_small": N_("We could not reserve that many of the limited item. Please reduce the quantity."),
     "email_not_verified": N_(
         "To use this payment method, verify your email address in your account settings and order with that address."
     ),

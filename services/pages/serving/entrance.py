@@ -87,7 +87,9 @@ class Entrance:
 
     def _closed_page(self, request: web.Request, language: str, sku: str) -> web.Response:
         url = safe_local_url(request.rel_url.raw_path)
-        response = self._page.response(language, Place(state=PlaceState.CLOSED, url=url, product=url, sku=sku))
+        is_waitlist = sku in self._queue.status.waitlists
+        place = Place(state=PlaceState.CLOSED, url=url, product=url, sku=sku, is_waitlist=is_waitlist)
+        response = self._page.response(language, place)
         response.set_status(200)  # CDNs do not cache errors
         if "Cookie" not in request.headers:
             response.headers.update(CDN_HEADERS)

@@ -28,7 +28,7 @@ _STATIC_CACHING: Final = {"Cache-Control": "public, max-age=600"}  # keep in syn
 _DELIMITER: Final = secrets.token_hex(16)  # cannot occur in the shop's name or in a translation
 _SLOTS: Final = {
     name: f"{_DELIMITER}{name}{_DELIMITER}"
-    for name in ("place", "url", "delay", "position", "scarce", "waiting", "closed", "sold_out")
+    for name in ("place", "url", "delay", "position", "scarce", "overload", "waitlist", "waiting", "closed", "sold_out")
 }
 
 
@@ -44,6 +44,7 @@ class Place(Struct, frozen=True, kw_only=True, rename="camel"):
     - `url`: where to continue. `product` is the page that they came from.
     - `delay`: the seconds until the first check.
     - `number`: the ticket's number, or 0 if they have none.
+    - `is_waitlist`: the units of a limited release are in other checkouts, and `number` is on its waitlist.
     """
 
     state: PlaceState
@@ -54,6 +55,7 @@ class Place(Struct, frozen=True, kw_only=True, rename="camel"):
     number: int = 0
     position: int = 0
     is_scarce: bool = False
+    is_waitlist: bool = False
 
 
 class QueuePage:
@@ -97,6 +99,8 @@ class QueuePage:
             "delay": str(shown.delay),
             "position": str(shown.position),
             "scarce": "" if shown.is_scarce else " hidden",
+            "overload": " hidden" if shown.is_waitlist else "",
+            "waitlist": "" if shown.is_waitlist else " hidden",
             **{state.name.lower(): "" if state is shown.state else " hidden" for state in PlaceState},
         }
         chunks = self._rendered_chunks(language).copy()
@@ -111,6 +115,9 @@ class QueuePage:
             page = render_queue_page(self._overlay, self._shop, language, path=_static_path(language), slots=_SLOTS)
             self._chunks[language] = page.split(_DELIMITER)
         return self._chunks[language]
+
+
+QUEUE_PAGE: Final = web.AppKey("queue page", QueuePage)
 
 
 def _static_path(language: str) -> str:

@@ -40,7 +40,7 @@ class QueueReports:
                 log.warning("the queue is paused until the order service responds", error=repr(error))
             return None
         if self._files is not None:
-            if status.issued > status.expired:
+            if status.issued > status.expired or status.waitlists:
                 await self._files.write({path: self._page.file_content(path, status) for path in self._page.paths})
             else:  # this process will stop reporting, so the file would go stale
                 self._files.delete(STATUS_PATH)

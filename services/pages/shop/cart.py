@@ -16,6 +16,7 @@ from services.pages.presentation.wording import N_, REFUSALS
 from services.pages.serving.rendering import View
 from services.pages.serving.routing import Page
 from services.pages.shop.paying import unpaid_order
+from services.pages.shop.places import checkout_url
 from services.pages.visitor.backend import Refusal, invalid_field
 from services.pages.visitor.cookie import cart_fits
 from services.pages.visitor.visit import Visit
@@ -155,14 +156,14 @@ async def add(visit: Visit) -> str:
         raise invalid_field("quantity", "invalid_value")
     cart = await read_user_cart(visit)
     current = _quantities_by_sku(cart) if visit.user is not None else visit.memory.guest_cart
-    await _set_lines(visit, cart, {sku: quantity if is_buy_now else current.get(sku, 0) + quantity})
+    cart = await _set_lines(visit, cart, {sku: quantity if is_buy_now else current.get(sku, 0) + quantity})
     if visit.memory.checkout_pass is not None:
         visit.memory.checkout_pass.record_addition({*current, sku})
     if not is_buy_now:
         visit.flash(N_("Added to your cart."))
     elif current.keys() - {sku}:
         visit.flash(N_("Your order also includes the items that were already in your cart."))
-    path = "/checkout" if is_buy_now else "/cart"
+    path = checkout_url(visit, cart) if is_buy_now else "/cart"
     return path if visit.has_cookie else f"{path}?first=1"
 
 
@@ -200,7 +201,7 @@ async def update(visit: Visit) -> str | None:
         visit.memory.country = visit.text("country")
     await apply_coupon(visit)
     if is_checkout:
-        return "/checkout"
+        return checkout_url(visit, cart)
     visit.flash(N_("Your cart has been updated."))
     return None
 

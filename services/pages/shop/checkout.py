@@ -40,6 +40,7 @@ from services.pages.shop.paying import (
     unpaid_order,
     url_after_payment,
 )
+from services.pages.shop.places import checkout_url, limited_lines, read_held_place, url_without_place
 from services.pages.visitor.backend import Refusal
 from services.pages.visitor.visit import ADDRESS_FIELDS, Visit
 from services.shared.api import paging
@@ -105,10 +106,16 @@ async def show_checkout(visit: Visit) -> View | web.Response:
     # An unsupported country can be corrected here, but problems with lines must be fixed in the cart.
     if cart is None or not (cart.can_be_ordered or cart.problem) or any(line.problem for line in cart.lines):
         return await show_cart(visit) if visit.form else redirect("/cart")
+    is_limited = bool(limited_lines(cart))
+    place = await read_held_place(visit, cart)
+    if is_limited and place is None and not visit.form:
+        return redirect(url_without_place(visit))
     country = visit.memory.country or countries.home or visit.reader.country
     return View(
         "shop/checkout.html",
         cart=cart,
+        place=place,
+        place_url=checkout_url(visit, cart) if is_limited else "",
         country=country,
         served=served,
         addresses=addresses,
@@ -118,7 +125,12 @@ async def show_checkout(visit: Visit) -> View | web.Response:
         goods=_cart_fields(cart),
         note_chars_max=NOTE_CHARS_MAX,
         ways=await payment_options(
-            visit, cart.total or 0, cart.currency or "", as_guest=visit.user is None, store_credit=store_credit
+            visit,
+            cart.total or 0,
+            cart.currency or "",
+            as_guest=visit.user is None,
+            store_credit=store_credit,
+            online_only=is_limited,
         ),
     )
 

@@ -44,7 +44,13 @@ async def show_order(visit: Visit) -> View:
     may_erase = view.is_guest_order and view.has_documents and is_closed
     invoicing = await visit.orders.find("/v1/invoicing", Invoicing) if may_erase else None
     options = (
-        await payment_options(visit, view.order.total, view.order.currency, as_guest=view.is_guest_order)
+        await payment_options(
+            visit,
+            view.order.total,
+            view.order.currency,
+            as_guest=view.is_guest_order,
+            online_only=view.order.has_limited_release,
+        )
         if view.action("pay")
         else []
     )

@@ -44,7 +44,13 @@ class PaymentOption(NamedTuple):
 
 
 async def payment_options(
-    visit: Visit, amount: int, currency: str, *, as_guest: bool, store_credit: Mapping[str, int] | None = None
+    visit: Visit,
+    amount: int,
+    currency: str,
+    *,
+    as_guest: bool,
+    online_only: bool,
+    store_credit: Mapping[str, int] | None = None,
 ) -> list[PaymentOption]:
     """Return the visitor's payment options for an amount in minor units. Raises `Refusal`.
 
@@ -61,6 +67,8 @@ async def payment_options(
         accepts_credit = any(method.provider == credit.PROVIDER for method in methods)
         store_credit = await read_store_credit(visit) if accepts_credit else {}
     for method in methods:
+        if online_only and method.flow.is_manual:
+            continue
         title, cards = visit.reader.translated(method.title), visit.site.test_cards.get(method.provider)
         # Token providers without test cards are skipped, because they need their own form to tokenise a card.
         if cards:

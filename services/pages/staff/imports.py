@@ -27,6 +27,7 @@ _FIELD_LABELS: Final = {
     "weight_g": N_("Weight in grams"), "customer_limit": N_("Limit per order"), "picture": N_("Image"),
     "is_counted": N_("Track quantity"), "needs_shipping": N_("Requires shipping"), "stock": N_("Stock"),
     "net_quantity": N_("Net quantity"), "safety_information": N_("Warnings and safety information"),
+    "is_limited_release": N_("Limited release"),
 }  # fmt: skip
 
 

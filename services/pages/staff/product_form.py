@@ -37,6 +37,7 @@ def _stored_fields(product: ProductBody, variants: Iterable[VariantBody], reader
     is_active = product.is_active and (bool(product.options) or product.variants[0].is_active)
     fields = {name: getattr(product, name) for name in _TEXT_FIELDS}
     fields |= {"tags": ", ".join(product.tags), "is_active": "on" if is_active else ""}
+    fields["is_limited_release"] = "on" if product.is_limited_release else ""
     fields |= {f"in-{category.id}": "on" for category in product.categories}
     fields |= {f"alt-{image.hash}": image.alt for image in product.pictures}
     fields |= {f"option-{index}": name for index, name in enumerate(product.options)}
@@ -116,6 +117,9 @@ class ProductForm:
             del variant["available"], variant["prior_price"]
             if variant["picture"] not in self._images:
                 variant["picture"] = ""
+        # Send the switch only if it was changed, because version 3.2.0 of the order service rejects the field.
+        is_limited = "is_limited_release" in visit.form
+        is_switched = "has_release_switch" in visit.form and is_limited != self._product.is_limited_release
         return {
             **{name: visit.text(name) for name in _TEXT_FIELDS},
             "tags": tags,
@@ -124,6 +128,7 @@ class ProductForm:
             "pictures": [{"hash": image_hash, "alt": alt} for image_hash, alt in self._images.items()],
             "variants": variants,
             "is_active": "is_active" in visit.form,
+            **({"is_limited_release": is_limited} if is_switched else {}),
         }
 
     def map_errors(self, refusal: Refusal) -> Refusal:

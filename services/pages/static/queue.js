@@ -5,6 +5,8 @@ const place = data.place ? JSON.parse(data.place) : history.state;
 // People without a chance check rarely, because they are most of a large crowd.
 const RECHECK_S = 120;
 const RETRY_S = 5;
+// A place on a waitlist lapses unless it is renewed. Keep this well below its PLACE_TTL_S.
+const RENEW_S = 240;
 
 // Keep in sync with QueueStatus.poll_delay_s.
 function pollDelay(status) {
@@ -22,6 +24,8 @@ function show() {
   for (const link of document.querySelectorAll("a.retry")) link.href = place.url;
   document.getElementById("position").textContent = place.position;
   document.getElementById("scarce").hidden = !place.isScarce;
+  for (const text of document.querySelectorAll(".waitlist")) text.hidden = !place.isWaitlist;
+  for (const text of document.querySelectorAll(".overload")) text.hidden = place.isWaitlist;
   history.replaceState(place, "", data.path);
   setTimeout(poll, place.due - Date.now());
 }
@@ -29,6 +33,15 @@ function show() {
 function schedule(seconds) {
   place.due = Date.now() + 1000 * seconds;
   show();
+}
+
+function followWaitlist(status) {
+  // Only the shop knows what has become of a waitlist that is not published.
+  const called = new Map(Object.entries(status.waitlists ?? {})).get(place.sku) ?? Infinity;
+  if (called >= place.number || Date.now() - place.since > 1000 * RENEW_S) return location.replace(place.url);
+  place.state = unitsLeft(status) === 0 ? "sold-out" : "waiting";
+  place.position = Math.min(place.position, place.number - called);
+  schedule(place.delay);
 }
 
 async function poll() {
@@ -42,6 +55,7 @@ async function poll() {
   } catch {
     return schedule(RETRY_S);
   }
+  if (place.isWaitlist && place.number) return followWaitlist(status);
   const isSoldOut = unitsLeft(status) === 0;
   if (isSoldOut || (!place.number && status.closed.includes(place.sku))) {
     place.state = isSoldOut ? "sold-out" : "closed";

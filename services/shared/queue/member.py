@@ -133,7 +133,7 @@ class QueueMember:
                 log.exception("queue report failed; retrying")
             self._is_fresh.set()
             await asyncio.sleep(started_at_s + TICK_S - time.monotonic())
-            if self.is_known and not (self.is_active or self._is_needed.is_set()):
+            if self.is_known and not (self.is_active or self.status.waitlists or self._is_needed.is_set()):
                 self._is_fresh.clear()
                 await self._is_needed.wait()
 

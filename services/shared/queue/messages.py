@@ -44,6 +44,7 @@ class QueueStatus(Struct, frozen=True, kw_only=True):
     - `stock`: the available units of the SKUs that people are waiting for.
     - `closed`: the SKUs for which no more tickets are issued.
     - `closed_pages`: for each product that has no open variant left, its handle and a closed SKU.
+    - `waitlists`: for each SKU of a limited release that people wait for, the highest place that has been called.
     """
 
     issued: int = 0
@@ -54,6 +55,7 @@ class QueueStatus(Struct, frozen=True, kw_only=True):
     stock: dict[str, int] = {}
     closed: list[str] = []
     closed_pages: dict[str, str] = {}
+    waitlists: dict[str, int] = {}
 
     def poll_delay_s(self, number: int, sku: str = "") -> int:
         """Return when a ticket's holder should check again. Keep in sync with `services/pages/static/queue.js`.

@@ -450,6 +450,21 @@ async def coupon_use_released_early(shop: DamagedShop) -> str:
     return "orders/coupon-uses/TEN"
 
 
+@damage("release_count")
+async def limited_units_counted_without_an_order(shop: DamagedShop) -> str:
+    await shop.put("orders/limited/bought/7/1", 1)
+    return "orders/limited/bought/7/1"
+
+
+@damage("release_limit")
+async def limited_release_bought_beyond_its_limit(shop: DamagedShop) -> str:
+    order = await shop.read(shop.order("placed"))
+    line = order["lines"][0]
+    release = {"product_id": 1, "sku": line["sku"], "limit": line["quantity"] - 1}
+    await shop.set(shop.order("placed"), limited_release=release)
+    return f"orders/limited/bought/{order['user_id']}/1"
+
+
 @damage("guest_order")
 async def guest_order_with_customer_only_coupon(shop: DamagedShop) -> str:
     return await shop.set(shop.order("placed"), user_id=ID_MAX, coupon_limit=1)

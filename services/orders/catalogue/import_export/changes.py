@@ -22,6 +22,7 @@ _COMPARED_FIELDS: Final = (
     "options",
     "is_active",
     "safety_information",
+    "is_limited_release",
 )
 _Fields = dict[str, dict[str, object]]  # by SKU; product-level fields are under ""
 

@@ -98,6 +98,7 @@ def _product_rows(
         "description": product.description,
         "brand": product.brand,
         "safety_information": product.safety_information,
+        "is_limited_release": str(product.is_limited_release).lower(),
         "tags": ", ".join(map(escape, product.tags)),
         "status": "active" if product.is_active else "draft",
         "categories": ", ".join(paths),

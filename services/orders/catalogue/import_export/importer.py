@@ -86,6 +86,8 @@ _REJECTIONS: Final[dict[str, RemarkCode]] = {
     "product_too_large": "too_large",
     "invalid_body": "invalid_value",
     "stock_too_large": "invalid_value",
+    "invalid_release": "invalid_value",
+    "upgrade_unfinished": "invalid_value",
 }
 
 

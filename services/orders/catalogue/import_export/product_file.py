@@ -48,7 +48,9 @@ _CLEARABLE_COLUMNS: Final = _LONG_COLUMNS - {"pictures"} | {
     "brand", "type", "taxonomy", "barcode", "former_price", "sale_price", "weight", "customer_limit", "tax_class",
     "tracker", "stock", "alt", "variant_picture", "net_amount", "safety_information",
 }  # fmt: skip
-_BOOLEAN_COLUMNS: Final = frozenset({"published", "is_active", "taxable", "needs_shipping", "gift_card"})
+_BOOLEAN_COLUMNS: Final = frozenset(
+    {"published", "is_active", "taxable", "needs_shipping", "gift_card", "is_limited_release"}
+)
 _EXPORT_COLUMNS: Final = frozenset({"is_active", "stock_revision", "expected_on_shelf"})  # identify our own exports
 _COUNT_COLUMNS: Final = frozenset({"handle", "sku", "on_shelf", "expected_on_shelf", "stock_revision"})
 _EMPTY_VALUES: Final = frozenset({"", "0", "false", "FALSE"})

@@ -64,6 +64,7 @@ COLUMNS: Final = {
     "is_active": "Variant For Sale",
     "stock_revision": "Variant Stock Revision",
     "safety_information": "Safety Information",
+    "is_limited_release": "Limited Release",
     "expected_on_shelf": "Expected on the shelf",
     "on_shelf": "Counted on the shelf",
 }
@@ -126,6 +127,8 @@ def _read_product_fields(entry: Entry, row: Row) -> None:
         tags=entries.parse_names,
         safety_information=entries.clean_lines,
     )
+    if row["is_limited_release"]:
+        entry.fields["is_limited_release"] = is_yes(row["is_limited_release"])
     if "published" in row.cells or "status" in row.cells:
         entry.fields["is_active"] = is_yes(row["published"]) and row["status"].lower() in ("", "active", "unlisted")
     if row["gift_card"] and is_yes(row["gift_card"]):

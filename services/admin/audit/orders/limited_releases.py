@@ -1,0 +1,41 @@
+"""Checks the per-customer counters of limited releases."""
+
+from __future__ import annotations
+
+from collections import Counter
+from typing import Final
+
+from services.admin.audit.findings import declare
+from services.admin.audit.orders.order_case import OrderRecords
+from services.admin.audit.view import View
+from services.orders.records.places import BOUGHT
+
+RELEASE_COUNT: Final = declare("release_count", "The counters of limited releases match each customer's orders.")
+RELEASE_LIMIT: Final = declare("release_limit", "No customer has more units of a limited release than its limit.")
+
+
+class ReleaseCounts:
+    """Totals each customer's units. Staff may change a limit, so the highest one among the orders applies."""
+
+    def __init__(self) -> None:
+        self._units: Counter[bytes] = Counter()
+        self._limits: Counter[bytes] = Counter()
+
+    def add(self, case: OrderRecords) -> None:
+        order = case.order
+        release = order.limited_release
+        if release is not None and order.state not in ("expired", "cancelled"):
+            key = BOUGHT + f"{order.user_id}/{release.product_id}".encode()
+            self._units[key] += sum(line.quantity - line.cancelled for line in order.lines if line.sku == release.sku)
+            self._limits[key] = max(self._limits[key], release.limit)
+
+    async def check(self, view: View) -> None:
+        """Compare the totals with the limits and the stored counters. Call this once, after adding all orders."""
+        for key, units in self._units.items():
+            if units > self._limits[key]:
+                view.findings.add(RELEASE_LIMIT, key, f"at most {self._limits[key]}", units)
+        async for record in view.scan(BOUGHT):
+            if (actual := view.decode_int(record)) != (expected := self._units.pop(record.key, 0)):
+                view.findings.add(RELEASE_COUNT, record.key, expected, actual)
+        for key, expected in self._units.items():
+            view.findings.add(RELEASE_COUNT, key, expected, "no record")

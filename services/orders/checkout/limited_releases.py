@@ -1,0 +1,90 @@
+"""Checks who may buy a limited release, and connects their place with their order.
+
+An order contains at most one variant of one limited release. Otherwise a customer would hold one place while waiting
+for another, and the first would lapse.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final
+
+import kvstore
+from services.contracts.places import PLACE_POLL_S, PlaceStatus
+from services.orders.checkout.waitlists import Waitlists
+from services.orders.records.orders import LimitedRelease, Order
+from services.orders.records.places import Place, bought_key, bought_writes, decode_place, place_key, place_writes
+from services.orders.records.products import Item, available_units, on_hand_key
+from services.shared.auth.tokens import Caller
+from services.shared.problems import Problem
+from services.shared.store.records import encode
+
+PLACE_PROBLEMS: Final = ("release_needs_verified_email", "release_limit", "release_full")
+_FULL_RETRY_S: Final = 120  # as on the page of a closed queue
+
+
+def limited_release_of(items: Sequence[Item]) -> LimitedRelease | None:
+    """Return the limited release among an order's items, if any. Raises `Problem` `too_many_releases`."""
+    limited = [item for item in items if item.is_limited_release]
+    if len(limited) > 1:
+        detail = f"{limited[0].sku} and {limited[1].sku} are limited releases: order them separately"
+        raise Problem("too_many_releases", detail)
+    return LimitedRelease(limited[0].product_id, limited[0].sku, limited[0].customer_limit) if limited else None
+
+
+def limit_exceeded(release: LimitedRelease) -> Problem:
+    detail = f"{release.sku} is limited to {release.limit} per customer, including other variants and earlier orders"
+    return Problem("release_limit", f"{detail}: order fewer, or cancel an order")
+
+
+class LimitedReleases:
+    def __init__(self, store: kvstore.Client, waitlists: Waitlists, *, has_emails: bool) -> None:
+        self._store = store
+        self._waitlists = waitlists
+        self._has_emails = has_emails
+
+    async def read_place(self, user_id: int, product_id: int) -> Place | None:
+        record = await self._store.get(place_key(user_id, product_id))
+        return None if record is None else decode_place(record.value)
+
+    async def take_place(self, caller: Caller, release: LimitedRelease, quantity: int) -> Place:
+        """Return the caller's new or existing place. Raises `Problem`: `insufficient_stock`, `PLACE_PROBLEMS`."""
+        if self._has_emails and not caller.is_email_verified:
+            raise Problem("release_needs_verified_email", f"Verify your email address before you order {release.sku}")
+        bought = await self._store.get(bought_key(caller.user_id, release.product_id))
+        if (int(bought.value) if bought else 0) + quantity > release.limit:
+            raise limit_exceeded(release)
+        place = await self._waitlists.ask(Place(caller.user_id, release.product_id, release.sku, quantity))
+        if place is not None:
+            return place
+        if quantity > available_units(await self._store.get(on_hand_key(release.sku))):
+            raise Problem("insufficient_stock", f"Not enough stock of {release.sku}: {quantity} requested")
+        detail = f"The remaining units of {release.sku} are in other checkouts, and the waitlist is full: try later"
+        raise Problem("release_full", detail, headers={"Retry-After": str(_FULL_RETRY_S)})
+
+    async def use_place(
+        self, caller: Caller | None, order: Order, response_key: bytes
+    ) -> tuple[kvstore.Compare, list[kvstore.Operation]]:
+        """Return the comparison and writes that exchange the buyer's place for the order, taking one if necessary.
+
+        `response_key` is the key of the request's idempotency record. Raises `Problem`: `release_needs_account`,
+        `release_waiting`, `place_too_small`, and those of `take_place`.
+        """
+        release = order.limited_release
+        assert release is not None
+        if caller is None:
+            raise Problem("release_needs_account", f"{release.sku} is a limited release: sign in to order it")
+        wanted = Place(caller.user_id, release.product_id, release.sku, order.units[release.sku])
+        record, response = await self._store.get_many([wanted.key, response_key])
+        if response is not None:  # a retry takes no second place. This comparison fails, which replays the response
+            return kvstore.absent(response_key), []
+        place = None if record is None else decode_place(record.value)
+        if place is None or not place.covers(wanted):
+            place = await self.take_place(caller, release, wanted.quantity)
+        if place.status is PlaceStatus.WAITING:
+            detail = f"You are on the waitlist for {release.sku}: repeat this request to keep your place"
+            raise Problem("release_waiting", detail, headers={"Retry-After": str(PLACE_POLL_S)})
+        if not place.covers(wanted):
+            raise Problem("place_too_small", f"Only {place.quantity} of {release.sku} could be set aside: order fewer")
+        unchanged = kvstore.Compare(place.key, kvstore.Target.VALUE, kvstore.Relation.EQUAL, encode(place))
+        return unchanged, place_writes(place, None) + bought_writes(None, order)
