@@ -24,7 +24,6 @@ from services.orders.checkout.waitlists import Waitlists
 from services.shared.api.endpoints import Endpoint
 from services.shared.http.admission import GATE, Overloaded, Stage
 from services.shared.http.client_addresses import client_of
-from services.shared.http.in_flight import read_body
 from services.shared.http.responses import CONTEXT
 from services.shared.problems import Problem
 from services.shared.queue.counters import CALL_TTL_S
@@ -61,23 +60,22 @@ class OrderAdmission:
             return Stage.FILE
         return Stage.SEARCH if path == "/v1/products" else Stage.PAGE
 
-    async def enter(self, request: web.Request, stage: Stage) -> None:
+    async def enter(self, request: web.Request, stage: Stage, body: bytes) -> None:
         """Wait for a slot. Raises `Overloaded`."""
         if client_of(request).is_storefront:
             return
         if stage is Stage.ORDER and request.path in _ORDER_PATHS:
             await request.app[QUEUE].refresh()
-            if request.app[QUEUE].is_queueing and not await self._has_place(request):
+            if request.app[QUEUE].is_queueing and not await self._has_place(request, body):
                 await self._take_turn(request)
                 return
         await request.app[GATE].enter(request, stage, time.time())
 
-    async def _has_place(self, request: web.Request) -> bool:
+    async def _has_place(self, request: web.Request, body: bytes) -> bool:
         """Return whether the request is only for a variant for which its sender already has a place."""
         user_id = request[CONTEXT].caller_id
         if not user_id:
             return False
-        body = await read_body(request)
         try:
             if request.path == PLACES_PATH:
                 line = msgspec.json.decode(body, type=LineItem)

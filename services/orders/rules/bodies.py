@@ -151,6 +151,7 @@ def placed_body(order: Order, expires_ms: int) -> bytes:
         currency=order.currency,
         lines=tuple(lines),
         total=order.total,
+        has_limited_release=order.limited_release is not None,
         created_at=timestamp(order.created_ms),
         expires_at=timestamp(expires_ms) if order.total else None,
         cart_id=order.cart_id or None,

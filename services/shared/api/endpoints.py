@@ -289,7 +289,7 @@ class Admission(Protocol):
     def stage_of(self, endpoint: Endpoint) -> Stage:
         """Return the stage of the customer journey that an endpoint belongs to."""
 
-    async def enter(self, request: web.Request, stage: Stage) -> None:
+    async def enter(self, request: web.Request, stage: Stage, body: bytes) -> None:
         """Wait for a slot. Raises `Overloaded`."""
 
 
@@ -365,10 +365,12 @@ class Api:
         request[CONTEXT].limit_headers = self._limit.headers(self._limit.take(client))
         return client
 
-    async def _acquire_slot(self, request: web.Request, stage: Stage, charged_client: int | str | None) -> None:
+    async def _acquire_slot(
+        self, request: web.Request, stage: Stage, charged_client: int | str | None, body: bytes = b""
+    ) -> None:
         try:
             if self._admission is not None:
-                await self._admission.enter(request, stage)
+                await self._admission.enter(request, stage, body)
         except Overloaded as error:
             if self._limit is not None and not error.is_greedy:
                 self._limit.refund(charged_client)
@@ -414,7 +416,7 @@ class Api:
             if endpoint.signed:
                 await self._throttle_forgeries(request)
             elif call.staff_if_any is None:
-                await self._acquire_slot(request, stage, client)
+                await self._acquire_slot(request, stage, client, raw_body)
             body = await parse_input(request, raw_body, arguments)
             if requires_if_match:
                 require_match(request)

@@ -22,6 +22,6 @@ class UserAdmission:
         fields = endpoint.body.__struct_fields__ if endpoint.body is not None else ()
         return Stage.ACCOUNT if any("password" in field for field in fields) else Stage.PAGE
 
-    async def enter(self, request: web.Request, stage: Stage) -> None:
+    async def enter(self, request: web.Request, stage: Stage, body: bytes) -> None:
         if not client_of(request).is_storefront:
             await request.app[GATE].enter(request, stage, time.time())
