@@ -1,0 +1,152 @@
+"""A limited release in the storefront and the back office."""
+
+from __future__ import annotations
+
+import json
+import re
+
+import pytest
+from playwright.async_api import Browser, expect
+
+from services.orders.checkout import place_rules, waitlists
+from services.pages.serving.queue_page import STATUS_PATH
+from services.pages.shop import waitlist
+from services.shared.http.client_addresses import PROXIES, Proxies
+from services.shared.queue.member import QUEUE
+from tests.services.pages.conftest import Pages
+from tests.services.pages.queueing import ManualQueue, place_of, queue
+from tests.services.pages.shop.test_buy_now import buy_now
+from tests.services.pages.test_queue_browser import TIMEOUT_MS, browser
+from tests.services.pages.visitor import ADDRESS
+from tests.support.browser import NO_CHROMIUM, find_chromium
+from tests.support.patience import PATIENCE_S
+from tests.support.rig import cluster
+from tests.support.shop.limited_releases import lapse_oldest_place, read_places, release_shoe
+from tests.support.shop.shop import PASSWORD
+
+__all__ = ["browser", "queue"]
+pytestmark = pytest.mark.integration
+ORDER = {**ADDRESS, "way": "sandbox:tok_ok"}
+
+
+@pytest.fixture(autouse=True)
+async def _release(pages: Pages, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(waitlists, "_TICK_S", 0.02)
+    monkeypatch.setattr(pages.paid_shop.shop.orders.app[PROXIES], "_networks", Proxies(["127.0.0.1"])._networks)
+    await release_shoe(pages.paid_shop, 1)
+
+
+async def wait_for_status(pages: Pages, field: str) -> None:
+    guest = await pages.guest()
+
+    async def is_published() -> bool:
+        return "S" in json.loads((await guest.open(STATUS_PATH)).html)[field]
+
+    await cluster.until(is_published, PATIENCE_S, f"the SKU in {field}")
+
+
+async def test_staff_turn_the_switch_on_and_off(pages: Pages) -> None:
+    staff = await (await pages.staff()).open(f"/staff/products/{await pages.paid_shop.shop.product_id('cup')}")
+    await staff.submit("save", {"is_limited_release": "on"}, 409)
+    assert "needs tracked stock" in staff.text()
+    guest = await pages.guest()
+    for fields, is_limited in (({"customer_limit": "2"}, True), ({}, True), ({"is_limited_release": None}, False)):
+        await staff.submit("save", fields)
+        assert ("2 per customer" in (await guest.open("/products/cup")).text()) is is_limited
+
+
+async def test_links_take_no_place(pages: Pages) -> None:
+    customer = await (await pages.customer()).add_to_cart("S")
+    for url in ("/checkout", "/checkout/place", "/checkout/place?token=förged"):
+        assert (await customer.open(url)).url.path == "/cart"
+    assert not await read_places(pages.store)
+
+
+async def test_declined_card_keeps_the_unit_and_the_limit(pages: Pages) -> None:
+    customer = await buy_now(await pages.customer(), "S")
+    assert "bank_transfer" not in customer.html
+    await customer.submit("order", ORDER | {"way": "sandbox:tok_declined"})
+    await customer.wait_for_text("Pay", "#pay")
+    assert "bank_transfer" not in customer.html
+    await customer.submit("pay", {"way": "sandbox:tok_ok"})
+    await customer.wait_for_text("Paid €10.00", "#sums")
+    await buy_now(customer, "M", status=409)
+    assert "limit per customer" in customer.text()
+
+
+async def test_two_limited_items_are_rejected_before_typing(pages: Pages) -> None:
+    customer = await (await (await pages.customer()).add_to_cart("S")).add_to_cart("M")
+    await customer.submit("update", {"then": "checkout"}, 422)
+    assert "ordered separately" in customer.text()
+    await customer.submit("update", {"pieces:S": 0, "then": "checkout"})
+    assert "reserved for you until" in customer.text("#place")
+
+
+async def test_late_buyer_goes_to_the_back(pages: Pages, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(place_rules, "_WAITERS_MAX", 1)
+    late = await buy_now(await pages.customer(), "S")
+    waiter, turned_away = [await buy_now(await pages.customer(), "S", status=503) for _ in range(2)]
+    assert (place_of(waiter)["state"], place_of(turned_away)["state"]) == ("waiting", "closed")
+    await wait_for_status(pages, "closed")
+    await lapse_oldest_place(pages.store)
+    await late.submit("order", ORDER, 409)
+    assert late.fields("order")["line1"] == ADDRESS["line1"]
+    assert place_of(await late.follow_link("#place a"))["position"] == 1
+    await (await waiter.open()).submit("order", ORDER)
+    assert place_of(await late.open())["state"] == "sold-out"
+
+
+async def test_holders_do_not_queue_again(pages: Pages, queue: ManualQueue) -> None:
+    paid_shop = pages.paid_shop
+    await paid_shop.post_ok(paid_shop.buyer, "/v1/places", {"sku": "M", "quantity": 1})
+    customer = await buy_now(await pages.customer(), "S", status=503)
+    await queue.call(1)
+    await customer.open(place_of(customer)["url"])
+    await queue.arrive()
+    await queue.reported(2)
+    await paid_shop.shop.orders.app[QUEUE].report()
+    bot = await paid_shop.shop.customer()
+    assert (await paid_shop.post(bot, "/v1/places", {"sku": "M", "quantity": 1})).status == 503
+    assert (await paid_shop.shop.order(paid_shop.buyer, {"M": 1, "cup": 1})).status == 503
+
+    async def is_ordered() -> bool:
+        return (await paid_shop.shop.order(paid_shop.buyer, {"M": 1}, "key")).ok
+
+    await cluster.until(is_ordered, PATIENCE_S, "the holder's order")
+    await customer.submit("order", ORDER)
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(find_chromium() is None, reason=NO_CHROMIUM)
+@pytest.mark.parametrize("has_script", [True, False])
+async def test_browser_signs_in_waits_and_buys(
+    pages: Pages, browser: Browser, monkeypatch: pytest.MonkeyPatch, has_script: bool
+) -> None:
+    monkeypatch.setattr(waitlist, "PLACE_POLL_S", 1)
+    await buy_now(await pages.customer(), "S")
+    await buy_now(await pages.customer(), "S", status=503)
+    await wait_for_status(pages, "waitlists")
+    await pages.customer("ada@example.com")
+    page = await browser.new_page(java_script_enabled=has_script, locale="en-GB")
+    page.set_default_timeout(TIMEOUT_MS)
+    urls: list[str] = []
+    page.on("request", lambda request: urls.append(request.url))
+    await page.goto(str(pages.server.make_url("/products/shoe")))
+    await expect(page.locator("#limited-release")).to_contain_text("1 per customer")
+    await page.get_by_role("button", name="Buy now").click()
+    await page.fill("#sign-in [name=email]", "ada@example.com")
+    await page.fill("#sign-in [name=password]", PASSWORD)
+    await page.press("#sign-in [name=password]", "Enter")
+    await page.get_by_role("button", name="Go to checkout").click()
+    await expect(page.locator("#waiting .waitlist")).to_be_visible(timeout=TIMEOUT_MS)
+    for position in ("2", "1"):
+        await expect(page.locator("#position")).to_have_text(position, timeout=TIMEOUT_MS)
+        await lapse_oldest_place(pages.store)
+    await expect(page.locator("#place")).to_contain_text("reserved for you until", timeout=TIMEOUT_MS)
+    if has_script:  # in between, it polls only the status file
+        assert sum("/checkout/place" in url for url in urls) == 2
+    for name in ("name", "line1", "city", "postal_code"):
+        await page.fill(f"#order [name={name}]", ADDRESS[name])
+    await page.get_by_role("button", name=re.compile("Order and pay")).click()
+    await page.wait_for_url("**/orders/*")
+    assert await pages.paid_shop.shop.on_hand("S") == 0
