@@ -15,6 +15,7 @@ import kvstore
 from services.orders.catalogue.catalogue import Catalogue
 from services.orders.catalogue.writes import StoredProduct
 from services.orders.checkout.waitlists import Waitlists
+from services.orders.records.places import WAITLISTS
 from services.shared.api.endpoints import Call, post
 from services.shared.http.client_addresses import client_of
 from services.shared.http.responses import json_response
@@ -31,6 +32,11 @@ USED_TICKETS: Final = b"orders/buyer-queue/used/"
 _USED_TICKET_LEASE: Final = kvstore.lease_for(CALL_TTL_S + PASS_TTL_S)  # outlives the ticket and its last pass
 _ATTEMPTS_MAX: Final = 8  # each conflict means that another process has succeeded
 _PRODUCT_TTL_S: Final = 10  # handles and variants rarely change during a sale
+# Looking for waitlists along with the counters costs a shop without limited releases no request.
+_READS: Final = (
+    kvstore.Range(COUNTERS_KEY),
+    kvstore.Range(WAITLISTS, kvstore.prefix_end(WAITLISTS), limit=1, keys_only=True),
+)
 
 
 class StoredQueue:
@@ -60,19 +66,26 @@ class StoredQueue:
         """Apply a report, which writes nothing while nobody waits. Raises `KvError`, or `Problem` `contended`."""
         async with unpaused(), self._lock:
             if not self._counters().is_changed_by(report):
-                self._record = await self._store.get(COUNTERS_KEY)
+                self._remember(await self._store.txn(success=_READS))
             for _ in range(_ATTEMPTS_MAX):
                 counters = self._counters()
                 if not counters.is_changed_by(report):
                     return counters
                 counters.apply(report, time.time(), is_storefront=is_storefront)
-                read = kvstore.Range(COUNTERS_KEY)
                 unchanged = kvstore.unchanged(COUNTERS_KEY, revision_of(self._record))
-                result = await self._store.txn([unchanged], [kvstore.Put(COUNTERS_KEY, encode(counters)), read], [read])
-                self._record = record_of(result.ranges[0])
+                result = await self._store.txn(
+                    [unchanged], [kvstore.Put(COUNTERS_KEY, encode(counters)), *_READS], _READS
+                )
+                self._remember(result)
                 if result.succeeded:
                     return counters
         raise Problem("contended", "Other processes were reporting at the same time; try again")
+
+    def _remember(self, result: kvstore.TxnResult) -> None:
+        counters, waitlists = result.ranges
+        self._record = record_of(counters)
+        if waitlists.records:
+            self._waitlists.wake()
 
     def _counters(self) -> Counters:
         return Counters() if self._record is None else msgspec.json.decode(self._record.value, type=Counters)

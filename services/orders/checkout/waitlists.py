@@ -53,7 +53,7 @@ class Waitlists:
         self._pending: dict[str, list[_Request]] = {}
         self._tasks: dict[str, asyncio.Task[None]] = {}
         self._published: dict[str, Round] = {}
-        self._is_needed = asyncio.Event()  # an idle process does not look for waitlists
+        self._is_needed = asyncio.Event()
 
     async def ask(self, wanted: Place) -> Place | None:
         """Return the result of `Round.ask`. Raises `KvError`, or `Problem`: `overloaded`, `contended`."""
@@ -67,12 +67,15 @@ class Waitlists:
         result = await asyncio.shield(request.result)
         if isinstance(result, Exception):
             raise result
-        self._is_needed.set()
+        self.wake()
         return result
+
+    def wake(self) -> None:
+        """Start following the waitlists, which continues until nobody waits."""
+        self._is_needed.set()
 
     async def has_place(self, user_id: int, sku: str) -> bool:
         """Return whether a customer has a place. This reads nothing for other products, and may be a tick behind."""
-        self._is_needed.set()
         if sku not in self._skus:
             return False
         page = await self._store.range(prefix=user_places_prefix(user_id), limit=SKUS_MAX)
@@ -80,7 +83,6 @@ class Waitlists:
 
     def add_to(self, status: QueueStatus) -> QueueStatus:
         """Return the status of the buyers' queue, extended by the waitlists."""
-        self._is_needed.set()
         rounds = self._published.items()
         closed = {sku for sku, latest in rounds if latest.waitlist.is_closed and latest.demand.on_hand}
         return replace(
