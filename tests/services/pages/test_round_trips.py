@@ -90,6 +90,8 @@ async def test_purchase_stays_within_round_trip_limits(
     later_limits: dict[str, Cost],
 ) -> None:
     monkeypatch.setattr("kvstore.client.staleness.monotonic", lambda: 0.0)
+    for name in ("POLL_EVERY_S", "CACHE_AGE_MAX_S"):  # or whichever request comes next reloads the revoked sessions
+        monkeypatch.setattr(f"services.shared.auth.ended_sessions.{name}", 3600.0)
     monkeypatch.setattr("services.orders.records.invoices._BATCH_WINDOW_MS", 2**42)  # the worker's job is never due
     monkeypatch.setattr("services.pages.visitor.visit.SHARED_TTL_S", 600)
     await pages.serve(has_cache=True)
