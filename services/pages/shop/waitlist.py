@@ -30,12 +30,21 @@ _CART_REFUSALS: Final = ("release_needs_verified_email", "release_limit", "insuf
 
 async def start_checkout(visit: Visit) -> View | web.Response:
     is_own_url = hmac.compare_digest(visit.parameter("token").encode(errors="replace"), place_token(visit).encode())
-    lines = limited_lines(await read_cart(visit)) if is_own_url and visit.user is not None else []
+    checkout_pass = visit.memory.checkout_pass
+    was_priced = checkout_pass is not None and checkout_pass.is_priced
+    cart = await read_cart(visit) if is_own_url and visit.user is not None else None
+    lines = limited_lines(cart)
     # Someone who waits keeps their place when the stock runs out, because unpaid orders may return it.
-    if not lines or lines[0].problem not in (None, LineProblem.INSUFFICIENT_STOCK):
+    if cart is None or not lines or lines[0].problem not in (None, LineProblem.INSUFFICIENT_STOCK):
         return redirect("/checkout")
     if len(lines) > 1:
         return await _reject(visit, Refusal("too_many_releases"))
+    if checkout_pass is not None:
+        is_just_admitted = checkout_pass.is_priced and not was_priced  # for this cart, even if some of it is sold out
+        if not (is_just_admitted or checkout_pass.is_for_only(*(line.sku for line in cart.lines))):
+            # A pass for other goods must not overtake the queue. It would not admit the order either, so queue now.
+            visit.memory.checkout_pass = None
+            return redirect(visit.link())
     line = lines[0]
     try:
         place = await _take_place(visit, line)
@@ -47,8 +56,8 @@ async def start_checkout(visit: Visit) -> View | web.Response:
         if refusal.code not in _CART_REFUSALS:
             raise
         return await _reject(visit, refusal)
-    if visit.memory.checkout_pass is not None:  # it must outlast the place, or its holder would queue again
-        visit.memory.checkout_pass.admitted_s = time.time()
+    if checkout_pass is not None:  # it must outlast the place, or its holder would queue again
+        checkout_pass.admitted_s = time.time()
     if place.status is PlaceStatus.WAITING:
         return _queue_response(visit, line, place)
     if place.quantity < line.quantity:

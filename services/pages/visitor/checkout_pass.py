@@ -52,8 +52,8 @@ class CheckoutPass(Struct, array_like=True):
         if self.goods == fingerprint(before):
             self.goods = fingerprint(after)
 
-    def is_for_only(self, sku: str) -> bool:
-        return self.is_priced and self.goods == fingerprint([sku])
+    def is_for_only(self, *skus: str) -> bool:
+        return self.is_priced and self.goods == fingerprint(skus)
 
     def covers(self, form: Mapping[str, str]) -> bool:
         """Return whether the checkout form orders exactly the admitted products."""

@@ -116,6 +116,29 @@ async def test_holders_do_not_queue_again(pages: Pages, queue: ManualQueue) -> N
     await customer.submit("order", ORDER)
 
 
+async def test_pass_for_other_goods_takes_no_place(pages: Pages, queue: ManualQueue) -> None:
+    """Otherwise a pass from before the sale would overtake the queue, and an honest holder would queue after typing."""
+    customer = await buy_now(await pages.customer("ada@example.com"), "cup", status=503)
+    await queue.call(1)
+    await customer.open(place_of(customer)["url"])
+    cart_path = f"/v1/carts/{customer.fields('order')['cart_id']}"
+    shop = pages.paid_shop.shop
+    ada = await shop.sign_in("ada@example.com")
+    assert (await shop.orders.patch(cart_path, json={"lines": [{"sku": "S", "quantity": 1}]}, headers=ada.headers)).ok
+    await (await customer.open("/cart")).submit("update", {"then": "checkout"}, 503)
+    assert not await read_places(pages.store)
+    await queue.call(2)
+    await customer.open(place_of(customer)["url"])
+    await customer.submit("order", ORDER)
+
+
+async def test_sold_out_item_leads_to_the_cart(pages: Pages) -> None:
+    customer = await (await pages.customer()).open("/products/shoe")
+    await pages.paid_shop.place_order({"S": 1})
+    await customer.submit("add", {"then": "checkout"}, 409)
+    assert (await customer.open()).status == 409  # no pass covers this cart, which must not cause a redirect loop
+
+
 @pytest.mark.slow
 @pytest.mark.skipif(find_chromium() is None, reason=NO_CHROMIUM)
 @pytest.mark.parametrize("has_script", [True, False])
