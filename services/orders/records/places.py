@@ -4,7 +4,7 @@
 |---|---|
 | `bought/{user}/{product}` | the units that count towards the customer's limit |
 | `place/{user}/{product}` | `Place` |
-| `held/{sku}/{user}/{unit}` | empty: one for each unit that is set aside, so that the store can count them |
+| `held/{sku}/{number}/{unit}` | empty: one for each unit that is set aside, so that the store can count them |
 | `waiting/{sku}/{number}` | a copy of a waiting `Place`, which is written at the same revision |
 | `waitlist/{sku}` | `Waitlist` |
 
@@ -131,7 +131,7 @@ def _place_records(place: Place | None) -> dict[bytes, bytes]:
     sku = escape_sku(place.sku)
     if place.status is PlaceStatus.WAITING:
         return dict.fromkeys((place.key, b"%b%b/%016d" % (WAITING, sku, place.number)), encode(place))
-    units = {b"%b%b/%d/%d" % (HELD, sku, place.user_id, unit): b"" for unit in range(place.quantity)}
+    units = {b"%b%b/%d/%d" % (HELD, sku, place.number, unit): b"" for unit in range(place.quantity)}
     return {place.key: encode(place), **units}
 
 

@@ -244,6 +244,21 @@ async def test_two_processes_grant_each_unit_once(paid_shop: PaidShop, store: kv
     assert [place.position for place in stored[winners:]] == list(range(1, 201))
 
 
+async def test_places_share_no_units_after_a_sku_has_moved(paid_shop: PaidShop, store: kvstore.Client) -> None:
+    await release_shoe(paid_shop, 2)
+    process = waitlists.Waitlists(store)
+    for product_id, sku in ((1, "S"), (2, "S"), (1, "M")):
+        await process.ask(places.Place(paid_shop.buyer.id, product_id, sku, 1))
+    assert [await ask(paid_shop, person) for person in await customers(paid_shop, 2)] == ["held 1", "waiting 1"]
+
+
+async def test_guest_link_takes_no_place(paid_shop: PaidShop) -> None:
+    await release_shoe(paid_shop, 2, is_limited=False)
+    guest = await paid_shop.post_ok(paid_shop.buyer, "/v1/guest-orders", SALE | {"contact": {"email": "a@example.com"}})
+    assert (await update(paid_shop, shoe(is_limited_release=True))).ok
+    assert await ask(paid_shop, replace(paid_shop.buyer, token=guest["token"])) == "invalid_token"
+
+
 async def test_erasure_frees_the_place(paid_shop: PaidShop, store: kvstore.Client) -> None:
     await release_shoe(paid_shop, 2, limit=2)
     shop = paid_shop.shop
