@@ -244,6 +244,22 @@ async def test_two_processes_grant_each_unit_once(paid_shop: PaidShop, store: kv
     assert [place.position for place in stored[winners:]] == list(range(1, 201))
 
 
+async def test_largest_round_fits_a_transaction(paid_shop: PaidShop, store: kvstore.Client) -> None:
+    size = waitlists._ROUND_SIZE
+    await release_shoe(paid_shop, 2 * size * RELEASE_LIMIT_MAX, limit=RELEASE_LIMIT_MAX)
+    process = waitlists.Waitlists(store)
+
+    async def ask_for(sku: str) -> list[places.Place | None]:
+        return await asyncio.gather(
+            *(process.ask(places.Place(user, 1, sku, RELEASE_LIMIT_MAX)) for user in range(size))
+        )
+
+    await ask_for("M")
+    waiters = (places.Place(user, 1, "S", RELEASE_LIMIT_MAX, number=user) for user in range(1000, 1000 + size))
+    await store.txn(success=[write for waiter in waiters for write in places.place_writes(None, waiter)])
+    assert all(place and place.status is PlaceStatus.HELD for place in await ask_for("S"))
+
+
 async def test_places_share_no_units_after_a_sku_has_moved(paid_shop: PaidShop, store: kvstore.Client) -> None:
     await release_shoe(paid_shop, 2)
     process = waitlists.Waitlists(store)
