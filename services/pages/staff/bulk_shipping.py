@@ -2,8 +2,9 @@
 
 Each order is a separate command, so a bad row does not affect the others and an interrupted import can be repeated.
 
-A file ships an order only if it has one label for it and the order has no shipment yet. Otherwise staff choose, because
-a file does not reliably show whether a label was cancelled, or belongs to an earlier parcel.
+A file ships an order only if it has one label for it, the order has no shipment yet, and the label cannot be outdated.
+Otherwise staff choose, because a file does not reliably show whether a label was cancelled, or belongs to an earlier
+parcel.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ from typing import Annotated, Final, NamedTuple
 from aiohttp import web
 from msgspec import Meta
 
-from services.contracts.orders import OverviewBody
+from services.contracts.orders import OrderPageBody, PaymentStatus
 from services.pages.presentation.wording import N_, REFUSALS
 from services.pages.serving.rendering import View
 from services.pages.staff.tracking_file import Label
@@ -34,6 +35,10 @@ _SEVERAL_LABELS: Final = N_(
     "order and ship each with its items."
 )
 _EARLIER_SHIPMENT: Final = N_("The order already has a shipment. Choose a number only if you sent another parcel.")
+_OUTDATED_LABEL: Final = N_(
+    "The order changed after it was sent to the warehouse, so this label may have been voided. Choose it only if you "
+    "sent the parcel with it."
+)
 _FULLY_SHIPPED: Final = N_("Nothing is left to ship. To correct a number, open the order and choose “Edit tracking”.")
 _INTERRUPTED: Final = N_("Interrupted. Submit the same orders again; none will be shipped twice.")
 
@@ -106,7 +111,8 @@ async def _ship(visit: Visit, entry: Parcel | OrderLabels) -> _Skip | None:
 
 async def _find_parcel(visit: Visit, entry: OrderLabels) -> Parcel | _Skip:
     labels = {_normalise(label.tracking): label for label in entry.labels}
-    overview = await visit.orders.find(f"/v1/orders/{entry.order_id}/overview", OverviewBody) if any(labels) else None
+    path = f"/v1/orders/{entry.order_id}/page"
+    overview = await visit.orders.find(path, OrderPageBody, limit="100") if any(labels) else None
     if overview is None:
         return _Skip(_INVALID_ROW)
     recorded = {_normalise(shipment.tracking) for shipment in overview.shipments}
@@ -121,7 +127,25 @@ async def _find_parcel(visit: Visit, entry: OrderLabels) -> Parcel | _Skip:
         has_open_units = any(line.quantity > line.shipped + line.cancelled for line in overview.order.lines)
         return _Skip(_EARLIER_SHIPMENT, parcels) if has_open_units else _Skip(_FULLY_SHIPPED)
     # An unusable row counts too, because it may be the label that was used.
-    return parcels[0] if len(labels) == 1 else _Skip(_SEVERAL_LABELS, parcels)
+    if len(labels) > 1:
+        return _Skip(_SEVERAL_LABELS, parcels)
+    return _Skip(_OUTDATED_LABEL, parcels) if _may_have_outdated_label(overview) else parcels[0]
+
+
+def _may_have_outdated_label(page: OrderPageBody) -> bool:
+    """Return whether the address, or the cash to collect, may have changed since the order's first handover.
+
+    The export status cannot show this, because a second export resets it while the first label is still in the file.
+    """
+    if not page.order.may_have_left:
+        return False
+    if page.events.has_more:
+        return True
+    events = [event.type for event in reversed(page.events.data)]  # oldest first
+    if "order.handed_over" in events:  # a restore may have lost it
+        events = events[events.index("order.handed_over") :]
+    collects_cash = page.order.payment_status is PaymentStatus.DUE_ON_DELIVERY
+    return "order.address_changed" in events or (collects_cash and "order.lines_cancelled" in events)
 
 
 def _normalise(tracking: str) -> str:

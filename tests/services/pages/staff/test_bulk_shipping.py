@@ -93,6 +93,31 @@ async def test_staff_choose_among_labels_and_a_file_never_ships_twice(pages: Pag
     assert [shipment["tracking"] for shipment in shipments] == ["EDITED", "NEW"]
 
 
+@pytest.mark.integration
+async def test_staff_confirm_a_label_if_the_order_changed_after_the_export(pages: Pages) -> None:
+    paid_shop = pages.paid_shop
+    staff = await pages.staff()
+    early, late = [await paid_shop.place_paid_order({"cup": 2}, ship_to=ADDRESS) for _ in range(2)]
+    body = {"lines": [{"sku": "cup", "quantity": 2}], "ship_to": ADDRESS, "payment": {"provider": "cash_on_delivery"}}
+    cash = await paid_shop.post_ok(paid_shop.buyer, "/v1/orders", body)
+    neighbour = {**ADDRESS, "name": "Neighbour"}
+    await paid_shop.post_ok(paid_shop.staff, f"/v1/orders/{early['id']}/ship-to", neighbour)
+    await (await staff.open("/staff/packing/export")).wait_for_text(cash["number"])
+    await staff.submit("export")
+    await paid_shop.post_ok(paid_shop.staff, f"/v1/orders/{late['id']}/ship-to", neighbour)
+    one_cup = {"lines": [{"sku": "cup", "quantity": 1}], "reason": "broken"}
+    for order in (early, cash):
+        await paid_shop.post_ok(paid_shop.staff, f"/v1/orders/{order['id']}/cancel-lines", one_cup)
+    assert await upload(staff, [f"{early['number']},VALID"]) == []
+
+    rows = [f"{order['number']},VOID" for order in (late, cash)]
+    assert ["voided" in entry for entry in await upload(staff, rows)] == [True, True]
+    await (await staff.open("/staff/packing/export")).submit("export")
+    assert ["voided" in entry for entry in await upload(staff, rows)] == [True, True]
+    choice = staff.page.select("#skipped [type=radio]")[1]
+    assert "1 of 1" in (await staff.submit("labels", {str(choice["name"]): choice["value"]})).text("#shipped")
+
+
 async def test_staff_choose_unrecognised_columns(pages: Pages) -> None:
     staff = await pages.staff()
     for header in ("ref,tracking,carrier_name", "订单,面单,物流公司", "ref,master tracking,tracking", ""):
