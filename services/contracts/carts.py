@@ -3,12 +3,16 @@
 from __future__ import annotations
 
 from enum import StrEnum
+from typing import Final
 
 from msgspec import Struct
 
 from services.contracts.price_tables import ShippingOption
 from services.contracts.prices import Quote
 from services.shared.store.ids import Timestamp
+
+# The secret id of a guest's cart. It is a header because 3.2.0 rejects unknown fields in a body.
+GUEST_CART_HEADER: Final = "Guest-Cart-Id"
 
 
 class CartState(StrEnum):

@@ -149,7 +149,7 @@ async def _run(
     checked["index entries"] += order_pass.staff_index.finish()
     start_stage("stored responses and carts")
     checked["stored responses"] = await responses.check_responses(view)
-    checked["carts"] = await responses.check_carts(view)
+    checked["carts"] = await responses.check_carts(view) + await responses.check_guest_carts(view)
     start_stage("audit logs and accounts")
     checked["changes of prices and roles"] = await check_recorded_changes(view, users)
     checked["entries of audit logs"] = sum(

@@ -14,7 +14,7 @@ from msgspec.structs import asdict, replace
 import kvstore
 from kvstore.unstable import max_staleness
 from services.contracts.addresses import AddressInput, PostalAddress, destination_country, validate_address
-from services.contracts.carts import QuoteProblem
+from services.contracts.carts import GUEST_CART_HEADER, QuoteProblem
 from services.contracts.email_addresses import EMAIL_SCHEMA, base_address, clean_email, mailbox_key
 from services.contracts.metadata import Metadata
 from services.contracts.order_inputs import LineItemInput
@@ -39,6 +39,7 @@ from services.contracts.states import AWAITING_PROVIDER, OrderState
 from services.orders.api.event_stream import EventFeed
 from services.orders.api.payments import WaitQuery
 from services.orders.api.queue import ticket_claim
+from services.orders.checkout.guest_carts import GuestCart
 from services.orders.checkout.limited_releases import PLACE_PROBLEMS
 from services.orders.checkout.placement import GuestOrderInput, OrderInput, OrderPlacement
 from services.orders.fulfilment.blocked_customers import block_keys
@@ -201,13 +202,23 @@ class OrderEndpoints:
         """
         return await self._place(call, call.caller.user_id, body, query.wait)
 
-    @post("/v1/guest-orders", {201: GuestOrderBody}, reads_token=False, idempotent=True, problems=_PLACEMENT_PROBLEMS)
+    @post(
+        "/v1/guest-orders",
+        {201: GuestOrderBody, 200: GuestOrderBody},
+        reads_token=False,
+        idempotent=True,
+        problems=(*_PLACEMENT_PROBLEMS, "cart_ordered", "malformed_request"),
+    )
     async def place_guest_order(self, call: Call, body: GuestOrderInput, query: WaitQuery) -> Response:
         """Place an order without an account
 
         This works like `POST /v1/orders`. The response includes a bearer `token`, which gives the guest a customer's
         access to `/v1/orders/{id}` for two years. Keep both the token and the Idempotency-Key secret. The key must
         contain at least 16 random characters.
+
+        To order a cart only once, send a secret `Guest-Cart-Id` header of at least 22 random characters. For 24 hours,
+        further requests with that id order nothing, and get 200 with the first order and its token, unless that order
+        has expired or been cancelled. If its link was revoked, they get `cart_ordered`.
 
         Guests at the same IP address share one customer's limits. Guests cannot use cash on delivery, store credit, or
         coupons with a per-customer limit.
@@ -217,14 +228,34 @@ class OrderEndpoints:
         # Fall back to the mailbox for a loopback address, which may be a proxy shared by all guests.
         user_id = user_id or await guest_id(self._personal, mailbox_key(email))
         call.charge_write(user_id, Role.CUSTOMER)
-        response = await self._place(call, user_id, body, query.wait)
-        if response.status != 201:
+        if (cart_id := call.request.headers.get(GUEST_CART_HEADER)) is None:
+            response = await self._place(call, user_id, body, query.wait)
+        else:
+            response = await self._place_once(call, user_id, body, query.wait, GuestCart(self._store, cart_id))
+        if response.status not in (200, 201):
             return response
         order = _decode_body(response.body)  # use the stored user id, since a retry may come from another IP address
         token = await signed_token(self._personal, order.id, order.user_id)
         return replace(response, body=encode(GuestOrderBody(order, token)))
 
-    async def _place(self, call: Call, user_id: int, body: OrderInput, wait_s: int) -> Response:
+    async def _place_once(self, call: Call, user_id: int, body: OrderInput, wait_s: int, cart: GuestCart) -> Response:
+        """Place an order, or return the cart's earlier one with status 200.
+
+        That order replaces any rejection, which it may have caused by using up a coupon, a limit or a queue ticket.
+        """
+        try:
+            response = await self._place(call, user_id, body, wait_s, cart)
+        except Problem:
+            if (order := await cart.read_order()) is None:
+                raise
+        else:  # a replayed rejection is returned instead of raised
+            if response.status == 201 or (order := await cart.read_order()) is None:
+                return response
+        return Response(200, encode_order_body(order))
+
+    async def _place(
+        self, call: Call, user_id: int, body: OrderInput, wait_s: int, guest_cart: GuestCart | None = None
+    ) -> Response:
         call.command.single_use = ticket_claim(call.request)
         payment = body.payment
         flow = None if payment is UNSET else self._methods.get_flow(payment.provider)
@@ -232,12 +263,12 @@ class OrderEndpoints:
         # Parsing the IP address is expensive, so skip it unless a limit needs it.
         address = client_address(call.request) if has_card or body.coupon is not UNSET else ""
         buyer = Shopper(user_id, address, await guest_id_for_ip(self._personal, address) if has_card else 0)
-        place = partial(self._placement.place, call.command, buyer, body, call.caller_if_any)
+        place = partial(self._placement.place, call.command, buyer, body, call.caller_if_any, guest_cart)
         if payment is UNSET:
             return await place()
         payment.check_allowed(call.caller_if_any)
         response = await (
-            self._results.cards.send(user_id, buyer.network, place, _first_payment_key) if has_card else place()
+            self._results.cards.send(user_id, buyer.network, place, _first_payment_key, flow) if has_card else place()
         )
         if not wait_s or response.status != 201:
             return response

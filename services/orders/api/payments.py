@@ -272,7 +272,7 @@ class PaymentEndpoints:
             return part_key("payment", id, int(response.location.rpartition("/")[2]))
 
         return await (
-            self._results.cards.send(call.caller.user_id, network, start_payment, payment_key)
+            self._results.cards.send(call.caller.user_id, network, start_payment, payment_key, flow)
             if has_card
             else start_payment()
         )

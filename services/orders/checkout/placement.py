@@ -5,7 +5,7 @@
 
 The transaction commits only if these conditions hold (its *comparisons*):
 
-- the idempotency key and the order id are unused;
+- the idempotency key and the order id are unused, and so is a guest's cart id (`guest_carts.py`);
 - the customer's account is not erased, since this process may not know yet that the session is revoked;
 - the customer's email address is not blocked. If it is, the order is placed on hold (`blocked_customers.py`);
 - each SKU's `Item`, the price tables and the coupons are unchanged. These are cached, and if the cache was stale they
@@ -62,6 +62,7 @@ from services.orders.checkout.carts import (
     read_cart,
 )
 from services.orders.checkout.customer_limit import CustomerLimits
+from services.orders.checkout.guest_carts import GuestCart
 from services.orders.checkout.limited_releases import LimitedReleases, limit_exceeded, limited_release_of
 from services.orders.checkout.unpaid_budget import reservation_for, reservation_limits
 from services.orders.fulfilment.blocked_customers import block_keys
@@ -213,6 +214,7 @@ class _Request(Struct, frozen=True, kw_only=True):
     is_proved: bool  # the email address is verified, or the shop sends no emails
     block_keys: list[bytes]  # one of these exists if the customer is blocked
     cached_terms: Terms
+    guest_cart: GuestCart | None = None
 
 
 class _Loaded(Struct, frozen=True):
@@ -267,7 +269,12 @@ class OrderPlacement:
         self._ids = IdGenerator()
 
     async def place(
-        self, command: IdempotentRequest, buyer: Shopper, body: OrderInput, caller: Caller | None
+        self,
+        command: IdempotentRequest,
+        buyer: Shopper,
+        body: OrderInput,
+        caller: Caller | None,
+        guest_cart: GuestCart | None = None,
     ) -> Response:
         """Place an order. `caller` is None for a guest.
 
@@ -283,6 +290,7 @@ class OrderPlacement:
             if problem.retryable and (response := await command.stored_response(self._store, self._original_response)):
                 return response
             raise
+        request = replace(request, guest_cart=guest_cart)
         try:
             with suppress(ReservationLimitExceeded):
                 prepare = partial(self._prepare, request, may_reserve=True)
@@ -508,6 +516,9 @@ class OrderPlacement:
         if request.caller and request.caller.is_staff and (order.quote.coupon or not order.total):
             order = order.with_attention_code(Attention.OWN_ORDER)  # staff can create coupons and set prices
 
+        if request.guest_cart is not None:
+            comparisons.append(await request.guest_cart.check_active(after_conflict=after_conflict))
+
         # Few customers are blocked, so the markers are read only after a comparison has failed.
         if after_conflict and any(await self._store.get_many(request.block_keys)):
             order = order.with_attention_code(HoldReason.CUSTOMER_BLOCKED)
@@ -558,6 +569,8 @@ class OrderPlacement:
         if (cart := loaded.requested.cart) is not None:
             compare.append(cart.unchanged)
             writes += cart_operations(mark_ordered(cart, order.id))
+        if request.guest_cart is not None:
+            writes.append(request.guest_cart.mark_ordered(order.id))
 
         body = placed_body(order, order.expires_ms)
         response = Response(201, body, f"/v1/orders/{order.id}", body_arguments=(order.id, order.expires_ms))

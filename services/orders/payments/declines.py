@@ -7,7 +7,8 @@ temporarily rejected. Guests are identified by IP address (`order/contacts.py`).
 - A successful payment forgives one decline, so frequent buyers can mistype more often. This is capped at double the
   limit, because a fraudster could follow each test with a good card and then cancel those orders.
 - The shop cannot see attempts on a provider's hosted page, which the provider limits itself. Each page counts as one
-  attempt, which is declined if the page closes without a payment.
+  attempt, which is declined if the page closes without a payment. While a guest's page is open, it counts only against
+  the IP address's larger allowance, because all guests in an office or a mobile network count as one customer.
 - A request that the provider refuses is not a decline, and raises no alert here. Its attempt stays open for the hour,
   because a visitor could otherwise exhaust the provider's rate limit with invalid tokens or return URLs.
 
@@ -33,6 +34,7 @@ import structlog
 from aiohttp import web
 
 import kvstore
+from services.contracts.orders import PaymentFlow, is_guest
 from services.orders.records.alerts import Alarm, raise_alert
 from services.orders.records.damage import decode_intact
 from services.orders.records.declined_cards import (
@@ -94,18 +96,19 @@ class DeclineCounter:
             self._limit(sender).wait_s(sender, len(self._open_by_sender.get(sender, ())) + 1) for sender in senders
         )
 
-    def open(self, attempt: object, user_id: int, network: int) -> None:
+    def open(self, attempt: object, user_id: int, network: int, flow: PaymentFlow | None = None) -> None:
         self.close(attempt)
         senders = _senders(user_id, network)
         self._open[attempt] = self._clock_s(), senders
-        for sender in senders:
+        is_guest_page = flow is PaymentFlow.REDIRECT and is_guest(user_id)
+        for sender in (-network,) if is_guest_page and network else senders:
             self._open_by_sender.setdefault(sender, set()).add(attempt)
 
     def close(self, attempt: object) -> tuple[int, ...]:
         """Stop counting an open attempt. Return its senders, or () if it was not open."""
         _, senders = self._open.pop(attempt, (0.0, ()))
-        for sender in senders:
-            self._open_by_sender[sender].remove(attempt)
+        for sender in self._open_by_sender.keys() & senders:
+            self._open_by_sender[sender].discard(attempt)
             if not self._open_by_sender[sender]:
                 del self._open_by_sender[sender]
         return senders
@@ -171,6 +174,7 @@ class CardLimit:
         network: int,
         command: Callable[[], Awaitable[Response]],
         get_payment_key: Callable[[Response], bytes],
+        flow: PaymentFlow | None = None,
     ) -> Response:
         """Run a command that submits a card or opens a hosted payment page, subject to the limit.
 
@@ -185,13 +189,13 @@ class CardLimit:
             if wait_s := declines.wait_s(user_id, network):
                 detail = f"Wait {wait_s} s, or use another payment method"
                 raise Problem("too_many_declines", detail, headers={"Retry-After": str(wait_s)})
-        declines.open(request := object(), user_id, network)
+        declines.open(request := object(), user_id, network, flow)
         try:
             response = await command()
         finally:
             declines.close(request)
         if response.status == 201 and not response.is_replay:
-            declines.open(get_payment_key(response), user_id, network)
+            declines.open(get_payment_key(response), user_id, network, flow)
         return response
 
     def observe(self, key: bytes, payment: Payment, revision: int) -> None:

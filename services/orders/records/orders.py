@@ -14,6 +14,7 @@
 | `order-note/{order}/{n}` | `Note` |
 | `order-event/{order}/{seq}` | `EventRecord`, except for events derived from the order: see `first_events` |
 | `payment/{order}/{attempt}` | `Payment` |
+| `guest-cart/{hash}` | an order id: see `checkout/guest_carts.py` |
 | `payment-declined/{time}/…` | empty: see `declined_cards.py` |
 | `grant/{order}/{n}`, `refund/{order}/{n}` | `Grant`, `Refund` |
 | `shipment/{order}/{n}`, `return/{order}/{n}` | `Shipment`, `Return` |

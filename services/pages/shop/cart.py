@@ -24,6 +24,7 @@ from services.shared.http.admission import Stage
 
 _COUPON_CODE_RE: Final = re.compile(COUPON_CODE_PATTERN)
 _ITEMS_UNAVAILABLE: Final = N_("Some items are no longer available. Please review your cart.")
+_EARLIER_ITEMS: Final = N_("Your order also includes the items that were already in your cart.")
 
 
 def sku_path(sku: str) -> str:
@@ -111,10 +112,17 @@ async def read_user_cart(visit: Visit, **terms: str) -> CartBody | None:
                 raise
         if not merged.items() <= _quantities_by_sku(cart).items():
             visit.flash(_ITEMS_UNAVAILABLE)
+        elif exceeds(cart, visit.memory.guest_cart):
+            visit.flash(_EARLIER_ITEMS)
         visit.memory.guest_cart = {}
         if any(terms.values()):
             cart = await _newest_cart(visit, terms)
     return cart
+
+
+def exceeds(cart: CartBody | QuoteBody | None, quantities: dict[str, int]) -> bool:
+    """Return whether the cart contains any unit beyond `quantities`."""
+    return any(quantity > quantities.get(sku, 0) for sku, quantity in _quantities_by_sku(cart).items())
 
 
 def adopt_cart_copy(visit: Visit) -> None:
@@ -145,8 +153,9 @@ async def show_cart(visit: Visit) -> View:
 async def add(visit: Visit) -> str:
     """Add the form's variant to the cart, and return the next URL. A guest cart is only validated when it is displayed.
 
-    "Buy now" (`then=checkout`) skips the cart page. If the variant is already in the cart, its quantity is replaced,
-    so that a visitor can go back and choose again.
+    "Buy now" (`then=checkout`) skips the cart page unless the cart contains other items. If the variant is already in
+    the cart, its quantity is replaced, so that a visitor can go back and choose again. If it is in an unpaid order,
+    which holds the stock and the coupon, the visitor is sent there instead.
     """
     is_buy_now = visit.text("then") == "checkout"
     sku = visit.text("sku")
@@ -154,6 +163,9 @@ async def add(visit: Visit) -> str:
     sku_path(sku)  # validates the SKU
     if quantity < 1:
         raise invalid_field("quantity", "invalid_value")
+    if is_buy_now and (unpaid := await unpaid_order(visit)) and any(line.sku == sku for line in unpaid.lines):
+        visit.flash(N_("This item is already in your unpaid order. To buy more, add it to your cart."))
+        return f"/orders/{unpaid.id}"
     cart = await read_user_cart(visit)
     current = _quantities_by_sku(cart) if visit.user is not None else visit.memory.guest_cart
     cart = await _set_lines(visit, cart, {sku: quantity if is_buy_now else current.get(sku, 0) + quantity})
@@ -162,7 +174,8 @@ async def add(visit: Visit) -> str:
     if not is_buy_now:
         visit.flash(N_("Added to your cart."))
     elif current.keys() - {sku}:
-        visit.flash(N_("Your order also includes the items that were already in your cart."))
+        visit.flash(_EARLIER_ITEMS)
+        return "/cart"
     path = checkout_url(visit, cart) if is_buy_now else "/cart"
     return path if visit.has_cookie else f"{path}?first=1"
 

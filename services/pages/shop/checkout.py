@@ -8,6 +8,7 @@ either has changed on submission, so customers never pay a total they have not s
 from __future__ import annotations
 
 import asyncio
+import secrets
 from collections import Counter
 from contextlib import suppress
 from typing import Final, NamedTuple
@@ -16,7 +17,7 @@ import msgspec
 from aiohttp import web
 
 from services.contracts.addresses import COUNTRIES, PostalAddress, destination_country
-from services.contracts.carts import CartBody, QuoteBody
+from services.contracts.carts import GUEST_CART_HEADER, CartBody, QuoteBody
 from services.contracts.orders import NOTE_CHARS_MAX, GuestOrderBody, OrderBody, PaymentStatus
 from services.contracts.price_tables import CountriesBody
 from services.contracts.states import OrderState
@@ -26,6 +27,7 @@ from services.pages.serving.rendering import View
 from services.pages.serving.routing import Page, redirect
 from services.pages.shop.cart import (
     apply_coupon,
+    exceeds,
     has_blocked_cookies,
     read_cart,
     read_countries,
@@ -41,10 +43,15 @@ from services.pages.shop.paying import (
     url_after_payment,
 )
 from services.pages.shop.places import checkout_url, limited_lines, read_held_place, url_without_place
-from services.pages.visitor.backend import Refusal
+from services.pages.visitor.backend import Refusal, Reply
 from services.pages.visitor.visit import ADDRESS_FIELDS, Visit
 from services.shared.api import paging
 from services.shared.http.admission import Stage
+
+_ALREADY_ORDERED: Final = N_(
+    "You have already placed an order from this cart, so we did not place another. Any other items are still in your "
+    "cart."
+)
 
 
 class _UserDetails(NamedTuple):
@@ -95,13 +102,16 @@ async def show_checkout(visit: Visit) -> View | web.Response:
     if has_blocked_cookies(visit):
         return await show_cart(visit)
     countries = await read_countries(visit)
+    guest_cart = visit.memory.guest_cart if visit.user is not None else {}
     cart, (saved, account, store_credit) = await _read_cart_and_details(visit, countries)
+    if guest_cart and exceeds(cart, guest_cart) and not visit.form:  # signing in has added an earlier cart
+        return redirect("/cart")
     if saved is None and not _is_new_address(visit):  # the selected address can no longer be offered as a choice
         _show_as_new_address(visit, _shipping_address(visit))
     served = served_countries(cart, countries)
     addresses = [address for address in saved or () if not served or address.country in served]
-    # The customer pressed Back on the bank's site.
-    if cart is None and (unpaid := await unpaid_order(visit)) is not None:
+    unpaid = await unpaid_order(visit)
+    if cart is None and unpaid is not None:  # the customer pressed Back on the bank's site
         return redirect(f"/orders/{unpaid.id}")
     # An unsupported country can be corrected here, but problems with lines must be fixed in the cart.
     if cart is None or not (cart.can_be_ordered or cart.problem) or any(line.problem for line in cart.lines):
@@ -122,7 +132,8 @@ async def show_checkout(visit: Visit) -> View | web.Response:
         proposed=next((address for address in addresses if address.country == country), None),
         as_choice=_encode_address,
         account=account,
-        goods=_cart_fields(cart),
+        unpaid=unpaid,
+        goods=_cart_fields(visit, cart),
         note_chars_max=NOTE_CHARS_MAX,
         ways=await payment_options(
             visit,
@@ -135,11 +146,14 @@ async def show_checkout(visit: Visit) -> View | web.Response:
     )
 
 
-def _cart_fields(cart: CartBody | QuoteBody) -> dict[str, object]:
+def _cart_fields(visit: Visit, cart: CartBody | QuoteBody) -> dict[str, object]:
     """Return the hidden fields that identify the displayed cart. A guest cart has no version, so its lines are used."""
     if isinstance(cart, CartBody):
         return {"cart_id": cart.id, "cart_version": cart.version}
-    return {f"pieces:{line.sku}": line.quantity for line in cart.lines}
+    memory = visit.memory
+    if not memory.cart_secret:  # the browser must have it before it orders, because that response may be lost
+        memory.cart_secret = secrets.token_urlsafe(16)
+    return {"cart_number": memory.cart_number, **{f"pieces:{line.sku}": line.quantity for line in cart.lines}}
 
 
 def _encode_address(address: PostalAddress) -> str:
@@ -185,6 +199,10 @@ async def submit(visit: Visit) -> str | web.Response:
     try:
         return await _place_order(visit, ship_to)
     except Refusal as refusal:
+        if refusal.code == "cart_ordered" and not visit.text("cart_id"):  # the first order's link was revoked
+            _advance_cart_number(visit)
+            visit.flash(_ALREADY_ORDERED)
+            return "/cart"
         # A saved address may predate a validation rule. Copy it into the form so that the customer can correct it.
         if any(error.pointer.startswith("/ship_to/") for error in refusal.errors):
             _show_as_new_address(visit, ship_to)
@@ -216,18 +234,15 @@ async def _place_order(visit: Visit, ship_to: dict[str, str]) -> str:
         reply = await order_and_wait(visit, "/v1/orders", body | cart)
         order = reply.decoded(OrderBody)
         visit.memory.cart_copy = {}
+        _finish_checkout(visit, order)
     else:
-        reply = await order_and_wait(visit, "/v1/guest-orders", body | {"lines": visit.quantities()})
-        guest_order = reply.decoded(GuestOrderBody)
-        order = guest_order.order
-        visit.store_order_token(order.id, guest_order.token)
-    memory = visit.memory  # another tab may have added items to the guest cart
-    memory.guest_cart = dict(Counter(memory.guest_cart) - Counter({line.sku: line.quantity for line in order.lines}))
-    memory.cart_units, memory.coupon, memory.last_order = sum(memory.guest_cart.values()), "", order.id
-    memory.checkout_pass = None
+        reply, order = await _order_as_guest(visit, body)
+        if reply.status == 200:
+            visit.flash(_ALREADY_ORDERED)
+            return f"/orders/{order.id}"
     visit.flash(N_("Thank you! Your order has been placed."))
     if (order.authorised or order.captured) and order.payment_status is not PaymentStatus.DUE_ON_DELIVERY:
-        memory.paid_order = order.id
+        visit.memory.paid_order = order.id
     follow_ups = [_start_new_cart(visit)] if visit.text("cart_id") else []
     if _is_new_address(visit) and visit.text("save") and "Idempotent-Replayed" not in reply.headers:
         follow_ups.append(_save_address(visit, ship_to))
@@ -237,6 +252,39 @@ async def _place_order(visit: Visit, ship_to: dict[str, str]) -> str:
             return await url_after_payment(visit, order.id, 1, wait_s=0)
         visit.flash(N_("Your order has been placed and is awaiting payment."))
     return f"/orders/{order.id}"
+
+
+async def _order_as_guest(visit: Visit, body: dict[str, object]) -> tuple[Reply, OrderBody]:
+    """Order the form's cart. If it already has an order, the reply has status 200, and that order is returned."""
+    memory = visit.memory
+    number = _form_cart_number(visit)
+    headers = {GUEST_CART_HEADER: f"{memory.cart_secret}.{number}"} if memory.cart_secret else {}
+    reply = await order_and_wait(visit, "/v1/guest-orders", body | {"lines": visit.quantities()}, headers)
+    guest_order = reply.decoded(GuestOrderBody)
+    visit.store_order_token(guest_order.order.id, guest_order.token)
+    is_new_order = reply.status == 201 and "Idempotent-Replayed" not in reply.headers
+    if is_new_order or number >= memory.cart_number:  # otherwise, its items have already left the cart
+        _finish_checkout(visit, guest_order.order)
+        _advance_cart_number(visit)
+    return reply, guest_order.order
+
+
+def _form_cart_number(visit: Visit) -> int:
+    return visit.number("cart_number", visit.memory.cart_number)  # the forms of 3.2.0 have none
+
+
+def _advance_cart_number(visit: Visit) -> None:
+    visit.memory.cart_number = max(visit.memory.cart_number, _form_cart_number(visit) + 1)
+
+
+def _finish_checkout(visit: Visit, order: OrderBody) -> None:
+    """Remove what the order has used from the cookies, keeping any items that another tab has added."""
+    memory = visit.memory
+    memory.guest_cart = dict(Counter(memory.guest_cart) - Counter({line.sku: line.quantity for line in order.lines}))
+    memory.cart_units = sum(memory.guest_cart.values())
+    memory.coupon = ""
+    memory.last_order = order.id
+    memory.checkout_pass = None
 
 
 async def _start_new_cart(visit: Visit) -> None:

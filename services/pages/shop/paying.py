@@ -118,7 +118,12 @@ async def unpaid_order(visit: Visit) -> OrderBody | None:
     """Return this browser's latest order if it is still awaiting payment. Raises `Refusal`."""
     if not visit.memory.last_order or not (visit.has_token or visit.order_token(visit.memory.last_order)):
         return None
-    order = await visit.orders.find(f"/v1/orders/{visit.memory.last_order}", OrderBody)
+    try:
+        order = await visit.orders.find(f"/v1/orders/{visit.memory.last_order}", OrderBody)
+    except Refusal as refusal:
+        if refusal.status != 401 or not visit.order_token(visit.memory.last_order):
+            raise
+        order = None  # the guest's link was revoked, which must not block their next purchase
     if order is not None and order.expires_at:
         return order
     visit.memory.last_order = 0
@@ -131,10 +136,12 @@ async def pay(visit: Visit) -> str:
     return await url_after_payment(visit, payment.order_id, payment.attempt, wait_s=_RESULT_TIMEOUT_S)
 
 
-async def order_and_wait(visit: Visit, path: str, body: dict[str, object]) -> Reply:
+async def order_and_wait(
+    visit: Visit, path: str, body: dict[str, object], extra_headers: Mapping[str, str] = {}
+) -> Reply:
     """Place an order, and wait a few seconds for the result of its payment in the same call. Raises `Refusal`."""
     timer = asyncio.get_running_loop().call_later(_RELEASE_SLOT_AFTER_S, release_slot, visit.request)
-    headers = {}
+    headers = dict(extra_headers)
     checkout_pass = visit.memory.checkout_pass
     if checkout_pass is not None and visit.request.app[QUEUE].is_active:  # in quiet times, reusing a pass gains nothing
         headers[TICKET_HEADER] = str(checkout_pass.arrived_s)

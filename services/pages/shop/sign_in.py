@@ -39,9 +39,10 @@ async def sign_in(visit: Visit) -> str | web.Response:
     visit.memory.guest_cart, visit.memory.cart_units = guest_state.guest_cart, sum(guest_state.guest_cart.values())
     visit.memory.country, visit.memory.coupon = guest_state.country, guest_state.coupon
     visit.memory.order_tokens, visit.memory.last_order = guest_state.order_tokens, guest_state.last_order
-    with suppress(Refusal):  # a failed cart merge must not fail the sign-in; the cart page retries it
-        await visit.optional(visit.orders, read_user_cart(visit))
     next_url = safe_local_url(visit.parameter("next"), "/staff" if visit.is_staff else "/")
+    if next_url.partition("?")[0] != "/checkout":  # the checkout merges the carts itself, to see what that adds
+        with suppress(Refusal):  # a failed cart merge must not fail the sign-in; the cart page retries it
+            await visit.optional(visit.orders, read_user_cart(visit))
     if visit.text("held"):  # 307 reposts this form to the original page, which reads only `held`
         return web.Response(status=307, headers={"Location": next_url})
     return SECOND_FACTOR_PAGE if session.needs_second_factor else next_url

@@ -32,4 +32,7 @@ HARMLESS: Final[dict[str, str]] = {
     "key.*incident/": "3.2.0 never reads these records, and they expire by themselves after a rollback",
     "key.orders/shop/user-incident/": "3.2.0 never reads these records, and they expire within minutes",
     "shared.queue.messages.QueueStatus.waitlists": "Older pages ignore it, and it is empty until the finish",
+    "key.orders/guest-cart/": "3.2.0 never reads these records, and they expire after a day",
+    "pages.visitor.cookie.Memory.cart_number": "See `cart_secret`",
+    "pages.visitor.cookie.Memory.cart_secret": "3.2.0 ignores and drops it, so the cart can be ordered twice as before",
 }

@@ -103,7 +103,7 @@ async def test_pass_does_not_extend_to_another_product(queue: ManualQueue) -> No
     bot.session.cookie_jar.update_cookies({"shop-cart-0": "pot:1"}, bot.url.with_path("/"))
     await bot.open("/products/a-cup")
     assert "A pot" in (await bot.submit("add", {"then": "checkout"})).text()
-    await bot.submit("order", ORDER, status=503)
+    await (await bot.open("/checkout")).submit("order", ORDER, status=503)
 
 
 async def test_tickets_issued_during_an_outage_keep_their_order(pages: Pages, queue: ManualQueue) -> None:

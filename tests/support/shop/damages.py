@@ -865,6 +865,12 @@ async def stored_response_for_wrong_user(shop: DamagedShop) -> str:
 
 
 @damage("ordered_cart")
+async def guest_cart_without_order(shop: DamagedShop) -> str:
+    await shop.store.put("orders/guest-cart/0", "1")
+    return "orders/guest-cart/0"
+
+
+@damage("ordered_cart")
 async def ordered_cart_still_active(shop: DamagedShop) -> str:
     cart = (await shop.read(shop.order("returned")))["cart_id"]
     return await shop.set(f"orders/cart/{cart}", state="active")

@@ -18,9 +18,11 @@ from services.orders.records.unpaid_counts import COUNTS
 _LIMIT_FACTOR: Final = 6
 CARD_TESTING: Final = declare(
     "card_testing",
-    f"No customer exceeds {_LIMIT_FACTOR} times `--declined-cards` declines in an hour. Guests are counted by address.",
+    f"No customer exceeds {_LIMIT_FACTOR} times `--declined-cards` declines in an hour. Guests are counted by address, "
+    "with a larger allowance for hosted payment pages.",
 )
 UNPAID_COUNT: Final = declare("unpaid_counts", "The counters of long-term reservations match the unpaid orders.")
+_GUEST_PAGE_FACTOR: Final = 5  # guests can open, and then abandon, as many hosted pages as their IP address may
 _HOUR_MS: Final = 3_600_000
 
 
@@ -74,15 +76,17 @@ class CardTestingDetector:
     def __init__(self, findings: Findings, limit: int) -> None:
         self._threshold = _LIMIT_FACTOR * limit
         self._findings = findings
-        self._decline_counts: Counter[tuple[int, int]] = Counter()
+        self._decline_counts: Counter[tuple[int, int, bool]] = Counter()
 
     def add(self, case: OrderRecords) -> None:
         for payment in case.payments:
             if payment.flow not in ("token", "redirect") or not self._threshold:
                 continue
-            bucket = (case.order.user_id, payment.created_ms // _HOUR_MS)
+            is_guest_page = payment.flow == "redirect" and is_guest(case.order.user_id)
+            threshold = self._threshold * (_GUEST_PAGE_FACTOR if is_guest_page else 1)
+            bucket = (case.order.user_id, payment.created_ms // _HOUR_MS, is_guest_page)
             if payment.state == "failed" and payment.failure != "withdrawn":
                 self._decline_counts[bucket] += 1
-                if self._decline_counts[bucket] > self._threshold:
+                if self._decline_counts[bucket] > threshold:
                     actual = f"{self._decline_counts[bucket]} for user {case.order.user_id}"
-                    self._findings.add(CARD_TESTING, case.key, f"at most {self._threshold} declined cards", actual)
+                    self._findings.add(CARD_TESTING, case.key, f"at most {threshold} declined cards", actual)

@@ -20,6 +20,7 @@ from services.orders.records.orders import decode_order
 
 RESPONSES: Final = b"orders/idem/"
 CARTS: Final = b"orders/cart/"
+GUEST_CARTS: Final = b"orders/guest-cart/"
 RESPONSE_TARGET: Final = declare(
     "answered_order",
     "Stored responses refer only to records that exist, and each order belongs to the user who placed it.",
@@ -117,4 +118,18 @@ async def check_carts(view: View) -> int:
                 actual = "no order" if order is None else f"an order for cart {order.cart_id} and user {order.user_id}"
                 expected = f"an order for this cart and user {cart.user_id}"
                 view.findings.add("ordered_cart", b"orders/cart/%d" % cart.id, expected, actual)
+    return cart_count
+
+
+async def check_guest_carts(view: View) -> int:
+    """Check that each ordered guest cart refers to a guest's order. Return the number of these carts."""
+    cart_count = 0
+    async for batch in batched(view.scan(GUEST_CARTS), KEYS_PER_READ):
+        cart_count += len(batch)
+        order_records = await view.get([b"orders/order/" + record.value for record in batch])
+        for record, order_record in zip(batch, order_records, strict=True):
+            order = view.decode(decode_order, order_record) if order_record is not None else None
+            if order is None or not is_guest(order.user_id):
+                actual = "no order" if order is None else f"an order by user {order.user_id}"
+                view.findings.add("ordered_cart", record.key, "a guest's order", actual)
     return cart_count

@@ -164,5 +164,28 @@ async def test_hosted_payment_page_counts_as_a_decline_even_if_abandoned(paid_sh
         return bool((await paid_shop.get(path, ada))["state"] == "cancelled")
 
     await until(is_cancelled, PATIENCE_S, "a cancelled order")
-    await order_as_guest(paid_shop, payment=page)
+    await order_as_guest(paid_shop, payment={"token": "tok_declined"})
     await problem(await submit_order(paid_shop, payment=page), 429, "too_many_declines")
+
+
+@pytest.mark.integration
+async def test_open_hosted_pages_of_guests_count_only_against_their_address(paid_shop: PaidShop) -> None:
+    page = {"provider": "sandbox_page"}
+    for _ in range(4):
+        await order_as_guest(paid_shop, payment=page)
+        guest, path = await order_as_guest(paid_shop)
+        headers = guest.command_headers() | {"X-Forwarded-For": HOME_IP}
+        assert (await paid_shop.shop.orders.post(f"{path}/payments", json=page, headers=headers)).status == 201
+    await order_as_guest(paid_shop, payment={"token": "tok_ok"})
+    assert [(await submit_order(paid_shop, payment=page)).status for _ in range(3)] == [201, 201, 429]
+
+    for status in (201, 201, 429):  # an account keeps its own limit
+        headers = paid_shop.buyer.command_headers() | {"X-Forwarded-For": OTHER_IP}
+        response = await paid_shop.shop.orders.post("/v1/orders", json={**CUPS, "payment": page}, headers=headers)
+        assert response.status == status
+
+
+async def test_guest_cart_id_must_be_too_long_to_guess(paid_shop: PaidShop) -> None:
+    headers = {"Idempotency-Key": uuid.uuid4().hex, "Guest-Cart-Id": "42"}
+    response = await paid_shop.shop.orders.post("/v1/guest-orders", json={**CUPS, "contact": CONTACT}, headers=headers)
+    await problem(response, 400, "malformed_request")

@@ -8,6 +8,7 @@ import pytest
 from demo.seed.prices import INVOICING
 from tests.services.pages.conftest import Pages
 from tests.services.pages.visitor import ADDRESS, Visitor
+from tests.support.shop.shop import PASSWORD
 
 pytestmark = pytest.mark.integration
 
@@ -23,7 +24,7 @@ async def test_buy_now_replaces_the_quantity_and_keeps_other_items(pages: Pages,
     steps = [("cup", 2, 2, False), ("cup", 3, 3, False), ("cup", 1, 1, False), ("pot", 1, 2, True)]
     for sku, quantity, units, has_notice in steps:
         await buy_now(buyer, sku, quantity)
-        assert (buyer.url.path, buyer.text(".count")) == ("/checkout", str(units))
+        assert (buyer.url.path, buyer.text(".count")) == ("/cart" if has_notice else "/checkout", str(units))
         assert ("already in your cart" in buyer.text()) == has_notice
 
 
@@ -62,3 +63,35 @@ async def test_unpaid_confirmation_is_live(pages: Pages) -> None:
     await customer.submit("order", {**ADDRESS, "way": "sandbox_page"})
     await customer.open(customer.url.path.removesuffix("/to-bank"))
     assert customer.page.select(".stream-lost")
+
+
+@pytest.mark.parametrize("is_signed_in", [False, True])
+async def test_buy_now_after_a_declined_card_leads_to_the_open_order(pages: Pages, is_signed_in: bool) -> None:
+    buyer = await buy_now(await (pages.customer() if is_signed_in else pages.guest()), "cup")
+    await buyer.submit("order", {**ADDRESS, "email": "ada@example.com", "way": "sandbox:tok_declined"})
+    order_path = buyer.url.path
+    assert (await buy_now(buyer, "cup")).url.path == order_path
+    assert (await buy_now(buyer, "pot")).url.path == "/checkout"
+    assert (await buyer.follow_link("#unpaid a")).url.path == order_path
+    assert (await buyer.add_to_cart("cup")).text(".count") == "2"
+
+
+async def test_signing_in_at_the_checkout_shows_the_cart_if_it_has_grown(pages: Pages) -> None:
+    await (await pages.customer("ada@example.com")).add_to_cart("cup", 2)
+    for sku, quantity, path in (("cup", 2, "/checkout"), ("cup", 1, "/cart"), ("pot", 1, "/cart")):
+        guest = await buy_now(await pages.guest(), sku, quantity)
+        await guest.follow_link("#order a", "Sign in")
+        await guest.submit("sign-in", {"email": "ada@example.com", "password": PASSWORD})
+        assert guest.url.path == path
+        assert ("already in your cart" in guest.text()) == (path == "/cart")
+        assert (await guest.open("/checkout")).url.path == "/checkout"
+
+
+async def test_unpaid_limit_links_to_orders_from_another_browser(pages: Pages) -> None:
+    paid_shop = pages.paid_shop
+    lamp = {"name": "Lamp", "price": 4000, "currency": "EUR", "is_counted": False, "customer_limit": 1}
+    assert (await paid_shop.shop.orders.put("/v1/products/lamp", json=lamp, headers=paid_shop.staff.headers)).ok
+    phone = await (await pages.customer("ada@example.com")).buy({"lamp": 1}, "tok_declined")
+    laptop = await buy_now(await (await pages.guest()).sign_in("ada@example.com"), "lamp")
+    await laptop.submit("order", {"way": "sandbox:tok_ok"}, status=409)
+    assert phone.url.path in (await laptop.follow_link("#open-orders")).html
