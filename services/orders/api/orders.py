@@ -218,7 +218,8 @@ class OrderEndpoints:
 
         To order a cart only once, send a secret `Guest-Cart-Id` header of at least 22 random characters. For 24 hours,
         further requests with that id order nothing, and get 200 with the first order and its token, unless that order
-        has expired or been cancelled. If its link was revoked, they get `cart_ordered`.
+        has expired or been cancelled. They get `cart_ordered` instead if their email address or postal code differs
+        from the order's, or if its link was revoked.
 
         Guests at the same IP address share one customer's limits. Guests cannot use cash on delivery, store credit, or
         coupons with a per-customer limit.
@@ -238,18 +239,22 @@ class OrderEndpoints:
         token = await signed_token(self._personal, order.id, order.user_id)
         return replace(response, body=encode(GuestOrderBody(order, token)))
 
-    async def _place_once(self, call: Call, user_id: int, body: OrderInput, wait_s: int, cart: GuestCart) -> Response:
+    async def _place_once(
+        self, call: Call, user_id: int, body: GuestOrderInput, wait_s: int, cart: GuestCart
+    ) -> Response:
         """Place an order, or return the cart's earlier one with status 200.
 
         That order replaces any rejection, which it may have caused by using up a coupon, a limit or a queue ticket.
         """
+        email = body.require_contact().email
+        address = None if body.ship_to is UNSET else body.ship_to
         try:
             response = await self._place(call, user_id, body, wait_s, cart)
         except Problem:
-            if (order := await cart.read_order()) is None:
+            if (order := await cart.read_order(email, address)) is None:
                 raise
         else:  # a replayed rejection is returned instead of raised
-            if response.status == 201 or (order := await cart.read_order()) is None:
+            if response.status == 201 or (order := await cart.read_order(email, address)) is None:
                 return response
         return Response(200, encode_order_body(order))
 

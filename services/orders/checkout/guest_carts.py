@@ -6,6 +6,9 @@ key, the id is not used up by a rejection, and does not depend on the request bo
 
 As with a stored cart, the id can be used again once its order has expired or been cancelled. The record contains no
 personal data, and expires with the order's stored response.
+
+The id alone does not reveal the order, because it exists beforehand. Someone who copied a shared computer's cookie
+could otherwise open the orders of all later guests, or lead those guests to pay for the attacker's own order.
 """
 
 from __future__ import annotations
@@ -15,9 +18,11 @@ import re
 from typing import Final
 
 import kvstore
+from services.contracts.addresses import AddressInput, validate_address
 from services.contracts.carts import GUEST_CART_HEADER
+from services.contracts.email_addresses import mailbox_key
 from services.contracts.states import ABORTED_ORDER_STATES
-from services.orders.order.contacts import min_token_version
+from services.orders.order.contacts import min_token_version, read_ship_to
 from services.orders.records.orders import Order, decode_order, order_key
 from services.orders.records.restores import read_restore
 from services.shared.problems import Problem
@@ -26,7 +31,7 @@ from services.shared.store.records import revision_of
 
 GUEST_CARTS: Final = b"orders/guest-cart/"
 _LEASE: Final = kvstore.lease_for(RETENTION_S)
-_CART_ID: Final = re.compile(r"[!-~]{22,255}")  # 128 bits in base64, because the id alone gives access to the order
+_CART_ID: Final = re.compile(r"[!-~]{22,255}")  # 128 bits in base64, so that it cannot be guessed
 
 
 class GuestCart:
@@ -48,10 +53,20 @@ class GuestCart:
     def mark_ordered(self, order_id: int) -> kvstore.Put:
         return kvstore.Put(self._key, b"%d" % order_id, lease=_LEASE)
 
-    async def read_order(self) -> Order | None:
-        """Return the cart's order, if any. Raises `Problem` `cart_ordered` if staff or a restore revoked its link."""
+    async def read_order(self, email: str, address: AddressInput | None) -> Order | None:
+        """Return the cart's order, if any.
+
+        Raises `Problem` `cart_ordered` if the order has another email address or postal code, if those were erased, or
+        if staff or a restore revoked its link. Also raises the problems of `validate_address`.
+        """
         order = await self._live_order(await self._store.get(self._key))
-        if order is not None and min_token_version(order, await read_restore(self._store)):
+        if order is None:
+            return None
+        postal_code = None if address is None else validate_address(address, "/ship_to").postal_code
+        ship_to = await read_ship_to(self._store, order.id)
+        if ship_to is None or mailbox_key(ship_to.email) != mailbox_key(email) or ship_to.postal_code != postal_code:
+            raise _cart_ordered()
+        if min_token_version(order, await read_restore(self._store)):
             raise _cart_ordered()
         return order
 

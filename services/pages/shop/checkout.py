@@ -199,7 +199,7 @@ async def submit(visit: Visit) -> str | web.Response:
     try:
         return await _place_order(visit, ship_to)
     except Refusal as refusal:
-        if refusal.code == "cart_ordered" and not visit.text("cart_id"):  # the first order's link was revoked
+        if refusal.code == "cart_ordered" and not visit.text("cart_id"):  # this guest may not see the first order
             _advance_cart_number(visit)
             visit.flash(_ALREADY_ORDERED)
             return "/cart"
@@ -237,12 +237,12 @@ async def _place_order(visit: Visit, ship_to: dict[str, str]) -> str:
         _finish_checkout(visit, order)
     else:
         reply, order = await _order_as_guest(visit, body)
-        if reply.status == 200:
-            visit.flash(_ALREADY_ORDERED)
-            return f"/orders/{order.id}"
-    visit.flash(N_("Thank you! Your order has been placed."))
     if (order.authorised or order.captured) and order.payment_status is not PaymentStatus.DUE_ON_DELIVERY:
         visit.memory.paid_order = order.id
+    if reply.status == 200:  # the guest's cart already had this order
+        visit.flash(_ALREADY_ORDERED)
+        return f"/orders/{order.id}"
+    visit.flash(N_("Thank you! Your order has been placed."))
     follow_ups = [_start_new_cart(visit)] if visit.text("cart_id") else []
     if _is_new_address(visit) and visit.text("save") and "Idempotent-Replayed" not in reply.headers:
         follow_ups.append(_save_address(visit, ship_to))

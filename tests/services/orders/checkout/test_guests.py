@@ -19,6 +19,7 @@ from services.shared.problems import Problem
 from services.shared.store.ids import now_ms
 from services.shared.store.owners import Service
 from services.shared.store.personal_data import personal_data
+from tests.services.test_erased_orders import ship_and_deliver
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import until
 from tests.support.shop.paid_shop import ADDRESS, PaidShop
@@ -189,3 +190,35 @@ async def test_guest_cart_id_must_be_too_long_to_guess(paid_shop: PaidShop) -> N
     headers = {"Idempotency-Key": uuid.uuid4().hex, "Guest-Cart-Id": "42"}
     response = await paid_shop.shop.orders.post("/v1/guest-orders", json={**CUPS, "contact": CONTACT}, headers=headers)
     await problem(response, 400, "malformed_request")
+
+
+async def submit_cart(paid_shop: PaidShop, **fields: Any) -> ClientResponse:
+    headers = {"Idempotency-Key": uuid.uuid4().hex, "Guest-Cart-Id": "a" * 22}
+    body = {**CUPS, "contact": CONTACT, **fields}
+    return await paid_shop.shop.orders.post("/v1/guest-orders?wait=15", json=body, headers=headers)
+
+
+async def test_guest_cart_returns_its_decrypted_order_to_the_same_buyer(paid_shop: PaidShop) -> None:
+    first = await (await submit_cart(paid_shop, metadata={"gift": "yes"})).json()
+    response = await submit_cart(paid_shop, contact={"email": "Ada@Example.com"})
+    second = await response.json()
+    assert (response.status, second["token"], second["order"]["metadata"]) == (200, first["token"], {"gift": "yes"})
+    await problem(await submit_cart(paid_shop, contact={"email": "invalid"}), 409, "cart_ordered")
+
+
+async def test_guest_cart_gives_one_more_order_after_its_order_expires(paid_shop: PaidShop) -> None:
+    first = await (await submit_cart(paid_shop)).json()
+    paid_shop.buyer = Person(first["order"]["user_id"], "", first["token"])
+    await paid_shop.expire_payment_deadline(first["order"])
+    await paid_shop.wait_for_order(first["order"], state="expired")
+    second, third = [await submit_cart(paid_shop) for _ in range(2)]
+    assert (second.status, third.status) == (201, 200)
+    assert (await third.json())["token"] == (await second.json())["token"] != first["token"]
+
+
+async def test_guest_cart_neither_reveals_nor_repeats_an_erased_order(paid_shop: PaidShop) -> None:
+    first = await (await submit_cart(paid_shop, payment={"token": "tok_ok"})).json()
+    path = f"/v1/orders/{first['order']['id']}"
+    await ship_and_deliver(paid_shop, path)
+    await paid_shop.post_ok(Person(first["order"]["user_id"], "", first["token"]), f"{path}/erase-contact")
+    await problem(await submit_cart(paid_shop), 409, "cart_ordered")

@@ -63,7 +63,7 @@ async def test_starting_again_after_a_lost_response_shows_the_order(pages: Pages
     path = await order_and_lose_response(pages, guest)
     if reloads:
         await guest.open("/checkout")
-    assert (await guest.submit("order", ORDER | {"note": "Second try"})).url.path == path
+    assert (await guest.submit("order", ORDER | {"note": "Second try", "postal_code": "wc2a2jr"})).url.path == path
     assert "Your cart is empty" in (await guest.open("/cart")).text()
 
 
@@ -106,3 +106,12 @@ async def test_revoked_link_of_an_unpaid_order_does_not_block_the_next_purchase(
     product = await copy(guest).open("/products/cup")
     await pages.paid_shop.post_ok(pages.paid_shop.staff, f"/v1{guest.url.path}/withdraw-link")
     assert (await product.submit("add", {"then": "checkout"})).url.path == "/checkout"
+
+
+@pytest.mark.parametrize("difference", [{"email": "mallory@example.com"}, {"postal_code": "SW1A 1AA"}])
+async def test_cookie_copied_before_an_order_does_not_reveal_it(pages: Pages, difference: dict[str, str]) -> None:
+    attacker = await (await pages.guest()).start_checkout("cup")
+    path = await order_and_lose_response(pages, attacker)  # the victim uses a copy of the same cookies
+    await (await attacker.open("/checkout")).submit("order", ORDER | difference)
+    assert (attacker.url.path, await count_orders(pages)) == ("/cart", 1)
+    assert (await attacker.open(path)).url.path != path
