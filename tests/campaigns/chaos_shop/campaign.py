@@ -18,7 +18,7 @@ import aiohttp
 import msgspec
 
 import kvstore
-from demo.shoppers.accounts import Account
+from demo.shoppers.accounts import Account, open_accounts
 from demo.shoppers.client import Refused
 from demo.shoppers.command import ShoppersReport, build_report, create_staff_account
 from demo.shoppers.simulation import Options as ShoppersOptions
@@ -39,10 +39,11 @@ from tests.campaigns.chaos_shop.departing_users import DepartingUsers
 from tests.campaigns.chaos_shop.emails import lost_emails
 from tests.campaigns.chaos_shop.kills import SERVICE_ROUND, STORE_ROUND, Kill, KillContext, kill_schedule
 from tests.campaigns.chaos_shop.late_events import LateEvents, fast_forward_reconciliation
+from tests.campaigns.chaos_shop.limited_release import ReleaseBuyers
 from tests.campaigns.chaos_shop.outages import OUTAGES, REQUIRED_WORK, Outage, OutageResult, schedule
 from tests.campaigns.chaos_shop.provider import RATES, ProviderControl
 from tests.campaigns.chaos_shop.restore import restore_orders
-from tests.campaigns.chaos_shop.scenarios import FULL_COVERAGE_MINUTES, count_scenarios
+from tests.campaigns.chaos_shop.scenarios import FULL_COVERAGE_MINUTES, count_release_outcomes, count_scenarios
 from tests.campaigns.chaos_shop.shop import open_shop
 from tests.campaigns.chaos_shop.slow_links import SLOW_LINK_DURATION_S, SLOW_LINKS, slow_links_to
 from tests.campaigns.chaos_shop.stripe_server import RATES as STRIPE_RATES
@@ -80,6 +81,7 @@ ORDERS_PER_MINUTE = 200
 KILLS_PER_MINUTE = 5
 FAILURES_PER_MINUTE = 2
 REVOCATIONS_PER_MINUTE = 10
+RELEASE_OUTCOMES_PER_MINUTE = 3
 # If too few orders were placed, the run is extended by up to this factor. A busy machine once fell 19% short.
 _OVERTIME_FACTOR = 1.5
 _EMAIL_FAILURE_RATE = 0.1  # the fraction of emails that get a temporary SMTP error
@@ -124,6 +126,7 @@ class Statistics(msgspec.Struct, kw_only=True):
     max_propagation_s: float = 0.0
     failures: dict[str, int] = {}
     scenario_counts: dict[str, int] = {}
+    release_counts: dict[str, int] = {}
     net_totals: dict[str, tuple[int, int]] = {}
     dead_letters: dict[str, int] = {}
     time_to_idle_s: float = 0.0
@@ -145,6 +148,7 @@ class World(NamedTuple):
     stripe: FailingStripe
     late_events: LateEvents
     mail_server: EmailServer
+    release_buyers: ReleaseBuyers
 
 
 class ShopChaos(Campaign[Options]):
@@ -191,12 +195,25 @@ class ShopChaos(Campaign[Options]):
                 async with Simulation.open(shopper_options, staff) as simulation:
                     self.simulation = simulation
                     await simulation.staff_account.request("PUT", "/v1/shop/unpaid-budget", body=_EMAIL_BUDGET)
-                    await _verify_emails(shop, simulation.accounts)
+                    release_buyers = ReleaseBuyers(session, simulation)
+                    await open_accounts(release_buyers.accounts)
+                    await _verify_emails(shop, simulation.accounts + release_buyers.accounts)
+                    await release_buyers.start_release()
                     departing_users = DepartingUsers(
                         session, shop.url("users"), shopper_options.orders_urls, simulation.tally, options.seed
                     )
                     late_events = LateEvents(store, provider, stripe, simulation.ledger, options.seed)
-                    world = World(shop, store, simulation, departing_users, provider, stripe, late_events, mail_server)
+                    world = World(
+                        shop,
+                        store,
+                        simulation,
+                        departing_users,
+                        provider,
+                        stripe,
+                        late_events,
+                        mail_server,
+                        release_buyers,
+                    )
                     self.started_at = time.monotonic()
                     await run_concurrently(
                         self._run_faults(world), background=[departing_users.watch(store), late_events.run()]
@@ -260,6 +277,7 @@ class ShopChaos(Campaign[Options]):
         await run_concurrently(
             simulation.run(math.inf),
             departing_users.run(simulation),
+            world.release_buyers.run(),
             close_after_faults(),
             background=[provider.watch()],
         )
@@ -392,7 +410,7 @@ class ShopChaos(Campaign[Options]):
     # --- final checks -------------------------------------------------------------------------------------------------
 
     async def _run_final_checks(self, world: World) -> None:
-        shop, store, simulation, departing_users, provider, stripe, late_events, mail_server = world
+        shop, store, simulation, departing_users, provider, stripe, late_events, mail_server, release_buyers = world
         self.log("faults finished; waiting for pending jobs")
         healed_at = self.now()
         stripe.rates = {}
@@ -413,6 +431,7 @@ class ShopChaos(Campaign[Options]):
             await self._wait_until_idle(stores, world)
             self.log("reading back everything that was acknowledged")
             read_back = await simulation.read_back()
+            await release_buyers.read_back()
             self.stats.shoppers = build_report(simulation, self.now(), read_back)
             restore_counts: dict[str, int] = {}
             if self.options.has_outages:
@@ -429,6 +448,7 @@ class ShopChaos(Campaign[Options]):
             self.stats.net_totals = await books.net_totals(store, all_books)
             self.stats.scenario_counts = await count_scenarios(store, simulation.tally.outcomes) | {
                 "an order is put on hold": len(late_events.holds),
+                "a customer waits for a limited release": self.stats.shoppers.problems.get("release_waiting", 0),
                 **restore_counts,
                 **self._slow_link_counts,
                 "a late payment causes a double charge": len(late_events.refunded_duplicates),
@@ -436,6 +456,7 @@ class ShopChaos(Campaign[Options]):
                 "an email arrives": len(mail_server.mails),
                 "an email is sent while the mail server is down": mail_server.aborted_deliveries,
             }
+            self.stats.release_counts = await count_release_outcomes(store, self.stats.shoppers.problems)
             self.stats.dead_letters = await _count_dead_letters(stores)
         unknown_reasons = sorted(set(self.stats.dead_letters) - set(DEAD_LETTER_REASONS))
         if unknown_reasons:
@@ -593,6 +614,7 @@ class ShopChaos(Campaign[Options]):
             is_clean = bool(audit["is_clean"])
         revocations_min = max(1, int(REVOCATIONS_PER_MINUTE * minutes))
         propagated = {kind: stats.revocations_propagated.get(kind, 0) for kind in ("erasures", "ended sessions")}
+        release_min = int(RELEASE_OUTCOMES_PER_MINUTE * minutes) if minutes >= FULL_COVERAGE_MINUTES else 0
         uncovered = [kind for kind, count in stats.scenario_counts.items() if not count]
         coverage = f"{len(stats.scenario_counts) - len(uncovered)} of {len(stats.scenario_counts)}" + "".join(
             f"; missing: {kind}" for kind in uncovered
@@ -606,6 +628,11 @@ class ShopChaos(Campaign[Options]):
                 min(propagated.values()) >= revocations_min and not stats.revocations_pending,
             ),
             Criterion(f"at least {orders_min} orders", str(orders), orders >= orders_min),
+            Criterion(
+                f"orders for the limited release have each outcome at least {release_min} times",
+                ", ".join(f"{count} {outcome}" for outcome, count in stats.release_counts.items()),
+                bool(stats.release_counts) and min(stats.release_counts.values()) >= release_min,
+            ),
             Criterion(f"at least {kills_min} kills", str(self.processes_killed), self.processes_killed >= kills_min),
             Criterion(
                 f"each provider failure occurs at least {failures_min} times",
@@ -671,7 +698,7 @@ class ShopChaos(Campaign[Options]):
 
 
 async def _verify_emails(shop: Shop, accounts: Sequence[Account]) -> None:
-    """Mark these accounts' email addresses as verified, which cash on delivery requires."""
+    """Mark these accounts' email addresses as verified, which cash on delivery and limited releases require."""
 
     async def verify(txn: kvstore.Transaction) -> None:
         for account in accounts:

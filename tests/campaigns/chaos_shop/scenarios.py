@@ -15,7 +15,7 @@ from services.admin.audit.orders.orders import ORDERS
 from services.contracts.invoices import DocumentKind
 from services.contracts.orders import CaptureMode, is_guest
 from services.contracts.prices import PriceMode
-from services.contracts.states import OrderState, RefundState
+from services.contracts.states import ABORTED_ORDER_STATES, OrderState, RefundState
 from services.orders.records.invoices import SUMMARIES, decode_summary
 from services.orders.records.orders import PAYMENTS, decode_grant, decode_order, decode_payment, decode_refund
 from tests.campaigns.chaos_shop.late_events import REFUNDS
@@ -37,6 +37,17 @@ _OUTCOMES: Final = {
 _PROVIDERS = ("sandbox", "sandbox_page", "sandbox_qr", "bank_transfer", "cash_on_delivery", "store_credit", "stripe")
 
 
+async def count_release_outcomes(store: kvstore.Client, problems: Mapping[str, int]) -> dict[str, int]:
+    """Count the outcomes that exercise a limited release's counters. `problems` counts error responses by code."""
+    orders = [decode_order(record.value) async for record in store.scan(prefix=ORDERS)]
+    states = Counter(order.state for order in orders if order.limited_release)
+    return {
+        "cancelled": states[OrderState.CANCELLED],
+        "expired": states[OrderState.EXPIRED],
+        "over the limit": problems.get("release_limit", 0),
+    }
+
+
 async def count_scenarios(store: kvstore.Client, outcomes: Mapping[str, int]) -> dict[str, int]:
     orders = [decode_order(record.value) async for record in store.scan(prefix=ORDERS)]
     payments = [decode_payment(record.value) async for record in store.scan(prefix=PAYMENTS)]
@@ -45,6 +56,7 @@ async def count_scenarios(store: kvstore.Client, outcomes: Mapping[str, int]) ->
     documents = Counter([decode_summary(record.value).kind async for record in store.scan(prefix=SUMMARIES)])
     providers = {(payment.order_id, payment.attempt): payment.provider for payment in payments}
     sales = [order for order in orders if order.captured]
+    release_sales = [order for order in sales if order.limited_release]
     captured_payments = [payment for payment in payments if payment.captured]
     paid_refunds = [refund for refund in refunds if refund.state in _PAID_OUT_STATES]
     refunds_by_provider = Counter(
@@ -71,6 +83,8 @@ async def count_scenarios(store: kvstore.Client, outcomes: Mapping[str, int]) ->
         ),
         **{kind: outcomes.get(outcome, 0) for kind, outcome in _OUTCOMES.items()},
         "money arrives after its order has expired": sum(order.state is OrderState.EXPIRED for order in sales),
+        "a sale of a limited release": sum(order.state not in ABORTED_ORDER_STATES for order in release_sales),
+        "money for a limited release arrives late": sum(order.state is OrderState.EXPIRED for order in release_sales),
         "a refund of items": sum(bool(grant.lines) for grant in grants),
         "a refund of shipping": sum(bool(grant.shipping) for grant in grants),
         "a goodwill refund": sum(grant.is_goodwill for grant in grants),

@@ -47,7 +47,7 @@ def finished_campaign(**changes: Any) -> ShopChaos:
         "kills": {"a worker": 50}, "failures": dict.fromkeys(map(str, Failure), 20), "final_orders_confirmed": 50,
         "outages": outage_results(5), "revocations_propagated": {"erasures": 100, "ended sessions": 100},
         "shoppers": shoppers_report(), "audit": {"is_clean": True, "checks": 30, "checked": {"orders": 2000}},
-        "scenario_counts": {"an invoice": 1}, "net_totals": {"stripe": (100, 100)},
+        "scenario_counts": {"an invoice": 1}, "net_totals": {"stripe": (100, 100)}, "release_counts": {"expired": 30},
     }  # fmt: skip
     campaign.stats = Statistics(**{**fields, **changes})
     return campaign
@@ -73,6 +73,7 @@ def test_campaign_that_meets_all_targets_passes() -> None:
         ({"revocations_propagated": {"ended sessions": 100}}, "all erasures and sign-outs reach"),
         ({"scenario_counts": {"an invoice": 1, "a credit note": 0}}, "every scenario occurs"),
         ({"net_totals": {"sandbox": (5, 5), "stripe": (100, 99)}}, "the export's totals"),
+        ({"release_counts": {"cancelled": 30, "expired": 29}}, "the limited release"),
         ({"final_orders_confirmed": 49}, "50 orders confirmed"),
     ],
 )
