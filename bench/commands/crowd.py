@@ -59,19 +59,28 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     add(
         "--patience", between(0.5, 3600, float), 600, "seconds a buyer waits for the checkout, and for the confirmation"
     )
-    add("--typing", between(0, 600, float), 2, "seconds spent filling in the checkout form")
+    add("--typing", between(0, 600, float), 2, "seconds spent filling in the checkout form, except in `limited`")
     add("--provider", between(0, 60, float), 0, "seconds until the payment provider responds")
-    add("--units", between(1, 100_000), 500, "units in stock in the `scarce` scenario")
-    add("--bots", between(0, 10_000), 100, "late buyers with prepared carts in the `scarce` scenario")
-    add("--api-bots", between(0, 10_000), 20, "late guests who order through the API in the `scarce` scenario")
+    add("--units", between(1, 100_000), 500, "units in stock in `scarce` and `limited`")
+    add("--bots", between(0, 10_000), 100, "late bots that use the pages in `scarce` and `limited`")
+    add("--api-bots", between(0, 10_000), 20, "late bots that use the API in `scarce` and `limited`")
     add("--hammerers", between(0, 100), 20, "percentage of the visitors who keep reloading")
     add("--photos", between(0, 10), 4, "photos of the product on sale")
     add("--connections", between(1, BROWSER_CONNECTIONS), BROWSER_CONNECTIONS, "parallel connections per browser")
     add("--products", between(10, 99_999), 1000, "catalogue size")
     add("--page-processes", between(1, 64), 1, "storefront processes")
+    add("--service-processes", between(1, 64), 1, "processes each of the user service, order service and worker")
     add("--cores", between(1, 64), 1, "cores that the shop and its proxy share")
     add("--rounds", between(1, 100), 1, "rounds per scenario")
     add("--plot", absolute_path, "build/bench/crowd.png", "file for the plot")
+    parser.add_argument(
+        "--kill-leader",
+        type=between(0, 3600, float),
+        nargs="+",
+        default=(),
+        metavar="SECONDS",
+        help="kill the store's leader at these times in each scenario",
+    )
     parser.add_argument("--proxy", choices=PROXIES, default="caddy", help="reverse proxy (default: %(default)s)")
     parser.add_argument("--tls", action="store_true", help="use TLS, with a full handshake for every connection")
     parser.add_argument("--via-cart", action="store_true", help='buy through the cart page instead of with "Buy now"')
@@ -93,6 +102,8 @@ def run(options: argparse.Namespace, console: Console) -> int:
         units=options.units,
         products=options.products,
         page_processes=options.page_processes,
+        service_processes=options.service_processes,
+        leader_kills_s=options.kill_leader,
         cores=options.cores,
         drain_s=options.drain,
         window_s=options.window,

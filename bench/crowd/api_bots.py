@@ -1,4 +1,4 @@
-"""Guests who try to jump the queue by ordering through the API."""
+"""Bots that try to jump the queue by ordering through the API."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ _RETRY_DELAY_S = 1.0  # after an error without `Retry-After`, and while the paym
 
 
 class ApiBot(Visitor):
-    """An API client that knows nothing of the queue: it keeps no cookies, and only obeys `Retry-After`."""
+    """An API client that knows nothing of the queue: it keeps no cookies, and only repeats its request."""
 
     async def order(self, sku: str, host: str, prefix: str) -> None:
         """Buy one unit from the order API at this host name and path prefix, and record the outcome as `buy` does."""
@@ -34,15 +34,14 @@ class ApiBot(Visitor):
             "payment": {"token": "tok_ok"},
         }
         headers = {"Host": host, "Content-Type": "application/json", "Idempotency-Key": secrets.token_hex(16)}
-        reply = await self._call(
-            f"POST {prefix}/v1/guest-orders", headers, msgspec.json.encode(body), self._wait_timeout_s()
-        )
+        path = "/v1/orders" if self._account else "/v1/guest-orders"
+        reply = await self._call(f"POST {prefix}{path}", headers, msgspec.json.encode(body), self._wait_timeout_s())
         if reply is None:
             self._end(SOLD_OUT)
             return
         self.ordered_at = time.monotonic()
-        order = reply["order"]
-        headers = {"Host": host, "Authorization": f"Bearer {reply['token']}"}
+        order = reply if self._account else reply["order"]
+        headers = {"Host": host} if self._account else {"Host": host, "Authorization": f"Bearer {reply['token']}"}
         async with asyncio.timeout(self._timing.patience_s):
             while not order["captured"]:
                 await self._sleep(_RETRY_DELAY_S)
@@ -54,10 +53,12 @@ class ApiBot(Visitor):
 
         A request in flight may outlast `retry_for_s`, because it may place an order. Raises BenchError or TimeoutError.
         """
-        fields = "".join(f"{name}: {value}\r\n" for name, value in headers.items())
-        request = f"{line} HTTP/1.1\r\n{fields}Content-Length: {len(body)}\r\n\r\n".encode() + body
         gives_up_at = time.monotonic() + retry_for_s
         while time.monotonic() < gives_up_at:
+            if self._account:  # a run may outlast a token
+                headers = headers | {"Authorization": f"Bearer {self._account.new_token()}"}
+            fields = "".join(f"{name}: {value}\r\n" for name, value in headers.items())
+            request = f"{line} HTTP/1.1\r\n{fields}Content-Length: {len(body)}\r\n\r\n".encode() + body
             status, head, content = await asyncio.wait_for(self._exchange(request), self._timing.patience_s)
             if status < 300:
                 return msgspec.json.decode(content)
@@ -66,7 +67,9 @@ class ApiBot(Visitor):
             retry_after = _RETRY_AFTER.search(head)
             if status < 500 and not retry_after:
                 raise BenchError(f"{line} returned status {status}: {content[:400]!r}")
-            delay_s = int(retry_after[1]) if retry_after else _RETRY_DELAY_S
+            delay_s: float = int(retry_after[1]) if retry_after else _RETRY_DELAY_S
+            if self.is_aggressive:
+                delay_s = self._timing.retry_s
             await self._sleep(max(0, min(delay_s, gives_up_at - time.monotonic())))
         raise TimeoutError
 

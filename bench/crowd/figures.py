@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 
 from bench.common.results import percentile
 from bench.crowd.api_bots import ApiBot
-from bench.crowd.visitors import COMPLETED, GAVE_UP, SOLD_OUT, TURNED_AWAY, Observations, Visitor
+from bench.crowd.visitors import ABANDONED, COMPLETED, GAVE_UP, SOLD_OUT, TURNED_AWAY, Observations, Visitor
 
 GOODPUT = "goodput while people arrive, %"
 DRAIN_GOODPUT = "goodput while the queue drains, %"
@@ -63,8 +64,9 @@ def outcome_figures(observations: Observations) -> dict[str, float]:
         "streams that failed": observations.responses["stream failed"],
     }
     if winners:
+        earliest = [buyer for buyer in buyers if not buyer.will_abandon][: len(winners)]
         figures |= {
-            FAIRNESS: 100 * sum(buyer.outcome == COMPLETED for buyer in buyers[: len(winners)]) / len(winners),
+            FAIRNESS: 100 * sum(buyer.outcome == COMPLETED for buyer in earliest) / len(winners),
             "hammerers, % of wins": 100 * sum(winner.is_aggressive for winner in winners) / len(winners),
             LONGEST_WAIT: max(winner.ended_at - winner.ordered_at for winner in winners),
         }
@@ -95,3 +97,36 @@ def sellout_figures(buyers: Sequence[Visitor], bots: Sequence[Visitor], started_
             "losers never told": len(losers) - len(notice_delays_s),
         }
     return figures
+
+
+def release_figures(buyers: Sequence[Visitor]) -> dict[str, float]:
+    """Summarise a limited release. `buyers` includes the bots and the API bots."""
+    people = [buyer for buyer in buyers if not buyer.is_bot]
+    winning_bots = [buyer for buyer in buyers if buyer.is_bot and buyer.outcome == COMPLETED]
+    failures = [person.outcome for person in people if person.has_submitted and person.outcome != COMPLETED]
+    return {
+        "bots' wins": sum(not isinstance(bot, ApiBot) for bot in winning_bots),
+        "API bots' wins": sum(isinstance(bot, ApiBot) for bot in winning_bots),
+        "all bots' wins while a person was waiting": sum(
+            any(_was_waiting(person, bot.ordered_at) for person in people) for bot in winning_bots
+        ),
+        "**all bots' wins while an earlier person was waiting**": sum(
+            any(_was_waiting(person, bot.ordered_at) for person in people if person.started_at < bot.started_at)
+            for bot in winning_bots
+        ),
+        "people who abandoned the checkout": sum(person.outcome == ABANDONED for person in people),
+        '**people who submitted in time but read "sold out"**': failures.count(SOLD_OUT),
+        "**people who submitted in time but failed otherwise**": len(failures) - failures.count(SOLD_OUT),
+    }
+
+
+def _was_waiting(person: Visitor, at: float) -> bool:
+    """Return whether a person wanted a unit at this time, but had not reached the checkout."""
+    return person.started_at <= at and (at < person.left_queue_at or person.outcome == TURNED_AWAY)
+
+
+def units_sold(buyers: Sequence[Visitor], started_at: float, seconds: float) -> list[float]:
+    """Return the total number of confirmed purchases at each step of the timeline."""
+    sale_offsets_s = [buyer.ended_at - started_at for buyer in buyers if buyer.outcome == COMPLETED]
+    steps_s = range(0, math.ceil(seconds) + TIMELINE_STEP_S, TIMELINE_STEP_S)
+    return [sum(sale_s <= step_s for sale_s in sale_offsets_s) for step_s in steps_s]

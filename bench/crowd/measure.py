@@ -26,16 +26,33 @@ from msgspec.structs import replace
 from bench.common import machine
 from bench.common.results import BenchError, percentile
 from bench.crowd.api_bots import ApiBot
-from bench.crowd.figures import TIMELINE_STEP_S, UNCONFIRMED_CHARGES, goodput, outcome_figures, sellout_figures
+from bench.crowd.figures import (
+    TIMELINE_STEP_S,
+    UNCONFIRMED_CHARGES,
+    goodput,
+    outcome_figures,
+    release_figures,
+    sellout_figures,
+    units_sold,
+)
 from bench.crowd.shop import ShopBehindProxy
-from bench.crowd.visitors import COMPLETED, GAVE_UP, SOLD_OUT, TURNED_AWAY, Observations, Visitor, VisitorTiming
+from bench.crowd.visitors import (
+    ABANDONED,
+    COMPLETED,
+    GAVE_UP,
+    SOLD_OUT,
+    TURNED_AWAY,
+    Observations,
+    Visitor,
+    VisitorTiming,
+)
 from bench.sale import measure as sale
 from bench.sale.connections import ConnectionPool
 from bench.sale.orders import STOCK
 from bench.visit.visitors import Catalogue
 from demo.sandbox.records import ChargeBody
 
-AMPLE, SCARCE, SIGN_INS, CRAWLER = KINDS = "ample", "scarce", "sign-ins", "crawler"
+AMPLE, SCARCE, LIMITED, SIGN_INS, CRAWLER = KINDS = "ample", "scarce", "limited", "sign-ins", "crawler"
 _CAPACITY_LABEL = "capacity, purchases per second"
 _BACKGROUND_BUYER_LOAD = 0.5  # as a fraction of the capacity, in the sign-in and crawler scenarios
 _CLOSED_LOOP_BUYERS = 24  # enough to keep a core busy, and too few to be sent to a waiting page
@@ -43,8 +60,14 @@ _RAMP_UP_S = 3.0  # time for the number of open streams to stabilise
 _WARMUP_BUYERS = 4  # per storefront process, so that each is likely to compile its templates
 _LAG_MAX_S = 0.1  # half the delay between an aggressive visitor's retries
 _OTHER_CORES_MAX = 0.25  # allows for the provider, the mail server and kernel networking
+# Assumptions about the buyers of a limited release.
+_TYPING_RANGE_S = (20, 90)
+_ABANDON_RATE = 0.3
+_PEOPLE_PER_UNIT_BEFORE_BOTS = 3
+_BOT_RETRY_S = 1.0  # fifteen times as often as the waiting page polls
 
 _Visit = Callable[[Any], Coroutine[None, None, None]]  # takes the kind of `Visitor` that its group consists of
+_Group = tuple[Iterator[Visitor], list[float], _Visit]  # who arrives, when, and what they do
 
 
 class Scenario(Struct, frozen=True):
@@ -74,6 +97,8 @@ class Run(Struct, frozen=True, kw_only=True):
     units: int
     products: int
     page_processes: int
+    service_processes: int
+    leader_kills_s: Sequence[float]
     cores: int
     proxy: str
     has_tls: bool
@@ -109,7 +134,8 @@ class _Charges(Struct):
 
 def measure(run: Run, directory: Path, log: Callable[[str], None]) -> list[Result]:
     shop = ShopBehindProxy(run.products, run.page_processes, run.proxy, run.cores, has_tls=run.has_tls)
-    with sale.running(shop, sale.Run(has_documents=True), (), directory) as (setup, provider):
+    options = sale.Run(has_documents=True, workers=run.service_processes)
+    with sale.running(shop, options, (), directory) as (setup, provider):
         try:
             machine.pin([provider.pid], os.sched_getaffinity(0))
             runner = _Round(run, shop, ConnectionPool(provider.port, 1), sale.provider_auth(setup), log)
@@ -239,17 +265,21 @@ class _Round:
         run = self._run
         buyers = Observations()
         others = Observations()
-        path = await self._shop.add_product(sku, run.units if scenario.kind == SCARCE else STOCK, run.photos)
+        units = run.units if scenario.kind in (SCARCE, LIMITED) else STOCK
+        path = await self._shop.add_product(sku, units, run.photos, is_limited=scenario.kind == LIMITED)
         arrivals_s = scenario.arrivals_s or run.arrivals_s
         arrivals = _arrival_times(scenario.people / arrivals_s or scenario.multiple * capacity, arrivals_s)
-        groups: list[tuple[Iterator[Visitor], list[float], _Visit]] = []
+        groups: list[_Group] = []
         if scenario.kind == SIGN_INS:
             await self._shop.register(len(arrivals))
             groups.append((self._visitors(others), arrivals, Visitor.sign_in))
         elif scenario.kind == CRAWLER:
             groups.append((self._visitors(others), arrivals, lambda crawler: crawler.crawl(self._catalogue)))
         buyer_arrivals = _arrival_times(_BACKGROUND_BUYER_LOAD * capacity, arrivals_s) if groups else arrivals
-        groups.append((self._visitors(buyers), buyer_arrivals, lambda buyer: buyer.buy(path)))
+        if scenario.kind == LIMITED:
+            groups += await self._prepare_release(sku, path, arrivals, buyers)
+        else:
+            groups.append((self._visitors(buyers), buyer_arrivals, lambda buyer: buyer.buy(path)))
         bots = await self._prepare_bots(sku, path, buyers) if scenario.kind == SCARCE else []
         # The bots arrive too late to win fairly, but early enough to win by jumping the queue.
         bot_delay_s = arrivals[min(2 * run.units, len(arrivals) - 1)]
@@ -263,7 +293,8 @@ class _Round:
         with closing(buyers), closing(others), self._measure_cpu() as (cpu_s, warnings):
             started_at = time.monotonic()
             buyers.closes_at = others.closes_at = started_at + arrivals_s + run.drain_s
-            crowd = asyncio.gather(*(_start_visitors(started_at, buyers, *group) for group in groups))
+            visits = (_start_visitors(started_at, buyers, *group) for group in groups)
+            crowd = asyncio.gather(*visits, self._kill_leaders(started_at))
             while not crowd.done():
                 await asyncio.wait([crowd], timeout=started_at + len(memory_mb) + 1 - time.monotonic())
                 memory_mb.append(machine.resident_bytes(self._pids["proxy"]) / 1e6)
@@ -272,18 +303,25 @@ class _Round:
         seconds = time.monotonic() - started_at
         lag_s = percentile(sorted(buyers.lags_s + others.lags_s), 0.99)
         responses = buyers.responses + others.responses
-        phases, steps = goodput(
+        sale_figures, steps = goodput(
             buyers.visitors, capacity, started_at + run.timing.typing_s + run.provider_s, arrivals_s
         )
+        steps_label = "goodput, %"
+        if scenario.kind == SCARCE:
+            sale_figures = sellout_figures(buyers.visitors, bots, started_at)
+        elif scenario.kind == LIMITED:
+            sale_figures = release_figures(buyers.visitors)
+            steps_label = "units sold"
+            steps = units_sold(buyers.visitors, started_at, seconds)
         timelines = {
-            "goodput, %": steps,
+            steps_label: steps,
             "proxy, MB": [
                 max(memory_mb[start : start + TIMELINE_STEP_S]) for start in range(0, len(memory_mb), TIMELINE_STEP_S)
             ],
         }
         figures = {
             _CAPACITY_LABEL: capacity,
-            **(sellout_figures(buyers.visitors, bots, started_at) if scenario.kind == SCARCE else phases),
+            **sale_figures,
             **outcome_figures(buyers),
             "peak memory of the proxy, MB": max(memory_mb),
             "peak descriptors of the proxy": max(descriptors),
@@ -297,7 +335,7 @@ class _Round:
             figures["of these, served"] = sum(visitor.outcome == COMPLETED for visitor in others.visitors)
         all_outcomes = (visitor.outcome for visitor in buyers.visitors + others.visitors)
         if unexpected := [
-            outcome for outcome in all_outcomes if outcome not in (COMPLETED, GAVE_UP, SOLD_OUT, TURNED_AWAY)
+            outcome for outcome in all_outcomes if outcome not in (COMPLETED, ABANDONED, GAVE_UP, SOLD_OUT, TURNED_AWAY)
         ]:
             warnings.append(f"{len(unexpected)} visitors reached an unexpected page, such as: {unexpected[0]}")
         if lag_s > _LAG_MAX_S:
@@ -311,7 +349,7 @@ class _Round:
         confirmed = {buyer.order_id for buyer in buyers.visitors if buyer.order_id}
         self._log(
             f"{scenario.name}: {len(confirmed):,} of {len(buyers.visitors):,} buyers confirmed in {seconds:.0f} s; "
-            f"idle after {time.monotonic() - started_at:.0f} s; goodput {[round(step) for step in steps]}"
+            f"idle after {time.monotonic() - started_at:.0f} s; {steps_label} {[round(step) for step in steps]}"
         )
         result = Result(
             scenario=scenario.name,
@@ -323,14 +361,54 @@ class _Round:
         return result, confirmed
 
     def _visitors(self, observations: Observations) -> Iterator[Visitor]:
-        percent = self._run.hammerers_percent
         for number in itertools.count(1):
-            yield self._new_visitor(self._run.timing, observations, is_aggressive=number * percent % 100 < percent)
+            yield self._new_visitor(self._run.timing, observations, is_aggressive=self._is_hammerer(number))
+
+    def _is_hammerer(self, number: int) -> bool:
+        percent = self._run.hammerers_percent
+        return number * percent % 100 < percent
+
+    async def _prepare_release(self, sku: str, path: str, arrivals: list[float], buyers: Observations) -> list[_Group]:
+        """Return the people, bots and API bots of a limited release, each with their own account."""
+        run = self._run
+        accounts = await self._shop.create_signed_in_accounts(len(arrivals) + run.bots + run.api_bots)
+        rng = random.Random(len(arrivals))
+        people = (
+            self._new_visitor(
+                replace(run.timing, typing_s=rng.uniform(*_TYPING_RANGE_S)),
+                buyers,
+                account=accounts.pop(),
+                is_aggressive=self._is_hammerer(number),
+                will_abandon=rng.random() < _ABANDON_RATE,
+            )
+            for number in itertools.count(1)
+        )
+        timing = replace(run.timing, typing_s=0, retry_s=_BOT_RETRY_S)
+        delay_s = arrivals[min(_PEOPLE_PER_UNIT_BEFORE_BOTS * run.units, len(arrivals) - 1)]
+
+        def bot_group(new_bot: Callable[..., Visitor], count: int, visit: _Visit) -> _Group:
+            times = [delay_s + number / count for number in range(count)]
+            bots = (new_bot(timing, buyers, account=accounts.pop(), is_aggressive=True, is_bot=True) for _ in times)
+            return bots, times, visit
+
+        new_api_bot = partial(ApiBot, self._shop.port, has_tls=run.has_tls)
+        return [
+            (people, arrivals, lambda person: person.buy(path)),
+            bot_group(self._new_visitor, run.bots, lambda bot: bot.buy(path)),
+            bot_group(new_api_bot, run.api_bots, lambda bot: bot.order(sku, *self._shop.orders_api)),
+        ]
+
+    async def _kill_leaders(self, started_at: float) -> None:
+        for offset_s in sorted(self._run.leader_kills_s):
+            await asyncio.sleep(started_at + offset_s - time.monotonic())
+            name = await self._shop.kill_leader()
+            self._pids = self._shop.pids()
+            self._log(f"killed the leader ({name}) at {offset_s:g} s, and restarted it")
 
     async def _prepare_bots(self, sku: str, path: str, observations: Observations) -> list[Visitor]:
         other_path = await self._shop.add_product(f"decoy-{sku}", STOCK)
         timing = replace(self._run.timing, typing_s=0)
-        bots = [self._new_visitor(timing, observations, is_aggressive=True) for _ in range(self._run.bots)]
+        bots = [self._new_visitor(timing, observations, is_aggressive=True, is_bot=True) for _ in range(self._run.bots)]
         for bot in bots:
             await bot.prepare(other_path, path)
         observations.latencies_s.clear()
@@ -351,6 +429,8 @@ class _Round:
             yield cpu_s, warnings
         finally:
             gc.enable()
+        if roles["nodes"] != self._pids["nodes"]:  # a killed node's CPU time is lost, or is added to its parent's
+            return
         cpu_s |= {role: machine.cpu_seconds(pids) - before[role] for role, pids in roles.items()}
         cores = (machine.busy_seconds() - busy_s - sum(cpu_s.values())) / (time.monotonic() - started_at)
         if cores > _OTHER_CORES_MAX:

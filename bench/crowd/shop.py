@@ -19,7 +19,9 @@ from PIL import Image
 
 import kvstore
 from bench.common import machine, nginx, proxy
+from bench.common.cluster import find_leader
 from bench.common.results import BenchError
+from bench.crowd.accounts import Account, create_sessions
 from bench.sale import measure as sale
 from bench.sale.connections import ConnectionPool
 from bench.sale.shop import ADMIN, OurShop
@@ -42,6 +44,7 @@ _SAMPLE_INTERVAL_S = (
 )
 _IDLE_THRESHOLD_CORES = 0.25  # an idle shop uses far less, and a busy one at least a full core
 _IDLE_TIMEOUT_S = 60.0  # several times the retry delay of a timed-out payment
+_NODE_DOWNTIME_S = 5.0  # long enough for another node to win the election
 
 
 class ShopBehindProxy(OurShop):
@@ -58,6 +61,7 @@ class ShopBehindProxy(OurShop):
         self._proxy_name = proxy_name
         self._cores = cores
         self._has_tls = has_tls
+        self._pages_secret = secrets.token_urlsafe(24)
 
     @property
     def orders_api(self) -> tuple[str, str]:
@@ -78,22 +82,49 @@ class ShopBehindProxy(OurShop):
             for process in processes:
                 process.check()
 
-    async def add_product(self, sku: str, units: int, photos: int = 0) -> str:
-        """Create a product with this stock and number of photos, and return the path of its page. Raises BenchError."""
+    async def add_product(self, sku: str, units: int, photos: int = 0, *, is_limited: bool = False) -> str:
+        """Create a product with this stock and number of photos, and return the path of its page. Raises BenchError.
+
+        With `is_limited`, it is a limited release of one unit per customer.
+        """
         product = msgspec.json.encode({"name": sku, "price": 2900, "currency": "EUR"})
         delivery = msgspec.json.encode({"delta": units, "reason": "received"})
         key = f"Idempotency-Key: {secrets.token_hex(16)}\r\n".encode()
         with closing(ConnectionPool(self._setup.port, 1)) as service:
             variant = await service.send(f"PUT /v1/products/{sku}".encode(), self._staff_auth(), product)
             await service.send(f"POST /v1/products/{sku}/stock".encode(), self._staff_auth() + key, delivery)
-            upload = b"POST /v1/catalogue/products/%d/pictures" % msgspec.json.decode(variant)["product_id"]
+            path = b"/v1/catalogue/products/%d" % msgspec.json.decode(variant)["product_id"]
+            if is_limited:
+                variants = [{"sku": sku, "price": 2900, "customer_limit": 1}]
+                release = {"name": sku, "currency": "EUR", "variants": variants, "is_limited_release": True}
+                await service.send(b"PUT " + path, self._staff_auth(), msgspec.json.encode(release))
             for number in range(photos):
-                await service.send(upload, self._staff_auth(), _photo(number), b"image/jpeg")
+                await service.send(b"POST %b/pictures" % path, self._staff_auth(), _photo(number), b"image/jpeg")
         return f"/products/{sku}"
 
     async def register(self, customers: int) -> None:
         async with kvstore.connect(self._url(ADMIN)) as store:
             await load_users(store, SEED, customers, PASSWORD, lambda _: None)
+
+    async def create_signed_in_accounts(self, count: int) -> list[Account]:
+        async with kvstore.connect(self._url(ADMIN)) as store:
+            return [
+                Account(session, self._setup.ring, self._pages_secret)
+                for session in await create_sessions(store, count)
+            ]
+
+    async def kill_leader(self) -> str:
+        """Kill the store's leader with SIGKILL, restart it a few seconds later, and return its name."""
+        address = await asyncio.to_thread(find_leader, self._url(ADMIN))
+        names = {node.client_address: name for name, node in self._cluster.nodes.items()}
+        if not (name := names.get(address)):
+            raise BenchError("the store has no leader to kill. Leave more time between the kills")
+        cores = os.sched_getaffinity(self._cluster.nodes[name].pid)
+        self._cluster.kill(name)
+        await asyncio.sleep(_NODE_DOWNTIME_S)
+        self._cluster.start(name)
+        machine.pin([self._cluster.nodes[name].pid], cores)
+        return name
 
     async def wait_until_idle(self, provider: ConnectionPool) -> bool:
         """Wait for all requests, payments, webhooks, invoices and emails to finish. Return False on timeout."""
@@ -133,17 +164,21 @@ class ShopBehindProxy(OurShop):
         asyncio.run(provision_access_keys(self._url(ADMIN), ("users", "pages"), setup.directory / "access"))
         asyncio.run(self._populate_catalogue())
         setup.environment["SHOP_URL"] = url = f"{'https' if self._has_tls else 'http'}://127.0.0.1:{self.port}"
+        setup.environment["PAGES_SECRET"] = self._pages_secret
         files = self._cleanup.enter_context(tempfile.TemporaryDirectory(dir="/dev/shm"))  # a tmpfs, as on a server
         users_option = f"--users-url=http://127.0.0.1:{users_port}"
         common_options = (*_DEPLOYMENT_OPTIONS, f"--orders-url=http://127.0.0.1:{setup.port}")
-        shop = self._start_services(users_option, *_DEPLOYMENT_OPTIONS)
+        workers_option = f"--workers={setup.workers}"
+        shop = self._start_services(users_option, workers_option, *_DEPLOYMENT_OPTIONS)
         pages_options = (
             users_option,
             f"--public-url={url}",
             f"--workers={self._page_processes}",
             f"--file-cache={files}",
         )
-        users = ServiceProcess("users", self._url("users"), setup.directory, *common_options, port=users_port)
+        users = ServiceProcess(
+            "users", self._url("users"), setup.directory, *common_options, workers_option, port=users_port
+        )
         pages = ServiceProcess(
             "pages", self._url("pages"), setup.directory, *common_options, *pages_options, port=pages_port
         )
@@ -151,6 +186,8 @@ class ShopBehindProxy(OurShop):
         self._roles |= {"users": [shop.add("users", users)], "pages": [shop.add("pages", pages)]}
         asyncio.run(shop.start("users", "pages"))
         pages.wait_for_log('"listening"', self._page_processes)
+        for service in (users, *self._roles["orders"]):
+            service.wait_for_log('"listening"', setup.workers)
         upstreams = {"pages": pages_port, "users": users_port, "orders": setup.port}
         cores = sorted(os.sched_getaffinity(0))
         self._cleanup.callback(machine.pin, [os.getpid()], cores)

@@ -23,6 +23,7 @@ from msgspec import Struct
 
 from bench.common.results import BenchError
 from bench.crowd import queue_script
+from bench.crowd.accounts import Account
 from bench.crowd.stream import StreamingConnection
 from bench.sale.connections import Connection, client_address
 from bench.visit.browser import PARSED_PAGES_MAX, Browser
@@ -30,6 +31,7 @@ from bench.visit.visitors import PASSWORD, Catalogue, customer_email, search_wor
 from services.pages.presentation.wording import LINE_PROBLEMS, REFUSALS
 
 COMPLETED = "completed"
+ABANDONED = "abandoned the checkout"
 GAVE_UP = "gave up"
 SOLD_OUT = "sold out"
 TURNED_AWAY = "turned away"
@@ -69,11 +71,13 @@ class VisitorTiming(Struct, frozen=True):
     - `typing_s`: time spent on the checkout form.
     - `patience_s`: the longest wait for the checkout or a sign-in, and again for the confirmation.
     - `reading_s`: how long the confirmation page stays open.
+    - `retry_s`: the delay between an aggressive visitor's attempts to get in.
     """
 
     typing_s: float
     patience_s: float
     reading_s: float = 3.0  # only matters if the page has a live stream
+    retry_s: float = _AGGRESSIVE_RETRY_DELAY_S
 
 
 class Observations:
@@ -114,11 +118,13 @@ class _VisitEnded(Exception):
 class Visitor(Browser):
     """A visitor with an empty browser cache. An aggressive visitor ("hammerer") ignores `Retry-After`.
 
+    A visitor with an `account` is already signed in. A bot runs no scripts and loads no files.
+
     Images and stylesheets load over up to `connections` connections. As in a browser, these outlast the visit, until
     the proxy's idle timeout or `close`.
 
     After `buy`, `sign_in` or `crawl`, `outcome` is `COMPLETED`, `GAVE_UP`, `SOLD_OUT`, `TURNED_AWAY` by a closed
-    queue, or a description of an unexpected page.
+    queue, `ABANDONED` if a buyer who `will_abandon` reached the checkout, or a description of an unexpected page.
 
     `has_ended` and `ended_at` are set as soon as the outcome is known. `order_id` is 0 unless a
     confirmation was shown. `left_queue_at` is when a buyer reached the checkout or left, and `ordered_at` is when they
@@ -134,26 +140,35 @@ class Visitor(Browser):
         observations: Observations,
         *,
         is_aggressive: bool = False,
+        is_bot: bool = False,
+        will_abandon: bool = False,
+        account: Account | None = None,
         has_tls: bool = False,
         via_cart: bool = False,
         connections: int = BROWSER_CONNECTIONS,
     ) -> None:
         source = next(_source_addresses)
         tls = _TLS if has_tls else None
-        super().__init__(StreamingConnection(source, tls), port, source, {}, defaultdict(list))
+        cookies = account.new_cookies() if account else {}
+        super().__init__(StreamingConnection(source, tls), port, source, cookies, defaultdict(list))
         self._connections = [self._connection, *(Connection(source, tls) for _ in range(connections - 1))]
         if has_tls:
             self._origin = f"https://127.0.0.1:{port}"
         self._via_cart = via_cart
-        self._is_bot = False  # bots run no scripts and load no files
+        self._account = account
         self._turned_away_at = 0.0
         self.is_aggressive = is_aggressive
+        self.is_bot = is_bot
+        self.will_abandon = will_abandon
         self.has_waited = False
+        self.has_submitted = False
         self.outcome = ""
         self.order_id = 0
         self.started_at = self.left_queue_at = self.ordered_at = self.ended_at = time.monotonic()
         self.has_ended = asyncio.Event()
-        self._timing, self._observations, self._email = timing, observations, f"buyer-{source}@example.com"
+        self._timing = timing
+        self._observations = observations
+        self._email = account.session.email if account else f"buyer-{source}@example.com"
         self._number = len(observations.visitors)
         observations.visitors.append(self)
 
@@ -163,7 +178,6 @@ class Visitor(Browser):
 
     async def prepare(self, other_path: str, product_path: str) -> None:
         """Prepare for a sale as a bot would: add another product to the cart, then open the target product's page."""
-        self._is_bot = True
         async with asyncio.timeout(self._timing.patience_s):
             await self.open("product", other_path)
             await self.press("cart", "Add to cart")
@@ -192,13 +206,13 @@ class Visitor(Browser):
                 place = queue_script.read_place(self.page) if _WAITING_HEADER.search(head) else None
                 if place is not None and place.state == "sold-out":
                     raise _VisitEnded(SOLD_OUT)
-                if place is not None and not self._is_bot:
+                if place is not None and not self.is_bot:
                     await self._wait_in_queue(place)
                     if place.number:  # otherwise the queue has reopened, and the visitor repeats their click
                         path = place.url
                         form = None
                 elif self.is_aggressive:
-                    await self._sleep(_AGGRESSIVE_RETRY_DELAY_S)
+                    await self._sleep(self._timing.retry_s)
                 else:
                     retry_after = _RETRY_AFTER.search(head)
                     await self._sleep(int(retry_after[1]) if retry_after else _RETRY_DELAY_S)
@@ -215,7 +229,7 @@ class Visitor(Browser):
 
     async def _load_files(self) -> None:
         """Load the page's uncached images and stylesheets in parallel. The visit continues even if some fail."""
-        if self._is_bot:
+        if self.is_bot:
             return
         files = dict.fromkeys(self._uncached_files())
         pending = iter(files)
@@ -255,10 +269,11 @@ class Visitor(Browser):
                 connection.close()
 
     async def _wait_in_queue(self, place: queue_script.Place) -> None:
-        """Poll as the page's script does, until the ticket is called or the closed queue reopens."""
+        """Poll as the page's script does, until it returns to the shop. The visitor leaves if it says "sold out"."""
         self.page = b"-"  # saves memory, and later requests still count as same-origin
-        self._turned_away_at = 0.0 if place.number else time.monotonic()
-        due_at = time.monotonic() + place.delay
+        shown_at = time.monotonic()
+        self._turned_away_at = 0.0 if place.number else shown_at
+        due_at = shown_at + place.delay
         for path in queue_script.RELOAD_PATHS if self.is_aggressive else ():
             await self._sleep(_AGGRESSIVE_RETRY_DELAY_S)
             await self._fetch_queue_file(path)
@@ -269,12 +284,10 @@ class Visitor(Browser):
                 status = msgspec.json.decode(body, type=queue_script.Status)
                 if status.stock.get(place.sku) == 0:
                     raise _VisitEnded(SOLD_OUT)
-                if status.serving >= place.number if place.number else place.sku not in status.closed:
+                if status.should_continue(place, time.monotonic() - shown_at):
                     self._turned_away_at = 0.0
                     return
-                delay_s = status.poll_delay_s(place) if place.number else queue_script.RECHECK_S
-                if status.issued < place.number:
-                    delay_s = min(delay_s, queue_script.ERROR_RETRY_S)
+                delay_s = status.next_poll_s(place)
             due_at = time.monotonic() + delay_s
         raise _VisitEnded(TURNED_AWAY)
 
@@ -329,7 +342,11 @@ class Visitor(Browser):
                     await self.press("checkout", "Buy now")
         finally:
             self.left_queue_at = time.monotonic()
+        if self.will_abandon:
+            self.expect(b"Order and pay")
+            raise _VisitEnded(ABANDONED)
         await self._sleep(self._timing.typing_s)
+        self.has_submitted = True
         self.ordered_at = time.monotonic()
         async with asyncio.timeout(self._timing.patience_s) as deadline:
             await self.press("order", "Order and pay", {**_ADDRESS, "email": self._email})

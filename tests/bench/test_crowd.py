@@ -14,9 +14,10 @@ from aiohttp.test_utils import TestServer
 
 from bench.commands.crowd import format_results
 from bench.common.results import BenchError
-from bench.crowd import figures
+from bench.crowd import figures, queue_script
+from bench.crowd.api_bots import ApiBot
 from bench.crowd.measure import Result, count_unconfirmed
-from bench.crowd.visitors import COMPLETED, GAVE_UP, SOLD_OUT, Observations, Visitor, VisitorTiming
+from bench.crowd.visitors import ABANDONED, COMPLETED, GAVE_UP, SOLD_OUT, Observations, Visitor, VisitorTiming
 from tests.support.patience import PATIENCE_S
 
 pytestmark = pytest.mark.slow
@@ -151,6 +152,43 @@ def test_sale_figures_when_a_bot_jumps_the_queue() -> None:
         "losers told within 20 s, %": 50,
         "losers never told": 1,
     }
+
+
+def test_release_figures_when_a_bot_overtakes_a_person() -> None:
+    observations = Observations()
+    visits = [(0, 0, ABANDONED), (1, 1, COMPLETED), (2, 8, SOLD_OUT), (5, 30, GAVE_UP)]
+    bot_visits = [(3, 4, COMPLETED), (4, 15, COMPLETED)]
+    for kind, rows in ((Visitor, visits), (ApiBot, bot_visits)):
+        for started_at, admitted_at, outcome in rows:
+            buyer = kind(0, VisitorTiming(0, 0), observations, is_bot=kind is ApiBot, will_abandon=outcome == ABANDONED)
+            buyer.started_at = started_at
+            buyer.left_queue_at = buyer.ordered_at = buyer.ended_at = admitted_at
+            buyer.has_submitted = outcome in (COMPLETED, SOLD_OUT)
+            buyer.outcome = outcome
+    assert figures.release_figures(observations.visitors) == {
+        "bots' wins": 0,
+        "API bots' wins": 2,
+        "all bots' wins while a person was waiting": 2,
+        "**all bots' wins while an earlier person was waiting**": 1,
+        "people who abandoned the checkout": 1,
+        '**people who submitted in time but read "sold out"**': 1,
+        "**people who submitted in time but failed otherwise**": 0,
+    }
+    assert round(figures.outcome_figures(observations)[figures.FAIRNESS]) == 67
+    assert figures.units_sold(observations.visitors, 0, 15) == [0, 2, 3]
+
+
+@pytest.mark.parametrize(
+    ("waitlists", "waited_s", "should_continue"),
+    [({"cup": 6}, 240, False), ({"cup": 6}, 241, True), ({"cup": 7}, 0, True), ({}, 0, True)],
+)
+def test_waiter_returns_when_called_or_to_renew(
+    waitlists: dict[str, int], waited_s: int, should_continue: bool
+) -> None:
+    status = queue_script.Status(issued=99, serving=99, speed=1, stock={}, closed=["cup"], waitlists=waitlists)
+    place = queue_script.Place("waiting", "", "cup", delay=15, number=7, is_waitlist=True)
+    assert status.should_continue(place, waited_s) is should_continue
+    assert status.next_poll_s(place) == place.delay
 
 
 def test_each_charge_needs_its_own_confirmation() -> None:

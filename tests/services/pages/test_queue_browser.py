@@ -58,6 +58,7 @@ async def test_reloads_and_polls_match_the_benchmark(
         await page.evaluate("navigator.serviceWorker.ready")
     paths = tuple(call.args[1] for call in serve_file.call_args_list if call.args[1] != STATUS_PATH)
     assert paths == queue_script.RELOAD_PATHS
+    assert await page.evaluate("RENEW_S") == queue_script.RENEW_S
     place = queue_script.Place("waiting", "", "cup", 1, number=1)
     for ahead, stock in ((5, {}), (700, {}), (9000, {}), (90_000, {}), (9000, {"cup": 9}), (9000, {"cup": 900})):
         status = QueueStatus(serving=1 - ahead, speed=48, stock=stock)
