@@ -223,8 +223,8 @@ class ShopChaos(Campaign[Options]):
                     await self._check_emails(store, mail_server)
             self.stats.duration_s = self.now()
             self._check_processes(shop)
-            if stripe.errors:
-                self.add_violation("the fake Stripe recorded errors", "\n".join(stripe.errors[:_EXAMPLES_MAX]))
+            if stripe.violations:
+                self.add_violation("the fake Stripe recorded errors", "\n".join(stripe.violations[:_EXAMPLES_MAX]))
 
     def _shopper_options(self, shop: Shop) -> ShoppersOptions:
         options = self.options

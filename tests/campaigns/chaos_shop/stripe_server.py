@@ -47,7 +47,7 @@ _TIMEOUT: Final = aiohttp.ClientTimeout(10.0)
 class FailingStripe(FakeStripe):
     """A `FakeStripe` that injects failures and tallies them in `counts`.
 
-    `errors` lists requests that a correct shop would never send, and valid webhooks that the shop rejected.
+    `violations` lists requests that a correct shop would never send, and valid webhooks that the shop rejected.
     """
 
     def __init__(self, session: aiohttp.ClientSession, seed: int) -> None:
@@ -55,7 +55,7 @@ class FailingStripe(FakeStripe):
         self.page_size = LIST_MAX
         self.rates = dict(RATES)
         self.counts: Counter[str] = Counter()
-        self.errors: list[str] = []
+        self.violations: list[str] = []
         self.shop_urls: Sequence[str] = ()
         self.deliveries: set[asyncio.Task[None]] = set()
         self._rng = Random(f"{seed} stripe")
@@ -104,7 +104,7 @@ class FailingStripe(FakeStripe):
         try:
             response = await self.handle(request)
         except (AssertionError, LookupError, ValueError) as error:
-            self.errors.append(f"{request.method} {request.path_qs}: {error!r}")
+            self.violations.append(f"{request.method} {request.path_qs}: {error!r}")
             raise
         self.exchanges.clear()
         self.headers.clear()
@@ -153,6 +153,6 @@ class FailingStripe(FakeStripe):
                 async with self.session.post(url, data=body, headers=headers, timeout=_TIMEOUT) as response:
                     if response.status not in (429, 503):
                         if not response.ok:
-                            self.errors.append(f"webhook {event['type']} was rejected: {await response.text()}")
+                            self.violations.append(f"webhook {event['type']} was rejected: {await response.text()}")
                         return
             await asyncio.sleep(_WEBHOOK_RETRY_DELAY_S)
