@@ -5,8 +5,9 @@ with more than `_FREE_USAGE_S` is **in debt**, and remains so while any of its r
 cannot overtake them. Other addresses never wait here.
 
 1. Addresses in debt run in short turns, and the one with the lowest usage goes first.
-2. After each turn, they give way in proportion to the time that other addresses use, but together they keep about a
-   fifth of the time. On an otherwise idle process, the next turn starts immediately.
+2. After each turn, they give way in proportion to the time that other addresses use, and until those have released
+   their admission slots. Otherwise, every round trip to the store would cost a buyer another turn. Together they keep
+   about a fifth of the time, and on an otherwise idle process, the next turn starts immediately.
 3. Every step of a request waits for a turn. If only the first did, a client could start hundreds of requests cheaply,
    and then complete their bodies together.
 4. A request is rejected only before it starts, and only if there is no room for it to wait.
@@ -49,6 +50,7 @@ _DECAY_S: Final = 5.0  # the time constant; an address can use 5 % of a core ind
 _TURN_S: Final = 0.02  # unnoticeable for others, yet long enough for the store's client to batch requests
 _GIVE_WAY_MAX: Final = 4  # times the length of the last turn, which a single costly step can extend
 _GIVE_WAY_FACTOR: Final = 3  # times the others' usage, which excludes HTTP parsing and round trips to the store
+_GIVE_WAY_POLL_S: Final = 0.002  # about one round trip to the store
 _ARRIVAL_ITERATIONS: Final = 6  # of the event loop, for a request on a new connection to reach the middleware
 _WAKE_BATCH: Final = 32  # about as many steps as fit into a turn
 _UNSTARTED_MAX: Final = 4096  # one address may use a quarter, which is three times what the proxies allow it
@@ -100,12 +102,15 @@ class _Turns:
         self.dispatcher: asyncio.Task[None] | None = None
         self._used_s = 0.0  # of the current turn
         self._others_used_s = 0.0  # since the last turn ended
+        self._other_requests: set[_RequestMeter] = set()  # that have run since the last turn began
         self._waiting: set[_Account] = set()
         self._step_numbers = count()
 
-    def charge(self, account: _Account, cpu_s: float) -> None:
+    def charge(self, account: _Account, meter: _RequestMeter, cpu_s: float) -> None:
         if not account.charge(cpu_s):
-            self._others_used_s += cpu_s
+            if self.dispatcher is not None:
+                self._others_used_s += cpu_s
+                self._other_requests.add(meter)
             return
         self._used_s += cpu_s
         if self._used_s >= _TURN_S and self.dispatcher is None:
@@ -125,6 +130,7 @@ class _Turns:
             if self._used_s >= _TURN_S:
                 await self._give_way(self._used_s)
                 self._used_s = 0.0
+                self._other_requests.clear()
             else:
                 self._wake(min(self._waiting, key=_Account.usage_s))
                 await asyncio.sleep(0)
@@ -137,10 +143,13 @@ class _Turns:
         for _ in range(_ARRIVAL_ITERATIONS):
             if monotonic() - started_s < limit_s:
                 await asyncio.sleep(0)
-        given_s = 0.0
-        while (owed_s := min(limit_s, _GIVE_WAY_FACTOR * self._others_used_s)) > given_s:
-            await asyncio.sleep(started_s + owed_s - monotonic())
-            given_s = max(owed_s, monotonic() - started_s)
+        while (given_s := monotonic() - started_s) < limit_s and self._others_need_more_than(given_s):  # noqa: ASYNC110
+            await asyncio.sleep(_GIVE_WAY_POLL_S)
+
+    def _others_need_more_than(self, given_s: float) -> bool:
+        if given_s < _GIVE_WAY_FACTOR * self._others_used_s:
+            return True
+        return any(meter.holds_slot() and meter.may_run() for meter in self._other_requests)
 
     def _wake(self, account: _Account) -> None:
         for _ in range(min(_WAKE_BATCH, len(account.paused))):
@@ -171,21 +180,23 @@ class _RequestMeter:
         return not self._account.paused and self._account.usage_s() <= _FREE_USAGE_S
 
     async def wait_for_turn(self) -> None:
-        await self._turns.wait(self._account, self.request is not None and _holds_slot(self.request), self.number)
+        await self._turns.wait(self._account, self.holds_slot(), self.number)
 
     def charge(self, cpu_s: float) -> None:
         if self.request is None:
             self._account.charge(cpu_s)
         else:
-            self._turns.charge(self._account, cpu_s)
+            self._turns.charge(self._account, self, cpu_s)
 
-
-def _holds_slot(request: web.Request) -> bool:
-    """Return whether a request holds an admission slot, either here or in the storefront that sent it."""
-    context = request.get(CONTEXT)
-    if context is not None and context.release_slot is not None:
-        return True
-    return request.app[PROXIES].identify(request).is_storefront
+    def holds_slot(self) -> bool:
+        """Return whether the request holds an admission slot, either here or in the storefront that sent it."""
+        if self.request is None:
+            return False
+        context = self.request.get(CONTEXT)
+        if context is not None and context.release_slot is not None:
+            return True
+        is_stream = context is not None and context.is_stream
+        return not is_stream and self.request.app[PROXIES].identify(self.request).is_storefront
 
 
 class TimeShares:

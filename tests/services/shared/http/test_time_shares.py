@@ -120,6 +120,28 @@ async def test_flood_gives_way_as_far_as_others_need(
     assert share_min < 2 / (loop.time() - started_s) <= share_max
 
 
+@pytest.mark.parametrize("holder", ["service", "storefront"])
+async def test_round_trips_of_a_guest_with_a_slot_do_not_cost_a_turn_each(server: Server, holder: str) -> None:
+    async def buy(request: web.Request) -> None:
+        if holder == "service":
+            await Gate(4, server.registry).enter(request, Stage.ORDER, 0)
+        for _ in range(20):
+            await asyncio.sleep(0.005)
+
+    await server.flood()
+    await server.send(GUEST if holder == "service" else storefront_forwarded_for(GUEST), buy)
+    assert server.cpu_s < 1
+
+
+@pytest.mark.parametrize(("address", "idle_s"), [(GUEST, 0), (storefront_forwarded_for(GUEST), 0.4)])
+async def test_long_poll_delays_at_most_one_turn(server: Server, address: str, idle_s: float) -> None:
+    started_s = asyncio.get_running_loop().time()
+    await server.flood()
+    server.send(address, lambda _: asyncio.sleep(60))
+    await server.tasks[99]
+    assert asyncio.get_running_loop().time() - started_s == pytest.approx(10 + idle_s, abs=0.01)
+
+
 async def test_smaller_debt_goes_first(server: Server) -> None:
     await server.flood()
     await server.tasks[30]
