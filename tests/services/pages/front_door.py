@@ -167,7 +167,9 @@ async def _read_status(reader: asyncio.StreamReader) -> int:
     if length := re.search(rb"Content-Length: (\d+)", head):
         await reader.readexactly(int(length[1]))
     else:
-        await reader.readuntil(b"0\r\n\r\n")  # the last chunk
+        while chunk_bytes := int(await reader.readuntil(b"\r\n"), 16):
+            await reader.readexactly(chunk_bytes + 2)
+        await reader.readexactly(2)
     return int(head.split(maxsplit=2)[1])
 
 

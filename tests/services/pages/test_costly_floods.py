@@ -14,6 +14,7 @@ from contextlib import AsyncExitStack
 from dataclasses import dataclass
 from typing import Any
 from unittest.mock import patch
+from urllib.parse import urlencode
 from uuid import uuid4
 
 import pytest
@@ -23,13 +24,14 @@ from bench.crowd.shop import PROXIES, ShopBehindProxy
 from bench.sale import measure as sale
 from services.contracts.orders import LINES_MAX
 from tests.services.pages.front_door import Door, cookie_header
-from tests.services.pages.visitor import ADDRESS
+from tests.services.pages.visitor import ADDRESS, Visitor
 from tests.support.patience import until
 from tests.support.rig.shop import ServiceProcess
 from tests.support.shop.shop import PASSWORD
 
 pytestmark = pytest.mark.slow
 CONNECTIONS = 250  # the proxies allow one address 256
+LARGE_ORDER = {"lines": [{"sku": f"part-{number}", "quantity": 1} for number in range(LINES_MAX)], "ship_to": ADDRESS}
 _attackers = (f"127.66.1.{number}" for number in itertools.count(1))  # each test starts within its rate limits
 
 
@@ -48,9 +50,28 @@ class ShopDoor(Door):
             return f"{service}.localhost", path
         return self.url.authority, f"/api/{service}{path}"
 
-    async def assert_harmless(self, request: bytes, status: int, *, withheld_bytes: int = 0) -> None:
+    async def create(self, visitor: Visitor, service: str, path: str, body: object, **headers: str) -> Any:
+        host, path = self.locate(service, path)
+        headers |= {"Host": host, "Idempotency-Key": str(uuid4())}
+        async with visitor.session.post(self.url.with_path(path), json=body, headers=headers) as reply:
+            assert reply.status == 201, await reply.text()
+            return await reply.json()
+
+    async def invented_cart_request(self) -> bytes:
+        session = cookie_header(await (await self.guest(self.attacker)).add_to_cart("lamp"))
+        cart = "|".join(f"fake-{number}:1" for number in range(LINES_MAX))
+        return self.raw_request("GET /cart", f"{session}; shop-cart-1={cart}")
+
+    def large_json_request(self) -> bytes:
+        host, path = self.locate("orders", "/v1/guest-orders")
+        body = b'{"lines":[%b[]]}' % (b"[]," * 160_000)
+        return self.raw_request(f"POST {path}", "Content-Type: application/json", body=body, host=host)
+
+    async def assert_harmless(
+        self, request: bytes, status: int, *, withheld_bytes: int = 0, connections: int = CONNECTIONS
+    ) -> None:
         """Check that eight guests can buy and one can register. `status` proves that the flood reached its target."""
-        flood = self.flood([request] * CONNECTIONS, source=self.attacker, withheld_bytes=withheld_bytes)
+        flood = self.flood([request] * connections, source=self.attacker, withheld_bytes=withheld_bytes)
         async with flood as statuses:
             await until(lambda: statuses[status])
             await self.assert_guests_can_buy()
@@ -76,6 +97,8 @@ def shop(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactor
         sale.running(shop, sale.Run(has_documents=True), (), tmp_path_factory.mktemp("shop")),
     ):
         asyncio.run(shop.add_product("lamp", 10_000))
+        for number in range(LINES_MAX):
+            asyncio.run(shop.add_product(f"part-{number}", 100))
         yield shop
         shop.check()
 
@@ -92,32 +115,38 @@ async def test_form_with_many_fields(door: ShopDoor) -> None:
 
 
 async def test_cart_of_invented_skus(door: ShopDoor) -> None:
-    session = cookie_header(await (await door.guest(door.attacker)).add_to_cart("lamp"))
-    cart = "|".join(f"fake-{number}:1" for number in range(LINES_MAX))
-    await door.assert_harmless(door.raw_request("GET /cart", f"{session}; shop-cart-1={cart}"), 200)
+    await door.assert_harmless(await door.invented_cart_request(), 200)
 
 
-async def test_page_of_a_large_unpaid_order(door: ShopDoor, shop: ShopBehindProxy) -> None:
-    skus = [f"part-{number}" for number in range(LINES_MAX)]
-    for sku in skus:
-        await shop.add_product(sku, 1)
-    lines = [{"sku": sku, "quantity": 1} for sku in skus]
-    body = {"lines": lines, "ship_to": ADDRESS, "contact": {"email": "bot@example.com"}}
+async def test_page_of_a_large_unpaid_order(door: ShopDoor) -> None:
     attacker = await door.guest(door.attacker)
-    host, path = door.locate("orders", "/v1/guest-orders")
-    headers = {"Host": host, "Idempotency-Key": str(uuid4())}
-    async with attacker.session.post(door.url.with_path(path), json=body, headers=headers) as reply:
-        placed = await reply.json()
-        assert reply.status == 201, placed
+    body = {**LARGE_ORDER, "contact": {"email": "bot@example.com"}}
+    placed = await door.create(attacker, "orders", "/v1/guest-orders", body)
     await attacker.open(f"/orders/{placed['order']['id']}?token={placed['token']}")
     await door.assert_harmless(door.raw_request(f"GET {attacker.url.path}", cookie_header(attacker)), 200)
 
 
 async def test_large_json_body(door: ShopDoor) -> None:
-    host, path = door.locate("orders", "/v1/guest-orders")
-    body = b'{"lines":[%b[]]}' % (b"[]," * 160_000)
-    request = door.raw_request(f"POST {path}", "Content-Type: application/json", body=body, host=host)
-    await door.assert_harmless(request, 422)
+    await door.assert_harmless(door.large_json_request(), 422)
+
+
+async def test_carts_that_hold_slots_while_the_order_service_throttles_them(door: ShopDoor) -> None:
+    cart_request = await door.invented_cart_request()
+    async with door.flood([door.large_json_request()] * (CONNECTIONS // 2), source=door.attacker):
+        await door.assert_harmless(cart_request, 200, connections=CONNECTIONS // 2)
+
+
+async def test_export_of_a_new_account_with_large_orders(door: ShopDoor) -> None:
+    """The storefront streams the file after its middleware has returned, so only the order service sets the pace."""
+    attacker = await door.guest(door.attacker)
+    credentials = {"email": "exporter@example.com", "password": PASSWORD}
+    await door.create(attacker, "users", "/v1/users", {"name": "Bot", **credentials})
+    token = (await door.create(attacker, "users", "/v1/sessions", credentials))["access_token"]
+    for _ in range(20):
+        await door.create(attacker, "orders", "/v1/orders", LARGE_ORDER, Authorization=f"Bearer {token}")
+    await attacker.sign_in(**credentials)
+    form = urlencode((await attacker.open("/account/data")).fields("export", {})).encode()
+    await door.assert_harmless(door.raw_request("POST /account/data", cookie_header(attacker), body=form), 200)
 
 
 @pytest.mark.parametrize("moment", ["immediately", "after-await", "in-child", "after-body"])
