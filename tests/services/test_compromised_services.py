@@ -33,7 +33,7 @@ from services.shared.store.personal_data import decode_shop_keys, shop_keys_key
 from services.shared.store.records import encode
 from services.shared.work import jobs
 from services.users.authentication.signing_keys import SigningKey
-from services.users.email_jobs import EMAIL_JOB_KIND, RESET
+from services.users.email_jobs import RESET
 from tests.services.pages.conftest import SECRET, Pages
 from tests.support.environment import SECRETS
 from tests.support.shop.paid_shop import PaidShop
@@ -145,7 +145,7 @@ async def test_stolen_secrets_do_not_grant_account_access(pages: Pages, program:
 
     # Plant a job that emails the admin's reset code to the attacker, or a forged user event.
     arguments: dict[str, Any] = {"purpose": RESET, "user": admin.id, "secured": 0, "to": "thief@example.com"}
-    job = jobs.put(Service.USERS, EMAIL_JOB_KIND, "stolen", **arguments)
+    job = jobs.put(Service.USERS, jobs.ACCOUNT_EMAIL_JOB, "stolen", **arguments)
     assert await outcome_of(attacker.txn(success=[job])) == "access_denied"
     assert await outcome_of(attacker.put(job.key.replace(b"users/", b"orders/", 1), job.value)) == expected
     assert await outcome_of(attacker.txn(success=[kvstore.Append(b"users/events/", b"{}")])) == "access_denied"

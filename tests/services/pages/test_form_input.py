@@ -29,7 +29,7 @@ INTERNAL_CODES = {
     *("idempotency_key_required", "invalid_idempotency_key", "invalid_webhook", "events_missing", "cursor_expired"),
     *("cursor_unknown", "too_many_subscriptions", "no_webhooks", "shutting_down", "store_unavailable"),
     *("product_has_options", "origin_not_allowed", "sign_in_too_old", "precondition_unsupported", "stock_changed"),
-    "job_not_discardable",
+    *("job_not_discardable", "shop_impaired"),
 }
 
 

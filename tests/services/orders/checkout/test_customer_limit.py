@@ -10,6 +10,7 @@ import kvstore
 from services.orders.app import Settings
 from services.orders.catalogue.limits import Limits
 from services.orders.records.orders import decode_order, order_key, user_order_key
+from services.shared.metering import _current_meter
 from services.shared.store.records import encode
 from tests.support.shop.paid_shop import PaidShop
 from tests.support.shop.shop import Shop, problem
@@ -98,7 +99,7 @@ async def test_first_order_of_a_limited_product_takes_one_round_trip(
 
     async def counting_txn(self: kvstore.Client, *args: Any, **kwargs: Any) -> kvstore.TxnResult:
         nonlocal txn_count
-        txn_count += 1
+        txn_count += _current_meter.get() is not None  # background tasks have no meter
         return await txn(self, *args, **kwargs)
 
     assert (await shop.orders.post("/v1/orders", json=sale, headers=buyers[0].command_headers())).ok  # warms the caches
@@ -106,7 +107,7 @@ async def test_first_order_of_a_limited_product_takes_one_round_trip(
     for buyer in buyers[1:]:
         assert (await shop.orders.post("/v1/orders", json=sale, headers=buyer.command_headers())).ok
     assert (await shop.on_hand("mug"), await shop.reserved("mug")) == (0, 40)
-    assert txn_count <= len(buyers) + 5  # allow for the service's background tasks
+    assert len(buyers[1:]) <= txn_count <= len(buyers) + 5  # a request may reload an expired cache
 
 
 async def test_unpaid_orders_count_until_they_expire(store: kvstore.Client) -> None:

@@ -5,7 +5,7 @@ The test supplies the provider's responses and controls the clock. All effects a
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any, cast
 
 import msgspec
@@ -47,6 +47,9 @@ class _Store(DictStore):
     """A store that injects a concurrent write to the order before each of the next `conflicts` transactions on it."""
 
     conflicts = 0
+
+    async def get_many(self, keys: Iterable[bytes]) -> list[kvstore.Record | None]:
+        return [self.records.get(key) for key in keys]
 
     async def txn(
         self, compare: Sequence[kvstore.Compare] = (), success: Sequence[Any] = (), failure: Sequence[Any] = ()
