@@ -340,6 +340,8 @@ class Visitor(Browser):
                     await self.press("checkout", "Go to checkout")
                 else:
                     await self.press("checkout", "Buy now")
+                    if self.path == "/cart":  # a bot's cart contains another product
+                        await self.press("checkout", "Go to checkout")
         finally:
             self.left_queue_at = time.monotonic()
         if self.will_abandon:

@@ -111,6 +111,14 @@ def test_crowd_counts_buyers_and_other_visitors(results: Results) -> None:
     assert (results("crowd").parent / "build/bench/crowd.png").exists()
 
 
+@needs("caddy")
+def test_bots_buy_if_there_is_enough_stock(tmp_path: Path) -> None:
+    options = f"{_MINIMAL_OPTIONS['crowd']} --scenarios scarce:1 --units 100"
+    run_bench(tmp_path, f"crowd {options} --json results.json")
+    (result,) = read_json(tmp_path / "results.json")["results"]
+    assert (result["figures"]["bots' wins"], result["figures"]["API bots' wins"]) == (1, 1)
+
+
 @needs("cc", "redis-server", "redis-cli")
 def test_redis_measures_the_gateway_and_redis(tmp_path: Path) -> None:
     output = run_bench(tmp_path, "redis --tests incr --connections 4 --rounds 1 --window 0.5")
