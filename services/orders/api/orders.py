@@ -185,7 +185,7 @@ class OrderEndpoints:
         {201: OrderBody},
         access=Access.SIGNED_IN,
         idempotent=True,
-        problems=(*_PLACEMENT_PROBLEMS, "not_found", "cart_ordered", "cart_changed", "cart_empty"),
+        problems=(*_PLACEMENT_PROBLEMS, "not_found", "cart_ordered", "cart_changed", "cart_empty", "malformed_request"),
     )
     async def place_order(self, call: Call, body: OrderInput, query: WaitQuery) -> Response:
         """Place an order
@@ -199,8 +199,11 @@ class OrderEndpoints:
         A retry shows the order's current state. If that is still `pending_payment`, read the payment to see whether it
         has failed, requires customer action or is still processing. The order remains open, and can be paid with
         another card.
+
+        If the customer began the checkout as a guest, send the same `Guest-Cart-Id` header. The request then gets
+        `cart_ordered` if the guest's attempt succeeded.
         """
-        return await self._place(call, call.caller.user_id, body, query.wait)
+        return await self._place(call, call.caller.user_id, body, query.wait, self._guest_cart(call))
 
     @post(
         "/v1/guest-orders",
@@ -229,15 +232,19 @@ class OrderEndpoints:
         # Fall back to the mailbox for a loopback address, which may be a proxy shared by all guests.
         user_id = user_id or await guest_id(self._personal, mailbox_key(email))
         call.charge_write(user_id, Role.CUSTOMER)
-        if (cart_id := call.request.headers.get(GUEST_CART_HEADER)) is None:
+        if (cart := self._guest_cart(call)) is None:
             response = await self._place(call, user_id, body, query.wait)
         else:
-            response = await self._place_once(call, user_id, body, query.wait, GuestCart(self._store, cart_id))
+            response = await self._place_once(call, user_id, body, query.wait, cart)
         if response.status not in (200, 201):
             return response
         order = _decode_body(response.body)  # use the stored user id, since a retry may come from another IP address
         token = await signed_token(self._personal, order.id, order.user_id)
         return replace(response, body=encode(GuestOrderBody(order, token)))
+
+    def _guest_cart(self, call: Call) -> GuestCart | None:
+        cart_id = call.request.headers.get(GUEST_CART_HEADER)
+        return None if cart_id is None else GuestCart(self._store, cart_id)
 
     async def _place_once(
         self, call: Call, user_id: int, body: GuestOrderInput, wait_s: int, cart: GuestCart

@@ -569,7 +569,7 @@ class OrderPlacement:
         if (cart := loaded.requested.cart) is not None:
             compare.append(cart.unchanged)
             writes += cart_operations(mark_ordered(cart, order.id))
-        if request.guest_cart is not None:
+        if request.guest_cart is not None and request.caller is None:  # the id must never open an account's order
             writes.append(request.guest_cart.mark_ordered(order.id))
 
         body = placed_body(order, order.expires_ms)

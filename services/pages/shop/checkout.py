@@ -199,8 +199,8 @@ async def submit(visit: Visit) -> str | web.Response:
     try:
         return await _place_order(visit, ship_to)
     except Refusal as refusal:
-        if refusal.code == "cart_ordered" and not visit.text("cart_id"):  # this guest may not see the first order
-            _advance_cart_number(visit)
+        if refusal.code == "cart_ordered" and visit.memory.cart_secret:  # this visitor may not see the first order
+            _retire_guest_cart_id(visit)
             visit.flash(_ALREADY_ORDERED)
             return "/cart"
         # A saved address may predate a validation rule. Copy it into the form so that the customer can correct it.
@@ -231,9 +231,10 @@ async def _place_order(visit: Visit, ship_to: dict[str, str]) -> str:
         body["payment"] = selected_payment(visit, "{order_id}")
     if visit.text("cart_id"):
         cart = {name: visit.number(name) for name in ("cart_id", "cart_version")}
-        reply = await order_and_wait(visit, "/v1/orders", body | cart)
+        reply = await order_and_wait(visit, "/v1/orders", body | cart, _guest_cart_headers(visit))
         order = reply.decoded(OrderBody)
         visit.memory.cart_copy = {}
+        _retire_guest_cart_id(visit)
         _finish_checkout(visit, order)
     else:
         reply, order = await _order_as_guest(visit, body)
@@ -256,16 +257,15 @@ async def _place_order(visit: Visit, ship_to: dict[str, str]) -> str:
 
 async def _order_as_guest(visit: Visit, body: dict[str, object]) -> tuple[Reply, OrderBody]:
     """Order the form's cart. If it already has an order, the reply has status 200, and that order is returned."""
-    memory = visit.memory
     number = _form_cart_number(visit)
-    headers = {GUEST_CART_HEADER: f"{memory.cart_secret}.{number}"} if memory.cart_secret else {}
+    headers = _guest_cart_headers(visit)
     reply = await order_and_wait(visit, "/v1/guest-orders", body | {"lines": visit.quantities()}, headers)
     guest_order = reply.decoded(GuestOrderBody)
     visit.store_order_token(guest_order.order.id, guest_order.token)
     is_new_order = reply.status == 201 and "Idempotent-Replayed" not in reply.headers
-    if is_new_order or number >= memory.cart_number:  # otherwise, its items have already left the cart
+    if is_new_order or number >= visit.memory.cart_number:  # otherwise, its items have already left the cart
         _finish_checkout(visit, guest_order.order)
-        _advance_cart_number(visit)
+        _retire_guest_cart_id(visit)
     return reply, guest_order.order
 
 
@@ -273,8 +273,16 @@ def _form_cart_number(visit: Visit) -> int:
     return visit.number("cart_number", visit.memory.cart_number)  # the forms of 3.2.0 have none
 
 
-def _advance_cart_number(visit: Visit) -> None:
-    visit.memory.cart_number = max(visit.memory.cart_number, _form_cart_number(visit) + 1)
+def _guest_cart_headers(visit: Visit) -> dict[str, str]:
+    secret = visit.memory.cart_secret
+    return {GUEST_CART_HEADER: f"{secret}.{_form_cart_number(visit)}"} if secret else {}
+
+
+def _retire_guest_cart_id(visit: Visit) -> None:
+    if visit.text("cart_id"):  # a stored cart needs no such id
+        visit.memory.cart_secret = ""
+    else:
+        visit.memory.cart_number = max(visit.memory.cart_number, _form_cart_number(visit) + 1)
 
 
 def _finish_checkout(visit: Visit, order: OrderBody) -> None:

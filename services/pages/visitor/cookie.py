@@ -78,7 +78,8 @@ class Memory(Struct):
     - `was_staff`: whether staff have signed in from this browser. Uploads from other browsers are never parsed.
     - `guest_cart`: quantities by SKU. After sign-in, the order service stores the cart.
     - `cart_secret`, `cart_number`: together, the id with which the guest cart is ordered only once. Each order advances
-      the number. Forms carry only the number, because the id gives access to the order.
+      the number. Forms carry only the number, because the id gives access to the order. It survives sign-in, until the
+      customer's first order.
     - `cart_copy`: the user's cart as of the last time it was read, for continuing as a guest during an outage.
     - `cart_units`: the count on the cart link, as of the last time the cart was read.
     - `language`: empty unless the visitor has selected one.

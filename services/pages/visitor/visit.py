@@ -244,9 +244,14 @@ class Visit:
         self.store_tokens(session)
 
     def clear_session(self) -> None:
-        """Clear all visitor state except the browser id, the language and `was_staff`."""
+        """Clear all visitor state except the ids of the browser and the guest cart, the language and `was_staff`."""
+        old = self.memory
         self.memory = Memory(
-            browser=self.memory.browser, language=self.memory.language, was_staff=self.memory.was_staff
+            browser=old.browser,
+            cart_secret=old.cart_secret,
+            cart_number=old.cart_number,
+            language=old.language,
+            was_staff=old.was_staff,
         )
         self.set_user(None)
 

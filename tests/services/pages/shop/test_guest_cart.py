@@ -13,7 +13,8 @@ from tests.services.pages.visitor import ADDRESS, Visitor
 
 pytestmark = pytest.mark.integration
 
-ORDER = {**ADDRESS, "email": "ada@example.com", "way": "sandbox:tok_ok"}
+CUSTOMER_ORDER = {**ADDRESS, "way": "sandbox:tok_ok"}
+ORDER = {**CUSTOMER_ORDER, "email": "ada@example.com"}
 
 
 async def count_orders(pages: Pages) -> int:
@@ -65,6 +66,28 @@ async def test_starting_again_after_a_lost_response_shows_the_order(pages: Pages
         await guest.open("/checkout")
     assert (await guest.submit("order", ORDER | {"note": "Second try", "postal_code": "wc2a2jr"})).url.path == path
     assert "Your cart is empty" in (await guest.open("/cart")).text()
+
+
+async def test_signing_in_after_a_lost_response_does_not_order_again(pages: Pages) -> None:
+    await pages.customer("ada@example.com")
+    ada = await (await pages.guest()).start_checkout("cup")
+    await order_and_lose_response(pages, ada)
+    await ada.sign_in("ada@example.com")
+    await (await ada.open("/checkout")).submit("order", CUSTOMER_ORDER)
+    assert (ada.url.path, await count_orders(pages)) == ("/cart", 1)
+    assert "did not place another" in ada.text("#notice")
+
+    await (await ada.open("/checkout")).submit("order", CUSTOMER_ORDER)
+    assert await count_orders(pages) == 2
+
+
+async def test_guest_cart_id_never_leads_to_the_order_of_an_account(pages: Pages) -> None:
+    await pages.customer("ada@example.com")
+    ada = await (await pages.guest()).start_checkout("cup")
+    await ada.sign_in("ada@example.com")
+    await (await ada.open("/checkout")).submit("order", CUSTOMER_ORDER)
+    assert await count_orders(pages) == 1
+    assert not (await pages.store.range(prefix=b"orders/guest-cart/")).records
 
 
 async def test_rejection_does_not_use_up_the_cart_and_another_browser_cannot_claim_it(pages: Pages) -> None:
