@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import os
 import ssl
+from functools import lru_cache
+from pathlib import Path
 
 
 def client_tls_context() -> ssl.SSLContext:
@@ -14,5 +16,16 @@ def client_tls_context() -> ssl.SSLContext:
 
 
 def aiohttp_ssl() -> ssl.SSLContext | bool:
-    """Return a connector's `ssl` argument, reusing aiohttp's context if possible, because loading CAs takes 0.1 s."""
-    return client_tls_context() if os.environ.get("SSL_CERT_FILE") else True
+    """Return a connector's `ssl` argument. Contexts are reused, because loading CAs blocks the process for 0.1 s."""
+    if not (path := os.environ.get("SSL_CERT_FILE")):
+        return True
+    try:
+        authorities = Path(path).read_bytes()
+    except OSError:  # OpenSSL ignores such a file too
+        authorities = b""
+    return _context_for(authorities)
+
+
+@lru_cache(1)
+def _context_for(_authorities: bytes) -> ssl.SSLContext:
+    return client_tls_context()

@@ -13,6 +13,7 @@ from aiohttp import test_utils, web
 from kvstore.system.tls.certificates import server_context
 from services.shared.emails.smtp import SmtpMailer
 from services.shared.http.connections import create_connector
+from services.shared.tls import aiohttp_ssl
 from tests.services.shared.emails.test_mail import MAIL, EmailServer, NotSent, with_password
 from tests.support.fakes.pki import Pki
 
@@ -36,3 +37,12 @@ async def test_issuing_ca_is_trusted_but_its_sibling_is_not(
     async with server, aiohttp.ClientSession(connector=create_connector()) as session:
         with nullcontext() if issuer == "issuing" else pytest.raises(ssl.SSLCertVerificationError):
             (await session.get(server.make_url("/"))).release()
+
+
+def test_authorities_are_loaded_again_only_after_a_change(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    file = tmp_path / "authorities.pem"
+    monkeypatch.setenv("SSL_CERT_FILE", str(file))
+    first = aiohttp_ssl()
+    assert aiohttp_ssl() is first
+    file.write_bytes(Path(Pki(tmp_path).files().ca).read_bytes())
+    assert aiohttp_ssl() is not first

@@ -2,10 +2,7 @@
 
 from __future__ import annotations
 
-import os
-import ssl
 from functools import cache
-from pathlib import Path
 from types import CodeType
 from typing import Any
 
@@ -13,14 +10,11 @@ import jinja2
 import pytest
 from aiohttp import web_app, web_urldispatcher
 
-from services.shared import tls
 from services.shared.api import endpoints
 from services.shared.http.bodies import BodyReader
-from services.shared.tls import client_tls_context
 
 _compile = jinja2.Environment.compile
 _compiled_templates: dict[tuple[object, ...], CodeType] = {}
-_tls_contexts: dict[bytes, ssl.SSLContext] = {}
 _with_signature = endpoints._with_signature
 _inspected_endpoints: dict[endpoints.Handler, endpoints.Endpoint] = {}
 _shared_body_reader = cache(BodyReader)
@@ -29,7 +23,6 @@ _requote_once = cache(web_urldispatcher._requote_path)
 
 def cache_startup_work(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(jinja2.Environment, "compile", _compile_once)
-    monkeypatch.setattr(tls, "client_tls_context", _shared_tls_context)
     monkeypatch.setattr(endpoints, "BodyReader", _shared_body_reader)
     monkeypatch.setattr(endpoints, "_with_signature", _inspect_once)
     monkeypatch.setattr(web_urldispatcher, "_requote_path", _requote_once)
@@ -53,10 +46,3 @@ def _compile_once(
     if key not in _compiled_templates:
         _compiled_templates[key] = _compile(environment, source, name, filename)
     return _compiled_templates[key]
-
-
-def _shared_tls_context() -> ssl.SSLContext:
-    authorities = Path(os.environ["SSL_CERT_FILE"]).read_bytes()  # keyed by content, because pytest reuses paths
-    if authorities not in _tls_contexts:
-        _tls_contexts[authorities] = client_tls_context()
-    return _tls_contexts[authorities]
