@@ -35,7 +35,10 @@ def may_compress_secrets(request: web.Request) -> bool:
 
 def deflate_segment(data: bytes, *, is_secret: bool = False) -> bytes:
     """Return self-contained deflate blocks. Secret data is stored uncompressed, so only its length is revealed."""
-    compressor = zlib.compressobj(0 if is_secret else _LEVEL, wbits=-zlib.MAX_WBITS)
+    if is_secret:  # use the smallest buffers, because clearing them costs more than storing a fragment
+        compressor = zlib.compressobj(0, wbits=-9, memLevel=1)
+    else:
+        compressor = zlib.compressobj(_LEVEL, wbits=-zlib.MAX_WBITS)
     return compressor.compress(data) + compressor.flush(zlib.Z_SYNC_FLUSH)
 
 

@@ -61,6 +61,7 @@ def load_script(name: str) -> str:
 
 
 _PAGE_SCRIPT: Final = load_script("page.js")
+_DEFLATED_PAGE_SCRIPT: Final = deflate_segment(_PAGE_SCRIPT.encode())  # every page contains it
 _LIVE_SCRIPT: Final = load_script("live.js")
 _QUEUE_SCRIPT: Final = load_script("queue.js")
 # Call submit() through the prototype, because a field named "submit" would shadow it.
@@ -100,7 +101,7 @@ class SharedHtml:
     def __init__(self, chunks: list[bytes], calls: list[list[str]], visit: Visit) -> None:
         self._chunks = chunks
         self._calls = calls
-        self._segments = [deflate_segment(chunk) for chunk in chunks]
+        self._segments = [_deflate_chunk(chunk) for chunk in chunks]
         self._anonymous_fragments = self._render_fragments(visit)
         self._anonymous_gzipped = self._build_body(self._anonymous_fragments, is_gzip=True)
         self.size_bytes = sum(map(len, (*chunks, *self._segments, *self._anonymous_fragments, self._anonymous_gzipped)))
@@ -123,6 +124,10 @@ class SharedHtml:
         return gzip_encode(
             plain, _interleave(self._segments, [deflate_segment(fragment, is_secret=True) for fragment in fragments])
         )
+
+
+def _deflate_chunk(chunk: bytes) -> bytes:
+    return _DEFLATED_PAGE_SCRIPT.join(map(deflate_segment, chunk.split(_PAGE_SCRIPT.encode())))
 
 
 def _interleave(outer: list[bytes], inner: list[bytes]) -> list[bytes]:
