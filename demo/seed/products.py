@@ -58,7 +58,7 @@ def generate_product(seed: int, number: int) -> SeedProduct:
     product_type, brand, series = combinations[position % len(combinations)]
     name = f"{brand} {series} {product_type.noun}"
     sku = f"{category.code}-{seed_tag(seed)}-{number:05d}"
-    shared_fields = {
+    shared_fields: dict[str, Any] = {
         "tax_class": REDUCED_TAX_CLASS if category.code in _REDUCED_TAX_CATEGORIES else STANDARD_CLASS,
         "weight_g": 10 * (product_type.min_price + product_type.max_price),
         "net_quantity": product_type.net_quantity,

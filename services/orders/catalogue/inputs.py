@@ -244,7 +244,7 @@ def _build_variants(data: ProductInput, before: Product | None, hashes: set[str]
         if image not in known_hashes:
             raise field_problem(f"/variants/{index}/picture", "not_combinable", "Choose one of the product's images")
         quantity = old.net_quantity if variant.net_quantity is None else variant.net_quantity
-        variants.append(
-            Variant(**asdict(variant) | {"picture": image if image in hashes else "", "net_quantity": quantity})
-        )
+        fields = asdict(variant)
+        fields.update(picture=image if image in hashes else "", net_quantity=quantity)
+        variants.append(Variant(**fields))
     return tuple(variants)

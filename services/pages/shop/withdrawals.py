@@ -30,9 +30,8 @@ async def show_form(visit: Visit, **context: Any) -> View:
         raise Refusal("not_found", 404)
     view = await read_order(visit) if "id" in visit.request.match_info else None
     known_orders = {order_id: order_number(int(order_id)) for order_id in visit.memory.order_tokens}
-    return View(
-        "shop/withdraw.html", view=view, known_orders=known_orders, **{"summary": None, "receipt": None, **context}
-    )
+    context = {"summary": None, "receipt": None, **context}
+    return View("shop/withdraw.html", view=view, known_orders=known_orders, **context)
 
 
 def _form_values(visit: Visit) -> dict[str, str]:
