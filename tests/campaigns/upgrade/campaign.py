@@ -1,4 +1,4 @@
-"""Upgrades a busy shop from 3.1.0 to this version, and then to a test-only release that migrates every order."""
+"""Upgrades a busy shop from the last release to this one, and then to a test-only release that migrates every order."""
 
 from __future__ import annotations
 
@@ -34,17 +34,15 @@ from tests.campaigns.upgrade.deployment import (
     Release,
 )
 from tests.campaigns.upgrade.progress import count_orders, read_position, wait_for_exit, wait_for_position
-from tests.campaigns.upgrade.visitors import CHECKOUT, SKU, Visitors
-from tests.support.patience import PATIENCE_S, until
+from tests.campaigns.upgrade.visitors import SKU, Visitors
+from tests.support.patience import until
 from tests.support.rig.process import Process, python
 from tests.support.rig.shop import SANDBOX_AUDIT_OPTION, WorkerProcess, sandbox_variables
 
 _STAFF: Final = StaffCredentials("staff@example.com", "upgrades need no secret")
 _CUSTOMERS: Final = 2
-_RESUBMISSIONS: Final = 5  # to provoke, because a restart rarely hits a checkout
 _ORDERS_MIN: Final = 800  # leaves several batches of the migration after the halfway point
 _EDIT_INTERVAL_S: Final = 0.2  # an edit converts its order, and most must be left to the migration
-_CUT_DELAY_MAX_S: Final = 0.05  # about as long as a checkout takes, so that cuts hit each of its calls
 
 
 class Options(msgspec.Struct, frozen=True, kw_only=True):
@@ -74,7 +72,6 @@ class ShopUpgrade(Campaign[Options]):
             deployment.cluster.client() as self._store,
         ):
             await self._open_shop(session)
-            await self._provoke_resubmissions()
             await self._sell_during(self._upgrade_twice)
             await self._audit(NEXT)
             await self._restore(session)
@@ -138,23 +135,6 @@ class ShopUpgrade(Campaign[Options]):
         self.log(f"API: {order_count} orders and {tally.requests} requests, none of which failed")
         self.log(f"pages: {len(visitors.orders)} purchases, each with exactly one order")
 
-    async def _provoke_resubmissions(self) -> None:
-        """Cut the connections of 3.1.0's pages during checkouts, and check that resubmitting orders exactly once."""
-        visitors = Visitors(self._deployment)
-
-        async def cut() -> None:
-            await asyncio.sleep(random.uniform(0, _CUT_DELAY_MAX_S))
-            for replica in self._deployment.replicas["orders"]:
-                for connection in replica.host.connections:
-                    connection.transport.abort()
-
-        async with visitors.checking_orders(self._store), asyncio.timeout(PATIENCE_S):
-            while visitors.missing_retries[CHECKOUT] < _RESUBMISSIONS:
-                guest = visitors.new_guest()
-                await visitors.open_checkout(guest)
-                await run_concurrently(visitors.pay(guest), cut())
-        self.log(f"{_RESUBMISSIONS} checkouts were cut off on purpose and resubmitted, and each ordered exactly once")
-
     # --- the operator -------------------------------------------------------------------------------------------------
 
     async def _upgrade_twice(self) -> None:
@@ -176,8 +156,6 @@ class ShopUpgrade(Campaign[Options]):
                     finish(), self._run(new, "users", "finish-upgrade"), self._check_stops(worker, position.done)
                 )
             self.log(f"finished the upgrade to {new.name}")
-        missing_retries = self._visitors.missing_retries
-        self.log(f"errors from the missing retry in the pages of 3.1.0: {dict(missing_retries) or 'none'}")
 
     async def _roll_out(self, release: Release, programs: tuple[str, ...]) -> None:
         """Replace every process in turn, while one guest leaves a checkout open throughout."""

@@ -1,8 +1,4 @@
-"""Guests, customers and staff who use the pages. Any error page ends the campaign, with one exception.
-
-The pages of 3.1.0 do not retry a call whose connection was closed. Those errors are counted, and the visitor resubmits
-the form or reloads the page.
-"""
+"""Guests, customers and staff who use the pages. Any error page ends the campaign."""
 
 from __future__ import annotations
 
@@ -10,7 +6,7 @@ import asyncio
 import gzip
 import itertools
 import uuid
-from collections import Counter, defaultdict
+from collections import defaultdict
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, closing
 from typing import Final
@@ -23,69 +19,49 @@ from services.admin.audit.orders.orders import ORDERS
 from services.orders.records.orders import decode_order
 from services.shared.emails.rendering import SHOP_URL
 from tests.campaigns.runner import run_concurrently
-from tests.campaigns.upgrade.deployment import PREVIOUS, Deployment
+from tests.campaigns.upgrade.deployment import Deployment
 from tests.support.patience import PATIENCE_S
 
 SKU: Final = "teapot"  # only these visitors buy it, which identifies their orders
-CHECKOUT: Final = "POST /checkout"
 _PUBLIC_PORT: Final = int(SHOP_URL.rpartition(":")[2])  # appears only in headers
 _GUESTS: Final = 2
 _PAUSE_S: Final = 0.5  # between purchases, which leaves enough of two cores for restarts
 _STAFF_PAGES: Final = ("/staff", "/staff/orders", "/staff/products", "/staff/customers", "/staff/jobs")
 _UNAVAILABLE_TEXT: Final = b"temporarily unavailable"  # also shown with status 200, if only part of a page is missing
-_LOST_CONNECTION_LOG: Final = b"a service is unavailable"
-
-
-class _MissingRetry(Exception):
-    """The pages of 3.1.0 showed an error because they lost a connection to a service."""
 
 
 class Visitor(Browser):
     """A browser that sends each request to a random replica, so that cookies, forms and styles cross releases."""
 
-    def __init__(self, deployment: Deployment, number: int, missing_retries: Counter[str]) -> None:
+    def __init__(self, deployment: Deployment, number: int) -> None:
         self._address = client_address(number)
         super().__init__(Connection(), _PUBLIC_PORT, self._address, {}, defaultdict(list))
         self._deployment = deployment
-        self._missing_retries = missing_retries
 
     async def open(self, kind: str, path: str, form: bytes | None = None) -> None:
         self._cache.clear()  # fetch the stylesheet of every page
-        try:
-            await super().open(kind, path, form)
-        except _MissingRetry:
-            if b">Resubmit<" in self.page:
-                await self.press(kind, "Resubmit")
-            else:
-                await self.open(kind, self.path)
+        await super().open(kind, path, form)
 
     async def _request(self, path: str, accept: str, form: bytes | None) -> tuple[int, bytes, bytes]:
         replica = self._deployment.choose_replica("pages")
         release = replica.release
-        log_path = replica.process.log_path
-        log_offset = log_path.stat().st_size
         self._connection = Connection(self._address)
         with closing(self._connection):
             await self._connection.open(replica.proxy_port)
             status, head, body = await super()._request(path, accept, form)
         page = gzip.decompress(body) if b"\r\ncontent-encoding: gzip" in head.lower() else body
-        is_unavailable = _UNAVAILABLE_TEXT in page
-        if status < 400 and not is_unavailable:
+        if status < 400 and _UNAVAILABLE_TEXT not in page:
             return status, head, body
         self.path = path
         self.page = page
-        if release == PREVIOUS and is_unavailable and _LOST_CONNECTION_LOG in log_path.read_bytes()[log_offset:]:
-            self._missing_retries[f"{'GET' if form is None else 'POST'} {path.partition('?')[0]}"] += 1
-            raise _MissingRetry
         raise self._failure(f"showed an error with status {status} on {replica.name} of {release.name}")
 
 
 class Visitors:
-    """All visitors. `orders` has the page of each purchase, and `missing_retries` counts 3.1.0's errors by request."""
+    """All visitors. `orders` has the page of each purchase."""
 
     def __init__(self, deployment: Deployment) -> None:
         self.orders: list[str] = []
-        self.missing_retries = Counter[str]()
         self.is_open = False
         self._deployment = deployment
         self._numbers = itertools.count()
@@ -101,7 +77,7 @@ class Visitors:
         assert sorted(created) == sorted(self.orders), f"{len(self.orders)} purchases created {len(created)} orders"
 
     def new_guest(self) -> Visitor:
-        return Visitor(self._deployment, next(self._numbers), self.missing_retries)
+        return Visitor(self._deployment, next(self._numbers))
 
     async def sign_in(self, email: str, password: str) -> Visitor:
         visitor = self.new_guest()

@@ -62,9 +62,9 @@ GROUPS: Final = {
             " && git archive 8a969bc6 kvstore tests | tar -x -C build/previous/2.0.0"
             " && git archive 654e01d6 kvstore tests | tar -x -C build/previous/3.0.0"
             " && mkdir build/previous/3.1.0"
-            " && git archive 5de97221 kvstore services demo bench tests | tar -x -C build/previous/3.1.0"
+            " && git archive 5de97221 kvstore tests | tar -x -C build/previous/3.1.0"
             " && mkdir build/previous/3.2.0"
-            " && git archive 2369d2bd8 kvstore tests | tar -x -C build/previous/3.2.0"
+            " && git archive 2369d2bd8 kvstore services demo bench tests | tar -x -C build/previous/3.2.0"
             ' && export KVSTORE_3_0_0="$PWD/build/previous/3.0.0" KVSTORE_3_1_0="$PWD/build/previous/3.1.0"'
             ' KVSTORE_3_2_0="$PWD/build/previous/3.2.0"'
             ' && KVSTORE_PREVIOUS="$PWD/build/previous/1.0.0" KVSTORE_2_0_0="$PWD/build/previous/2.0.0"'
