@@ -24,7 +24,6 @@ from tests.support.rig.process import Process, python
 
 _WINDOW_S = 10.0  # twice the lifetime of a cached page
 _TIMEOUT_S = 7200.0  # a round with the longest window takes an hour
-_THROTTLED_MIN = 0.8  # a saturated leader stays below 1, because the load tails off as the last browsers finish
 
 
 class LeaderReport(Struct, frozen=True, kw_only=True):
@@ -83,8 +82,9 @@ def warnings(result: LeaderReport) -> Iterator[str]:
     for system, rounds in result.rounds.items():
         for workload in Workload:
             prefix = f"**Warning:** {system}, {workload}:"
-            if count := sum(samples[workload].throttled < _THROTTLED_MIN for samples in rounds):
-                yield f"{prefix} the leader was not the bottleneck in {count} of {len(rounds)} rounds."
+            count = sum(samples[workload].throttled < ceiling.THROTTLED_MIN for samples in rounds)
+            if count and workload is not Workload.VISITS:
+                yield f"{prefix} the leader was not the bottleneck in {count} of {len(rounds)} rounds. Lower --share."
             if retries := sum(samples[workload].retries for samples in rounds):
                 yield f"{prefix} {retries:,} requests were not admitted, and the cost includes their retries."
 

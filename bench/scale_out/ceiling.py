@@ -4,30 +4,20 @@ from __future__ import annotations
 
 from bench.scale_out.leader import Sample, Samples
 from bench.scale_out.traffic import Workload
-from bench.visit.visitors import VISITS_PER_CYCLE, plan_visit
 
 LEADER_COST = "**leader CPU µs, above idle**"
 CEILING = "**per second on a whole core, extrapolated**"
-_BUYERS = [plan for plan in map(plan_visit, range(VISITS_PER_CYCLE)) if plan.buys]
-_ORDERS = f"orders if {len(_BUYERS)} of {VISITS_PER_CYCLE} visitors buy"
-SUMMED_ORDERS = f"{_ORDERS}, summed"
-MIXED_ORDERS = f"{_ORDERS}, mixed"
+THROTTLED_MIN = 0.8  # a saturated leader stays below 1, because the load tails off as the last browsers finish
 
 Figures = dict[str, float | None]
-"""Values by name. A ceiling is None if the cost was too small to measure."""
+"""Values by name. A ceiling is None unless the leader was saturated."""
 
 
 def figures(samples: Samples, share: float) -> dict[str, Figures]:
-    """Return one round's figures for each workload, and for an order including the visits that lead to it."""
-    costs_s = {workload: _leader_cost_s(sample) for workload, sample in samples.items()}
-    visits_s = VISITS_PER_CYCLE * max(0, costs_s[Workload.VISITS])
-    purchases_s = sum(costs_s[Workload.CUSTOMERS if plan.is_signed_in else Workload.GUESTS] for plan in _BUYERS)
-    idle_cores = _idle_cores(samples[Workload.VISITS])
+    """Return one round's figures for each workload."""
     return {
-        "idle": {"leader, % of a core": 100 * idle_cores},
+        "idle": {"leader, % of a core": 100 * _idle_cores(samples[Workload.VISITS])},
         **{workload: _workload_figures(sample, share) for workload, sample in samples.items()},
-        SUMMED_ORDERS: _extrapolate((visits_s + purchases_s) / len(_BUYERS), idle_cores),
-        MIXED_ORDERS: _extrapolate(VISITS_PER_CYCLE * costs_s[Workload.MIXED] / len(_BUYERS), idle_cores),
     }
 
 
@@ -37,7 +27,7 @@ def _workload_figures(sample: Sample, share: float) -> Figures:
         for used_s, idle_s in zip(sample.total.follower_s, sample.idle.follower_s, strict=True)
     ]
     return {
-        **_extrapolate(_leader_cost_s(sample), _idle_cores(sample)),
+        **_extrapolate(sample),
         "leader CPU µs, including idle": 1e6 * sample.total.leader_s / sample.operations,
         "both followers' CPU µs, above idle": 1e6 * sum(followers_s),
         "busier follower's CPU µs, above idle": 1e6 * max(followers_s),
@@ -48,16 +38,15 @@ def _workload_figures(sample: Sample, share: float) -> Figures:
     }
 
 
-def _extrapolate(cost_s: float, idle_cores: float) -> Figures:
-    return {LEADER_COST: 1e6 * cost_s, CEILING: (1 - idle_cores) / cost_s if cost_s > 0 else None}
+def _extrapolate(sample: Sample) -> Figures:
+    """Give no ceiling for a leader with time to spare, which hardly batches and so seems several times as costly."""
+    cost_s = _cost_above_idle_s(sample, sample.total.leader_s, sample.idle.leader_s)
+    is_saturated = sample.throttled >= THROTTLED_MIN and cost_s > 0
+    return {LEADER_COST: 1e6 * cost_s, CEILING: (1 - _idle_cores(sample)) / cost_s if is_saturated else None}
 
 
 def _idle_cores(sample: Sample) -> float:
     return sample.idle.leader_s / sample.idle.elapsed_s
-
-
-def _leader_cost_s(sample: Sample) -> float:
-    return _cost_above_idle_s(sample, sample.total.leader_s, sample.idle.leader_s)
 
 
 def _cost_above_idle_s(sample: Sample, used_s: float, idle_s: float) -> float:

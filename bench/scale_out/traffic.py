@@ -20,6 +20,7 @@ from bench.visit.visitors import (
     PASSWORD,
     SEED,
     Catalogue,
+    Plan,
     customer_email,
     order_and_pay,
     plan_visit,
@@ -38,7 +39,7 @@ class Workload(StrEnum):
     VISITS = "anonymous visits"
     GUESTS = "guests' purchases"
     CUSTOMERS = "customers' purchases"
-    MIXED = "mixed visits"
+    MIXED = "orders, with signed-in browsing"
 
 
 def _choose_accounts() -> list[int]:
@@ -83,9 +84,12 @@ class Traffic:
             self._sessions.append(cookies)
 
     async def run(self, workload: Workload, seconds: float) -> int:
-        """Start operations for `seconds`, at least one per browser, and return their count once all are complete."""
+        """Start operations for `seconds`, at least one per browser, and return their count once all are complete.
+
+        In the mixed workload, an operation consists of all visits up to the next purchase.
+        """
         deadline = time.monotonic() + seconds
-        operate = self._visit if workload in (Workload.VISITS, Workload.MIXED) else self._buy
+        operate = {Workload.VISITS: self._browse, Workload.MIXED: self._browse_and_buy}.get(workload, self._buy)
 
         async def repeat(session: dict[bytes, bytes]) -> int:
             count = 0
@@ -101,10 +105,18 @@ class Traffic:
             raise failures.exceptions[0] from None  # the other browsers were cancelled
         return sum(task.result() for task in tasks)
 
-    async def _visit(self, workload: Workload, session: dict[bytes, bytes]) -> None:
-        plan = plan_visit(next(self._numbers[workload]))
-        if workload is Workload.VISITS:
-            plan = replace(plan, is_signed_in=False, buys=False)
+    async def _browse(self, workload: Workload, session: dict[bytes, bytes]) -> None:
+        await self._visit(replace(plan_visit(next(self._numbers[workload])), is_signed_in=False, buys=False), session)
+
+    async def _browse_and_buy(self, workload: Workload, session: dict[bytes, bytes]) -> None:
+        """Skip anonymous visitors who buy nothing, because they would saturate the storefront instead of the leader."""
+        for plan in map(plan_visit, self._numbers[workload]):
+            if plan.is_signed_in or plan.buys:
+                await self._visit(plan, session)
+            if plan.buys:
+                return
+
+    async def _visit(self, plan: Plan, session: dict[bytes, bytes]) -> None:
         with self._browser(plan.number, session if plan.is_signed_in else {}) as browser:
             await visit(browser, OUR_STOREFRONT, self._catalogue, plan)
         self.sales += plan.buys

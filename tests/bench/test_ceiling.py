@@ -4,38 +4,26 @@ from __future__ import annotations
 
 import pytest
 
-from bench.scale_out.ceiling import CEILING, LEADER_COST, MIXED_ORDERS, SUMMED_ORDERS, figures
-from bench.scale_out.leader import Sample, Samples, Usage
+from bench.scale_out.ceiling import CEILING, LEADER_COST, figures
+from bench.scale_out.leader import Sample, Usage
 from bench.scale_out.traffic import Workload
 
 pytestmark = pytest.mark.slow
 
 
-def sample(cost_ms: float) -> Sample:
+def sample(cost_ms: float, throttled: float = 1) -> Sample:
     """Return 1,000 operations on a leader that uses 2 % of a core when idle."""
     idle = Usage(elapsed_s=10, leader_s=0.2, follower_s=[0, 0], machine_s=1)
     load = Usage(elapsed_s=40, leader_s=0.7, follower_s=[0, 0], machine_s=40)
     total = Usage(elapsed_s=50, leader_s=1 + cost_ms, follower_s=[0, 0], machine_s=50)
-    return Sample(operations=1000, retries=0, throttled=1, idle=idle, load=load, total=total)
+    return Sample(operations=1000, retries=0, throttled=throttled, idle=idle, load=load, total=total)
 
 
-def samples(visit_ms: float) -> Samples:
-    return {
-        Workload.VISITS: sample(visit_ms),
-        Workload.GUESTS: sample(2),
-        Workload.CUSTOMERS: sample(5),
-        Workload.MIXED: sample(0.6),
-    }
+def test_ceiling_excludes_the_idle_cost() -> None:
+    result = figures(dict.fromkeys(Workload, sample(2)), share=0.1)[Workload.MIXED]
+    assert (result[LEADER_COST], result[CEILING]) == pytest.approx((2000, 490))
 
 
-def test_ceiling_excludes_the_idle_cost_and_includes_the_visits() -> None:
-    result = figures(samples(visit_ms=0.21), share=0.1)
-    assert result[Workload.GUESTS][CEILING] == pytest.approx(490)
-    assert result[SUMMED_ORDERS] == pytest.approx({LEADER_COST: 10_000, CEILING: 98})
-    assert result[MIXED_ORDERS] == pytest.approx({LEADER_COST: 20_000, CEILING: 49})
-
-
-def test_negative_cost_has_no_ceiling_and_does_not_make_orders_cheaper() -> None:
-    result = figures(samples(visit_ms=-0.01), share=0.1)
-    assert result[Workload.VISITS][CEILING] is None
-    assert result[SUMMED_ORDERS][LEADER_COST] == pytest.approx(3000)
+@pytest.mark.parametrize("unusable", [sample(-0.01), sample(2, throttled=0.5)])
+def test_only_a_saturated_leader_is_extrapolated(unusable: Sample) -> None:
+    assert figures(dict.fromkeys(Workload, unusable), share=0.1)[Workload.MIXED][CEILING] is None
