@@ -21,8 +21,8 @@ from bench.common import machine
 from bench.common.cluster import MeasuredCluster, find_leader, populate
 from bench.common.processes import run_tool
 from bench.common.results import ROUNDS_MIN, BenchError, Measurement, Report, write_json
-from bench.peers.etcd import Etcd, LoadSettings
-from bench.store import load, workloads
+from bench.peers.etcd import SYSTEM, Etcd, LoadSettings
+from bench.store import clients, load, workloads
 from bench.store.load import Load, Point
 from bench.store.workloads import Kind
 from tests.support.rig.cluster import ROOT, free_ports
@@ -64,6 +64,8 @@ class Options(Struct, frozen=True, kw_only=True):
 def run(options: Options, console: Console) -> Report:
     settings = LoadSettings(options.keys, options.warmup_s, options.window_s, options.generators)
     peers = {"etcd": Etcd(settings)} if "etcd" in options.peers else {}
+    if peers and not clients.ETCD_PYTHON.exists():
+        raise BenchError("etcd's Python clients are not installed. Run `make bench-deps`")
     started_at = datetime.now(UTC).strftime("%Y-%m-%d %H:%M UTC")
     with tempfile.TemporaryDirectory(prefix="kvstore-bench-", dir=options.scratch) as name:
         scratch = Path(name)
@@ -138,6 +140,9 @@ class _Runner:
             stack.callback(peer.stop)
             peer.start(directory)
             yield from peer.measure(all_points)
+            etcd_load = msgspec.structs.replace(self._load, is_etcd=True)
+            yield from clients.measure(SYSTEM, peer.leader, self._options.kinds, etcd_load)
+            peer.check(revision_before=0, puts=0)
 
     def _measure_kvstore(self, round_index: int, points: Sequence[Point]) -> Iterator[Measurement]:
         records = workloads.initial_records(self._options.keys)
@@ -158,6 +163,8 @@ class _Runner:
                     report.OURS, cluster.leader_address, cluster.pids, point, self._load, next(self._run_numbers)
                 )
                 cluster.check()
+            yield from clients.measure(report.OURS, cluster.leader_address, self._options.kinds, self._load)
+            cluster.check()
 
     def _log_and_label(self, round_index: int, result: Measurement) -> Measurement:
         pipeline = f" x {result.pipeline}" if result.pipeline > 1 else ""

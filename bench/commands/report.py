@@ -85,9 +85,9 @@ def _table(merged: Sequence[Measurement]) -> Table:
     return table
 
 
-def _sort_key(result: Measurement) -> tuple[int, int, int, bool, str, str]:
-    rank = _WORKLOADS.index(result.workload)
-    return rank, result.pipeline, result.connections, result.system != OURS, result.system, result.workload
+def _sort_key(result: Measurement) -> tuple[int, str, int, int, bool, str]:
+    rank = _WORKLOADS.index(result.workload.partition(",")[0])
+    return rank, result.workload, result.pipeline, result.connections, result.system != OURS, result.system
 
 
 def command_line(arguments: Sequence[str]) -> str:

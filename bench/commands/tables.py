@@ -11,14 +11,13 @@ from typing import TypeVar
 import msgspec
 from msgspec import Struct
 
-from bench.commands import compare, crowd, report, sale
+from bench.commands import compare, report, sale
 from bench.commands.compare import Comparison
 from bench.common import markdown
 from bench.common.markdown import number
 from bench.common.results import ROUNDS_MIN, BenchError, Measurement, Report, merge_rounds, select_rounds
-from bench.crowd.figures import DRAIN_GOODPUT, FAIRNESS, GOODPUT, LONGEST_WAIT, UNCONFIRMED_CHARGES
-from bench.crowd.measure import AMPLE, Result
 from bench.peers import etcd
+from bench.store import clients
 from tests.support.imports import ROOT
 
 README = ROOT / "README.md"
@@ -31,23 +30,31 @@ class Summary(Struct, kw_only=True):
 
     store: Report
     shops: dict[str, Comparison] = {}
-    crowds: crowd.CrowdReport | None = None
 
 
 class _Row(Struct, frozen=True):
     name: str
     workload: str
     connections: int
+    pipeline: int = 1
+    peer: str = "etcd"
     is_latency: bool = False
 
 
 # File name -> row title, in table order. These rows follow the store's.
 SHOPS = {"sale-whole": "whole sales", "sale-real": "real orders", "sale-bare": "bare sales", "visit": "visits"}
-_READS = _Row("linearizable get, 64 connections", "get", 64)
-_WRITES = _Row("put, 256 connections", "put", 256)
-_STORE_ROWS = (_READS, _WRITES, _Row("put, 1 connection, p50", "put", 1, is_latency=True))
+_STORE_ROWS = (
+    *(
+        _Row(style.workload(kind), style.workload(kind), 1, style.callers, f"etcd with {style.etcd_library}")
+        for style in clients.STYLES
+        for kind in clients.KINDS
+    ),
+    _Row("get, pre-encoded, 64 connections", "get", 64),
+    _Row("put, pre-encoded, 256 connections", "put", 256),
+    _Row("put, pre-encoded, 1 connection, p50", "put", 1, is_latency=True),
+)
 # File name -> row title in the README, which shows only the first variant of each run.
-_README_SHOPS = {"sale-bare": "sales without tax, invoices or emails", "visit": "storefront visits"}
+_README_SHOPS = {"sale-whole": "sales with tax, invoice and emails", "sale-bare": "sales without them"}
 
 
 def read(directory: Path) -> Summary:
@@ -65,16 +72,13 @@ def read(directory: Path) -> Summary:
     return Summary(
         store=load(directory / "core.json", Report),
         shops={name: run for name in SHOPS if (run := load_optional(f"{name}.json", Comparison))},
-        crowds=load_optional("crowd.json", crowd.CrowdReport),
     )
 
 
 def published_tables(summary: Summary) -> Iterator[tuple[Path, str, str]]:
-    """Yield the page, name and text of each table whose figures were measured."""
+    """Yield the page, name and text of each table."""
     yield PERFORMANCE_PAGE, "figures", overview(summary, ROUNDS_MIN)
     yield README, "figures", _format_highlights(summary)
-    if summary.crowds is not None:
-        yield PERFORMANCE_PAGE, "crowd", _format_crowd(summary.crowds)
 
 
 def with_table(page: str, name: str, table: str) -> str:
@@ -101,17 +105,14 @@ def overview(summary: Summary, rounds_min: int = 1) -> str:
     for row in _STORE_ROWS:
         ours, theirs = _store_rounds(summary.store, row)
         if ours:
-            rows.append(_cells(f"store alone: {row.name}", ours, theirs, rounds_min, row.is_latency))
+            rows.append(_cells(row.name, ours, theirs, rounds_min, row.is_latency))
     rows += [row for title, run in runs.items() for row in _shop_rows(title, run, rounds_min)]
     return f"{_wrap(caption)}\n\n{markdown.table(('', 'kvstore', 'peer', 'kvstore is'), rows)}"
 
 
 def _format_highlights(summary: Summary) -> str:
     """Format a few median rates for the README."""
-    comparisons = {
-        "linearizable reads": _store_rounds(summary.store, _READS),
-        "writes": _store_rounds(summary.store, _WRITES),
-    }
+    comparisons = {row.name: _store_rounds(summary.store, row) for row in _STORE_ROWS if not row.is_latency}
     for name, title in _README_SHOPS.items():
         if name in summary.shops:
             _, ours, theirs = next(_shop_rounds(summary.shops[name]))
@@ -122,26 +123,8 @@ def _format_highlights(summary: Summary) -> str:
         if ours
     ]
     machine = summary.store.machine
-    caption = _wrap(f"Three nodes with fsync share {machine.cores} cores ({machine.cpu}) with many concurrent clients.")
+    caption = _wrap(f"Three nodes with fsync share {machine.cores} cores ({machine.cpu}) with their clients.")
     return f"{caption}\n\n{markdown.table(('per second', 'kvstore', 'compared with'), rows)}"
-
-
-def _format_crowd(run: crowd.CrowdReport) -> str:
-    """Format the working tree's main figures for each `ample` scenario."""
-    columns: dict[str, list[Result]] = {}
-    for result in run.results:
-        kind, _, multiple = result.scenario.partition(":")
-        if result.system == compare.WORKING_TREE and kind == AMPLE:
-            columns.setdefault(multiple, []).append(result)
-    if not columns or not all(result.is_clean for rounds in columns.values() for result in rounds):
-        raise BenchError(f"`{run.command}` has no `{AMPLE}` scenario, or failed an audit. Run the benchmark again")
-    rows = [
-        (name, *(crowd.format_median(rounds, name) for rounds in columns.values()))
-        for name in (GOODPUT, DRAIN_GOODPUT, FAIRNESS, UNCONFIRMED_CHARGES, LONGEST_WAIT)
-        if any(name in result.figures for result in run.results)
-    ]
-    caption = _wrap(f"From `{run.command}`, on {run.machine.cpu}. Medians of the rounds.")
-    return f"{caption}\n\n{markdown.table(('buyers, as a multiple of capacity', *columns), rows)}"
 
 
 def _median_rate(rounds: Sequence[Measurement]) -> float:
@@ -158,9 +141,9 @@ def _for_system(measurements: Sequence[Measurement], system: str) -> list[Measur
 
 def _store_rounds(store: Report, row: _Row) -> tuple[list[Measurement], list[Measurement]]:
     """Return our rounds and etcd's."""
-    ours = select_rounds(store.measurements, report.OURS, row.workload, row.connections)
-    theirs = select_rounds(store.measurements, etcd.SYSTEM, row.workload, row.connections)
-    return ours, theirs
+    ours = select_rounds(store.measurements, report.OURS, row.workload, row.connections, row.pipeline)
+    theirs = select_rounds(store.measurements, etcd.SYSTEM, row.workload, row.connections, row.pipeline)
+    return ours, [msgspec.structs.replace(measurement, system=row.peer) for measurement in theirs]
 
 
 def _shop_rows(name: str, run: Comparison, rounds_min: int) -> Iterator[tuple[str, str, str, str]]:

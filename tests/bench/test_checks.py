@@ -7,11 +7,8 @@ from unittest.mock import Mock
 import pytest
 
 from bench.commands import report, sale, tables
-from bench.commands.compare import WORKING_TREE, Comparison
-from bench.commands.crowd import CrowdReport
+from bench.commands.compare import Comparison
 from bench.common.results import ROUNDS_MIN, BenchError, Measurement
-from bench.crowd.figures import GOODPUT, UNCONFIRMED_CHARGES
-from bench.crowd.measure import Result
 from bench.peers import etcd
 from bench.sale.shop import check_counts
 from services.admin.audit.run import Report
@@ -66,26 +63,5 @@ def test_readme_shows_median_rates_and_the_fastest_peer() -> None:
     sales = Mock(measurements=rounds(sale.OURS, 400) + rounds("slow", 500) + rounds("fast", 600))
     table = tables._format_highlights(tables.Summary(store=store, shops={"sale-bare": sales}))
     page = " ".join(tables.with_table(tables.README.read_text(encoding="utf-8"), "figures", table).split())
-    assert f"| writes | 200 | {etcd.SYSTEM}: 300 |" in page
-    assert "emails | 400 | fast: 600 |" in page
-
-
-def test_performance_page_shows_crowd_medians_unless_an_audit_failed() -> None:
-    def render_page(*, is_clean: bool) -> str:
-        runs = [(WORKING_TREE, "ample:2", value) for value in (50, 61, 90)] + [
-            ("old", "ample:2", 1),
-            (WORKING_TREE, "scarce:10", 1),
-        ]
-        results = [
-            Result(
-                system=system, scenario=scenario, warnings=[], is_clean=is_clean,
-                figures={GOODPUT: goodput, UNCONFIRMED_CHARGES: 0},
-            )
-            for system, scenario, goodput in runs
-        ]  # fmt: skip
-        table = tables._format_crowd(CrowdReport(machine=Mock(), command="", results=results))
-        return tables.with_table(tables.PERFORMANCE_PAGE.read_text(encoding="utf-8"), "crowd", table)
-
-    assert f"| {GOODPUT} | 61 | |" in " ".join(render_page(is_clean=True).split())
-    with pytest.raises(BenchError, match="failed an audit"):
-        render_page(is_clean=False)
+    assert "| put, pre-encoded, 256 connections | 200 | etcd: 300 |" in page
+    assert "without them | 400 | fast: 600 |" in page

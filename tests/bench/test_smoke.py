@@ -146,7 +146,7 @@ def test_report_presents_the_results_of_other_commands(results: Results, tmp_pat
         shutil.copy(results(command), tmp_path / f"{name}.json")
     run_bench(tmp_path, "report --from-json . --out .")
     page = (tmp_path / "report.md").read_text(encoding="utf-8")
-    for row in ("visits", "whole sales", "store alone: put, 256"):
+    for row in ("visits", "whole sales", "put, pre-encoded, 256", "get, 64 asyncio", "put, one blocking"):
         (rate,) = re.findall(rf"^\| \**{row}[^|]*\| +([\d,.]+)/s", page, re.MULTILINE)
         assert float(rate.replace(",", "")) > 0
     assert {plot.name for plot in tmp_path.glob("*.svg")} == {"throughput.svg", "cpu.svg"}
