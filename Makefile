@@ -223,14 +223,14 @@ endef
 browser-deps:
 	$(call apt_install,chromium fonts-liberation)
 
-# etcd's Python clients have their own environment, because python-etcd3 needs an old protobuf.
-build/etcd-clients/installed: bench/peers/etcd-clients.txt
-	@echo "Installing etcd's Python clients into $(@D)"
+# Each Python client of etcd has its own environment, because python-etcd3 needs an old protobuf.
+build/etcd-clients/%/installed: bench/peers/%.txt
+	@echo "Installing $* into $(@D)"
 	@$(PYTHON) -m venv --clear $(@D)
 	@PIP_DISABLE_PIP_VERSION_CHECK=1 $(@D)/bin/python -m pip install -q -r $<
 	@touch $@
 
-bench-deps: $(VENV)/installed-for-peers build/etcd-clients/installed
+bench-deps: $(VENV)/installed-for-peers build/etcd-clients/aetcd/installed build/etcd-clients/python-etcd3/installed
 	$(call apt_install,$(BENCH_PACKAGES))
 	@echo "Debian may have started these as services. Stop them before benchmarking: they are not used, but compete for CPU"
 

@@ -64,7 +64,7 @@ class Options(Struct, frozen=True, kw_only=True):
 def run(options: Options, console: Console) -> Report:
     settings = LoadSettings(options.keys, options.warmup_s, options.window_s, options.generators)
     peers = {"etcd": Etcd(settings)} if "etcd" in options.peers else {}
-    if peers and not clients.ETCD_PYTHON.exists():
+    if peers and not all(style.etcd_python.exists() for style in clients.STYLES):
         raise BenchError("etcd's Python clients are not installed. Run `make bench-deps`")
     started_at = datetime.now(UTC).strftime("%Y-%m-%d %H:%M UTC")
     with tempfile.TemporaryDirectory(prefix="kvstore-bench-", dir=options.scratch) as name:

@@ -2,7 +2,7 @@
 
     python -P callers.py LIBRARY ADDRESS OPERATION CALLERS WARMUP_S WINDOW_S RECORDS_FILE
 
-etcd's clients have their own environment, so this script imports only the library that it measures.
+etcd's clients have their own environments, so this script imports only the library that it measures.
 """
 
 from __future__ import annotations
@@ -34,8 +34,8 @@ _LIBRARIES = {
     "python-etcd3": _Library(
         lambda address: import_module("etcd3").client(*address.split(":")), lambda pair: pair[0], is_blocking=True
     ),
-    "etcd-client-py": _Library(
-        lambda address: import_module("etcd_client").Client([f"http://{address}"]).connect(), bytes, is_blocking=False
+    "aetcd": _Library(
+        lambda address: import_module("aetcd").Client(*address.split(":")), lambda pair: pair.value, is_blocking=False
     ),
 }
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Collection, Iterator
+from pathlib import Path
 from typing import NamedTuple
 
 import msgspec
@@ -15,7 +16,6 @@ from bench.store.load import Load
 from bench.store.workloads import Kind
 from tests.support.imports import ROOT
 
-ETCD_PYTHON = ROOT / "build/etcd-clients/bin/python"
 KINDS = (Kind.GET, Kind.PUT)
 _START_TIMEOUT_S = 60.0  # importing and connecting normally take a second
 
@@ -28,12 +28,16 @@ class Style(NamedTuple):
     our_library: str
     etcd_library: str
 
+    @property
+    def etcd_python(self) -> Path:
+        return ROOT / "build/etcd-clients" / self.etcd_library / "bin/python"
+
     def workload(self, kind: Kind) -> str:
         return f"{kind}, {self.name}"
 
 
 STYLES = (
-    Style("64 asyncio tasks", 64, "connect", "etcd-client-py"),
+    Style("64 asyncio tasks", 64, "connect", "aetcd"),
     Style("one blocking caller", 1, "connect_sync", "python-etcd3"),
 )
 
@@ -44,7 +48,9 @@ def measure(system: str, address: str, kinds: Collection[Kind], load: Load) -> I
     records_file = load.scratch / "records.json"
     records_file.write_bytes(msgspec.json.encode(records))
     for style in STYLES:
-        python, library = (ETCD_PYTHON, style.etcd_library) if load.is_etcd else (sys.executable, style.our_library)
+        python, library = (
+            (style.etcd_python, style.etcd_library) if load.is_etcd else (sys.executable, style.our_library)
+        )
         for kind in (kind for kind in KINDS if kind in kinds):
             arguments = (library, address, kind, style.callers, load.warmup_s, load.window_s, records_file)
             output = run_tool(
