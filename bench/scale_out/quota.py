@@ -16,7 +16,7 @@ from bench.common.results import BenchError
 PERIOD_US = 50_000
 SHARE_MIN = 1000 / PERIOD_US  # the kernel's minimum quota is 1 ms
 _PERMISSION_HINT = (
-    "Run it as root, or with `systemd-run --user --scope --property=Delegate=yes`: see docs/operate/scale.md"
+    "Run it as root, or with `systemd-run --user --scope --property=Delegate=yes`"
 )
 
 

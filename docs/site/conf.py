@@ -1,31 +1,25 @@
 """Sphinx configuration for `make docs`, which builds a site from the Markdown pages and the `kvstore` docstrings.
 
 Pages are built in place, so their links also work on a code host. The sidebar is generated from docs/README.md.
-
-A line that ends with a marker such as `<!-- generated: problems -->` is replaced by that entry of `PARTS`. The rest of
-the line is fallback text for readers on a code host.
 """
 
 from __future__ import annotations
 
 import gc
-import logging
 import os
 import re
 import sys
 from pathlib import Path
 from typing import Any
 
+from pygments.lexers.special import TextLexer
+
 ROOT = Path(__file__).resolve().parents[2]
 sys.path.insert(0, str(ROOT))
 
 import kvstore  # noqa: E402
-from docs.site import order_diagram, protocol_tables, redis_tables, shop_tables  # noqa: E402
-
-PARTS = {**shop_tables.PARTS, **protocol_tables.PARTS, **redis_tables.PARTS, "order_states": order_diagram.image}
 
 gc.set_threshold(500_000)  # document trees consist of many long-lived objects
-logging.getLogger("kvstore").setLevel(logging.WARNING)  # `redis_tables` starts an embedded store
 
 project = html_title = "kvstore"
 extensions = ["myst_parser", "sphinx.ext.autodoc"]
@@ -34,7 +28,7 @@ root_doc = "README"
 include_patterns = ["*.md", "*/*.md", "docs/*/*.md"]
 exclude_patterns = [".*", "build", "data"]
 
-myst_heading_anchors = 4  # for links such as `README.md#its-limits`
+myst_heading_anchors = 4  # for links such as `guide.md#install`
 highlight_language = "text"
 toc_object_entries_show_parents = "hide"
 autodoc_member_order = "bysource"
@@ -61,8 +55,9 @@ def add_navigation(_app: Any, page: str, text: list[str]) -> None:
         text[0] += f"\n```{{toctree}}\n:hidden:\n:caption: {section.splitlines()[0]}\n{lines}\n```\n"
 
 
-def add_generated_parts(_app: Any, _page: str, text: list[str]) -> None:
-    text[0] = re.sub(r"(?m)^.*<!-- generated: (\w+) -->$", lambda match: PARTS[match[1]](), text[0])
+def remove_repository_notes(_app: Any, _page: str, text: list[str]) -> None:
+    """Remove the notes that tell readers on a code host where to find the docstrings that the site includes."""
+    text[0] = re.sub(r"(?m)^> \*\*Reading this in the repository\?\*\*.*\n(?:>.*\n)*", "", text[0])
 
 
 def translate_docstring(_app: Any, _kind: str, _name: str, _obj: Any, _options: Any, lines: list[str]) -> None:
@@ -98,7 +93,8 @@ def hide_signature(_app: Any, kind: str, _name: str, obj: Any, *_args: Any) -> t
 
 
 def setup(app: Any) -> None:
+    app.add_lexer("mermaid", TextLexer)  # show the source, because drawing it needs a third-party script
     app.connect("source-read", add_navigation)
-    app.connect("source-read", add_generated_parts)
+    app.connect("source-read", remove_repository_notes)
     app.connect("autodoc-process-docstring", translate_docstring)
     app.connect("autodoc-process-signature", hide_signature)

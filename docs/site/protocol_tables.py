@@ -1,9 +1,9 @@
-"""Generates the reference section of docs/store/protocol.md from the protocol's types."""
+"""Generates docs/reference/protocol.md from the protocol's types."""
 
 from __future__ import annotations
 
 import textwrap
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from enum import IntEnum
 from types import NoneType, UnionType
 from typing import Annotated, Any, Union, get_args, get_origin
@@ -11,11 +11,13 @@ from typing import Annotated, Any, Union, get_args, get_origin
 from msgspec import NODEFAULT, Raw, Struct
 from msgspec.structs import fields
 
+from docs.site.markup import table
 from kvstore.protocol import codec, errors, intents, model
 
 _PRIMITIVES = {bytes: "bin", str: "str", int: "int", bool: "bool", float: "float", NoneType: "nil", Raw: "array"}
 _UNIONS = {model.Operation: "operation", model.OperationResult: "result", codec.RelayableFrame: "frame"}
 _INTERNAL_REQUESTS = (model.ExpireSessions, model.ExpireLeases, model.RaiseVersion, model.SkipRevisions)
+_USES = {"intent": intents.IntentRequest, "read": model.Read, "write": model.Mutation, "operation": model.Operation}
 _LIMITS = {
     "bytes per frame": codec.FRAME_BYTES_MAX,
     "bytes per request": model.REQUEST_BYTES_MAX,
@@ -61,45 +63,49 @@ def _format_fields(struct: type[Struct], nested_types: dict[Any, None]) -> str:
     )
 
 
-def reference() -> Iterator[str]:
+def _tagged_table(structs: Iterable[type[Struct]], nested_types: dict[Any, None]) -> str:
+    rows = []
+    for struct in sorted(set(structs) - set(_INTERNAL_REQUESTS), key=lambda cls: cls.__struct_config__.tag):
+        uses = ", ".join(use for use, union in _USES.items() if struct in get_args(union))
+        name = f"`{struct.__name__}`" + (f" *{uses}*" if uses else "")
+        rows.append((struct.__struct_config__.tag, name, _format_fields(struct, nested_types)))
+    return table(("tag", "name", "fields after the tag"), rows)
+
+
+def _untagged_table(nested_types: dict[Any, None]) -> str:
+    """Describe `nested_types`, which grows as their fields are formatted."""
+    rows: dict[Any, tuple[str, str]] = {}
+    while nested := next((cls for cls in nested_types if cls not in rows), None):
+        if issubclass(nested, IntEnum):
+            text = ", ".join(f"{member.value} `{member.name}`" for member in nested)
+        else:
+            text = _format_fields(nested, nested_types)
+        rows[nested] = f"`{nested.__name__}`", text
+    return table(("name", "array fields or enum values"), sorted(rows.values()))
+
+
+def page() -> Iterator[str]:
     nested_types: dict[Any, None] = {}
-
-    def table(structs: Any, is_request: bool = False) -> Iterator[str]:
-        yield "\n| tag | name | fields after the tag |\n|---:|---|---|"
-        for struct in sorted(set(structs) - set(_INTERNAL_REQUESTS), key=lambda cls: cls.__struct_config__.tag):
-            kinds = {
-                "intent": intents.IntentRequest,
-                "read": model.Read,
-                "write": model.Mutation,
-                "operation": model.Operation,
-            }
-            uses = ", ".join(use for use, union in kinds.items() if struct in get_args(union))
-            name = f"`{struct.__name__}`" + (f" *{uses}*" if is_request else "")
-            yield f"| {struct.__struct_config__.tag} | {name} | {_format_fields(struct, nested_types)} |"
-
-    yield "\n### Client frames\n\n`[int]` is an array of any number of integers. Default values follow `=`."
-    yield from table(get_args(codec.ClientFrame))
-    yield "\n### Server frames"
-    yield from table(get_args(codec.ServerFrame))
-    yield "\n### Requests and results\n\nAn *operation* may also appear in a `Txn`."
     requests = model.Read, model.Mutation, intents.IntentRequest
-    yield from table([struct for union in requests for struct in get_args(union)], is_request=True)
-    yield from table(get_args(model.Result))
-    yield "\n### Untagged types\n\n| name | array fields or enum values |\n|---|---|"
-    documented: set[Any] = set()
-    while nested := next((cls for cls in nested_types if cls not in documented), None):
-        documented.add(nested)
-        is_enum = issubclass(nested, IntEnum)
-        text = (
-            ", ".join(f"{member.value} `{member.name}`" for member in nested)
-            if is_enum
-            else _format_fields(nested, nested_types)
-        )
-        yield f"| `{nested.__name__}` | {text} |"
-    yield "\n### Limits\n\n| what | limit |\n|---|---:|"
-    yield from (f"| {name} | {limit:,} |" for name, limit in _LIMITS.items())
-    yield "\n### Codes\n\nThese codes mean *unavailable*:\n"
-    yield "```\n" + textwrap.fill(" ".join(sorted(errors.UNAVAILABLE_CODES)), 110) + "\n```\n\n"
-
-
-PARTS = {"reference": lambda: "\n".join(reference())}
+    yield "# Protocol messages"
+    yield (
+        "[The native protocol](../store/protocol.md) specifies how these are exchanged. The docstrings in\n"
+        "[model.py](../../kvstore/protocol/model.py) and [codec.py](../../kvstore/protocol/codec.py) say what each\n"
+        "field means. `[int]` is an array of any number of integers. Default values follow `=`."
+    )
+    yield "## Client frames"
+    yield _tagged_table(get_args(codec.ClientFrame), nested_types)
+    yield "## Server frames"
+    yield _tagged_table(get_args(codec.ServerFrame), nested_types)
+    yield "## Requests"
+    yield "An *operation* may also appear in a `Txn`."
+    yield _tagged_table([struct for union in requests for struct in get_args(union)], nested_types)
+    yield "## Results"
+    yield _tagged_table(get_args(model.Result), nested_types)
+    yield "## Untagged types"
+    yield _untagged_table(nested_types)
+    yield "## Limits"
+    yield table(("what", "limit"), [(name, f"{limit:,}") for name, limit in _LIMITS.items()])
+    yield "## Codes"
+    yield "[errors.py](../../kvstore/protocol/errors.py) defines all codes. These mean *unavailable*:"
+    yield "```\n" + textwrap.fill(" ".join(sorted(errors.UNAVAILABLE_CODES)), 110) + "\n```"

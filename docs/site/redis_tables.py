@@ -1,12 +1,12 @@
-"""Generates the tables in docs/store/redis.md from a running gateway and the limits in the code."""
+"""Generates docs/reference/redis.md from a running gateway and the limits in the code."""
 
 from __future__ import annotations
 
 import asyncio
 import tomllib
-from collections.abc import Iterable
-from typing import Final
+from collections.abc import Iterable, Iterator
 
+from docs.site.markup import table
 from kvstore.protocol.model import (
     BLOCK_ARGUMENTS_MAX,
     BLOCK_BYTES_MAX,
@@ -24,8 +24,25 @@ from tests.kvstore.redis.command_lists import command_groups, documented_command
 from tests.support.imports import ROOT
 
 
-def commands() -> str:
-    """Return tables of the commands that behave as in Redis, and of those that lack subcommands."""
+def page() -> Iterator[str]:
+    yield "# Redis commands and limits"
+    yield (
+        "The commands that [differ from Redis](../store/redis.md#a-little-different) or\n"
+        "[are missing](../store/redis.md#not-there) are listed with the gateway's guide."
+    )
+    yield from _commands()
+    yield "## Limits"
+    yield _limits()
+    yield "## Third-party test suites"
+    yield (
+        "`make verify NAME='redis-suite fakeredis'` runs the tests of Redis and those of fakeredis on the gateway.\n"
+        "These do not pass:"
+    )
+    yield _failures()
+
+
+def _commands() -> Iterator[str]:
+    """Yield tables of the commands that behave as in Redis, and of those that lack subcommands."""
     groups = command_groups()
     supported = asyncio.run(probe_support())
     differing_commands = documented_commands("A little different")
@@ -36,18 +53,11 @@ def commands() -> str:
             incomplete_rows.append((_format_names([name]), text))
         elif name not in differing_commands:
             identical_by_group[groups[name]].append(name)
-    return "\n\n".join(
-        [
-            "### Identical to Redis",
-            _table(
-                "group",
-                "commands",
-                [(group, _format_names(names)) for group, names in identical_by_group.items() if names],
-            ),
-            "### Missing subcommands",
-            _table("command", "subcommands", incomplete_rows),
-        ]
-    )
+    identical_rows = [(group, _format_names(names)) for group, names in identical_by_group.items() if names]
+    yield "## Identical to Redis"
+    yield table(("group", "commands"), identical_rows)
+    yield "## Missing subcommands"
+    yield table(("command", "subcommands"), incomplete_rows)
 
 
 def _describe_subcommands(name: str, supported: dict[str, bool]) -> str:
@@ -68,11 +78,7 @@ def _format_names(names: Iterable[str]) -> str:
     return " ".join(f"`{name.upper()}`" for name in names)
 
 
-def _table(first: str, second: str, rows: Iterable[tuple[str, str]]) -> str:
-    return "\n".join([f"| {first} | {second} |", "|---|---|", *[f"| {left} | {right} |" for left, right in rows]])
-
-
-def limits() -> str:
+def _limits() -> str:
     """Return a table of the limits that apply to clients."""
     rows = {
         "a string value": f"{STRING_BYTES_MAX:,} bytes",
@@ -81,7 +87,7 @@ def limits() -> str:
         "a command, a whole transaction, or the writes of a script": f"{BLOCK_BYTES_MAX >> 20} MiB, "
         f"{BLOCK_COMMANDS_MAX:,} commands and {BLOCK_ARGUMENTS_MAX:,} arguments",
         "the work done by any of these, if it writes": f"[{WORK_US_MAX / 1e6:g} s of counted work]"
-        "(../develop/bounded-work.md). Most large writes reach this limit first: see below",
+        "(../develop/bounded-work.md). Most [large writes](../store/redis.md#limits) reach this limit first",
         "records written and deleted": f"{BLOCK_RECORDS_MAX:,} records. Each member of a large key is one record, "
         "or two in a sorted set. A time to live adds another",
         "total size of the records accessed": f"{SCANNED_BYTES_MAX >> 20} MiB read, {REPLACED_BYTES_MAX >> 20} MiB "
@@ -91,10 +97,10 @@ def limits() -> str:
         "a pattern": "about 6,000 bytes, or about 30 bytes against a 1 MiB member",
         "a `PUBLISH` message": "1 MiB, including the channel name",
     }
-    return _table("", "at most", rows.items())
+    return table(("what", "at most"), rows.items())
 
 
-def failures() -> str:
+def _failures() -> str:
     """Return a table of the Redis and fakeredis tests that fail or are skipped on the gateway."""
     rows = []
     for suite, file in (("Redis", "tcl.toml"), ("fakeredis", "fakeredis.toml")):
@@ -102,7 +108,4 @@ def failures() -> str:
         for entry in (*expected["fails"], *expected.get("skipped", ())):
             tests = ", ".join(f"`{name.partition('::')[2]}`" for name in entry["tests"])
             rows.append((entry["reason"], f"{suite}{', sometimes' if entry.get('sometimes') else ''}: {tests}"))
-    return _table("reason", "tests", rows)
-
-
-PARTS: Final = {"limits": limits, "failures": failures, "commands": commands}
+    return table(("reason", "tests"), rows)

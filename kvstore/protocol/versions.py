@@ -61,6 +61,6 @@ def check_supported(subject: str, version: int) -> None:
     if version < OLDEST:
         raise StartupError(
             f"{subject} has version {version}, but this release requires version {OLDEST} or later: use the release "
-            'that wrote it, or see "Upgrade" in docs/operate/operations.md',
+            'that wrote it, or see "Upgrade" in docs/operate/maintenance.md',
             code="data_format_older",
         )

@@ -413,11 +413,17 @@ def test_dashboard_panels_fit_the_grid_without_overlap() -> None:
 
 async def test_each_documented_alarm_has_an_alert() -> None:
     page = (ROOT / "docs/operate/operations.md").read_text()
-    table = page.partition("| alarm | what it means, and what to do |")[2].partition("\n\n")[0]
-    alarms = {match[1] for line in table.splitlines() if (match := re.match(r"\| `(kvstore_\w+)", line))}
+    table = page.partition("| alarm or metric |")[2].partition("\n\n")[0]
+    alarms = {"kvstore_alarm", *re.findall(r"`(kvstore_\w+)", table)}
     assert len(alarms) >= 8
     known = known_metrics()
     assert alarms <= set().union(*(check_query(rule["expr"], known) for rule in alert_rules()))
+
+
+def test_runbook_index_lists_each_alert() -> None:
+    page = (ROOT / "docs/operate/operations.md").read_text()
+    index = page.partition("\n## Alarms\n")[2].partition("\n## ")[0]
+    assert set(re.findall(r"`((?:Kvstore|Shop)\w+)`", index)) == {rule["alert"] for rule in alert_rules()}
 
 
 def test_each_alert_is_tested_both_silent_and_firing() -> None:

@@ -36,9 +36,45 @@ def test_docs_mention_only_existing_files() -> None:
         assert missing == set(), f"{page} mentions files that do not exist"
 
 
+def anchor(heading: str) -> str:
+    """Return the anchor that GitHub derives from a heading."""
+    return re.sub(r"[^\w -]", "", heading).lower().replace(" ", "-")
+
+
+def anchors(page: Path) -> set[str]:
+    text = re.sub(r"(?ms)^```.*?^```", "", page.read_text(encoding="utf-8"))
+    return {anchor(heading) for heading in re.findall(r"(?m)^#+ (.+)", text)}
+
+
+def test_code_mentions_only_existing_pages_and_sections() -> None:
+    """Messages, templates and deploy/ name a section as `PAGE#anchor`, or as `"Heading" in PAGE`."""
+    lines = git(ROOT, "grep", "-I", "--no-color", r"docs/.*\.md", "--", ":!*.md").splitlines()
+    assert lines
+    broken = []
+    for line in lines:
+        for heading, page, fragment in re.findall(r'(?:"([^"]+)" in )?(docs/[\w./-]+\.md)(?:#([\w-]+))?', line):
+            section = fragment or anchor(heading)
+            if not (ROOT / page).is_file() or (section and section not in anchors(ROOT / page)):
+                broken.append(line)
+    assert broken == []
+
+
+@pytest.mark.integration
+def test_reference_pages_are_up_to_date(tmp_path: Path) -> None:
+    """Generates them in a new process, so that nothing that other tests have imported or registered appears in them."""
+    command = [sys.executable, "-m", "docs.site.generate", str(tmp_path)]
+    result = subprocess.run(command, cwd=ROOT, capture_output=True, text=True)
+    assert result.returncode == 0, result.stderr
+    generated = {page.name: page.read_text(encoding="utf-8") for page in tmp_path.glob("*.md")}
+    committed = {page.name: page.read_text(encoding="utf-8") for page in (ROOT / "docs/reference").glob("*.md")}
+    for name, text in generated.items():
+        assert committed.get(name) == text, f"docs/reference/{name} is out of date: run `make reference`"
+    assert committed.keys() == generated.keys(), "docs/reference/ may contain only the pages of `make reference`"
+
+
 @pytest.mark.slow
 def test_site_contains_all_pages_and_works_offline(tmp_path: Path) -> None:
-    """The build itself fails on a broken link, a table it cannot generate, or a page missing from docs/README.md."""
+    """The build itself fails on a broken link, or a page missing from docs/README.md."""
     pytest.importorskip("sphinx", reason="Sphinx is not installed: run `make`")
     command = [sys.executable, "-m", "sphinx", "-q", "--fail-on-warning", "--keep-going", "-c", "docs/site", "."]
     result = subprocess.run([*command, str(tmp_path)], cwd=ROOT, capture_output=True, text=True)
@@ -50,7 +86,6 @@ def test_site_contains_all_pages_and_works_offline(tmp_path: Path) -> None:
             r"<(?:script|link|img)\b[^>]*\b(?:src|href)=\"(?:https?:)?//[^\"]*", page.read_text()
         )
         assert remote_assets == [], f"{page.name} loads something from the network"
-        assert "<!-- generated:" not in page.read_text(), f"{page.name} lacks a generated table"
     reference = (tmp_path / "docs" / "site" / "reference.html").read_text()
     assert {name for name in kvstore.__all__ if f'id="kvstore.{name}"' not in reference} == set()
     assert not re.search(r"\. Internal[.:]", reference), "the API reference must not list internal names"

@@ -84,7 +84,7 @@ from services.shared.telemetry.tracing import client_span, join, traceparent
 from services.shared.work import jobs
 from services.shared.work.worker import Handler
 
-# Reason codes for retried and dead-lettered jobs, documented in docs/shop/orders.md.
+# Reason codes for retried and dead-lettered jobs, documented in docs/reference/errors.md.
 PROVIDER_UNKNOWN: Final = "provider_unknown"
 PROVIDER_BUSY: Final = "provider_busy"
 PROVIDER_PENDING: Final = "provider_pending"

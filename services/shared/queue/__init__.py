@@ -1,1 +1,1 @@
-"""The numbered queue for buyers, which the storefront and the order API share (docs/shop/pages.md#the-queue)."""
+"""The numbered queue for buyers, which the storefront and the order API share (docs/operate/overload.md)."""

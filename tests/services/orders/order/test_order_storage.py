@@ -52,7 +52,7 @@ async def test_first_event_is_listed_and_streamed_exactly_once(paid_shop: PaidSh
 
 
 async def test_new_order_stays_within_its_storage_budget(paid_shop: PaidShop) -> None:
-    """Check the size per node that docs/store/performance.md quotes."""
+    """Check the size of a new order on each node."""
     order = await paid_shop.place_order()
     (order_record,) = (await paid_shop.shop.store.range(order_key(order["id"]))).records
     records = [
@@ -71,7 +71,7 @@ async def test_new_order_stays_within_its_storage_budget(paid_shop: PaidShop) ->
 
 
 async def test_completed_order_stays_within_its_storage_budget(paid_shop: PaidShop) -> None:
-    """Check the size that docs/store/performance.md quotes, excluding records that expire."""
+    """Check the lasting size of an order, excluding records that expire."""
 
     async def complete_order_and_measure() -> int:
         order = await paid_shop.place_paid_order({"cup": 2})

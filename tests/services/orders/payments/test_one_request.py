@@ -61,7 +61,6 @@ async def test_sale_is_idempotent_and_needs_one_provider_call_and_no_read(paid_s
 
 
 async def test_sale_transactions_have_the_documented_size(paid_shop: PaidShop) -> None:
-    """These figures are quoted in docs/store/performance.md."""
     await paid_shop.stop_workers()
     paid_shop.start_patient_worker()
     path = f"/v1/orders?wait={long_polling.WAIT_MAX_S}"
