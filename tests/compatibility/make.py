@@ -8,6 +8,7 @@ import tempfile
 import time
 from contextlib import chdir
 from datetime import UTC, datetime
+from functools import partial
 from hashlib import sha256
 from pathlib import Path
 from random import Random
@@ -25,10 +26,12 @@ from services.admin.audit.run import audit
 from services.contracts.catalogue.products import quote_segment
 from services.orders.api.queue import COUNTERS_KEY
 from services.orders.invoices.issuing import issue_all
+from services.orders.order.order_store import OrderStore
 from services.orders.payments.reconciliation_rounds import ensure_reconciliation_jobs
 from services.orders.privacy.erasure import FORGET_CUSTOMER_JOB
 from services.orders.records.orders import UNREPORTED_ERASURES
 from services.orders.records.withdrawals import DECLARATIONS
+from services.orders.rules.contact_rules import flag_rejected_email
 from services.orders.staff.index import OrderIndex
 from services.shared.auth.tokens import Role
 from services.shared.queue.counters import Counters
@@ -49,6 +52,7 @@ from tests.support.fakes.gateway import InProcessGateway
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import ROOT, until
 from tests.support.shop.busy_shop import run_scenarios
+from tests.support.shop.limited_releases import release_shoe
 from tests.support.shop.paid_shop import ADDRESS, PaidShop
 from tests.support.shop.programs import service_clients
 from tests.support.shop.psp import API_KEY
@@ -59,7 +63,7 @@ from tests.support.stores import embedded_store
 _ARCHIVE_DATE: Final = datetime(2025, 2, 1, tzinfo=UTC)
 _IMAGE: Final = (ROOT / "docs" / "cup.webp").read_bytes()
 _SHIRT_SKUS: Final = ("SHIRT S/blue", "衬衫 M")
-_COUNTED_SKUS: Final = ("cup", "pot", "leaflet", "bowl", "tea", "mug", _SHIRT_SKUS[0])
+_COUNTED_SKUS: Final = ("cup", "pot", "leaflet", "bowl", "tea", "mug", _SHIRT_SKUS[0], "S")
 _UPLOAD_PATHS: Final = ("/v1/shop/logo", "/v1/shop/banner", "/v1/shop/guarantee-notices/de")
 # The second UUID contains bytes that must be escaped in a key.
 _DEVICES: Final = {UUID("f81d4fae-7dec-11d0-a765-00a0c91e6bf6"): "till", UUID(int=0x0001_00FF): "scanner"}
@@ -112,6 +116,7 @@ async def _populate(directory: Path, keys: dict[str, str]) -> Manifest:
             | await _add_exported_order(paid_shop)
             | await _add_replaced_order(paid_shop)
             | await _add_orders_awaiting_stock(paid_shop)
+            | await _add_limited_release(paid_shop)
         )
         orders |= special_orders
         await _correct_email(paid_shop, orders["guest"])
@@ -469,6 +474,19 @@ async def _add_orders_awaiting_stock(paid_shop: PaidShop) -> dict[str, int]:
     received = {"amount": transfer["total"], "reference": "statement 1", "if_sold_out": "wait"}
     await paid_shop.post_ok(paid_shop.staff, f"/v1/orders/{transfer['id']}/payments/1/mark-paid", received)
     return {"to accept": cash["id"], "without stock": transfer["id"]}
+
+
+async def _add_limited_release(paid_shop: PaidShop) -> dict[str, int]:
+    """Add a paid order that uses up the customer's limit, and whose email was rejected. Return {scenario: id}."""
+    await release_shoe(paid_shop, units=5)
+    await paid_shop.shop.confirm_account(paid_shop.buyer.id)
+    paid_shop.buyer = await paid_shop.shop.sign_in(paid_shop.buyer.email)
+    order = await paid_shop.place_order({"S": 1})
+    await paid_shop.pay(order)
+    await paid_shop.wait_for_order(order, payment_status="paid")
+    await OrderStore(paid_shop.shop.store).apply(order["id"], partial(flag_rejected_email, email_changed_ms=0))
+    assert await paid_shop.attention_codes(order) == ["email_rejected"]
+    return {"limited": order["id"]}
 
 
 async def _correct_email(paid_shop: PaidShop, order_id: int) -> None:

@@ -132,6 +132,8 @@ async def test_archived_shop_keeps_its_data_and_takes_orders(
                 )
             if "exported" in manifest.orders:
                 await _check_records_since_3_2_0(paid_shop, manifest)
+            if "limited" in manifest.orders:  # archives since 3.3.0
+                await problem(await paid_shop.shop.order(paid_shop.buyer, {"M": 1}), 409, "release_limit")
             await _check_cancel_and_expiry(paid_shop, manifest, stock)
             paid_shop.start_patient_worker()
             await _check_shipping_and_new_order(paid_shop, manifest)
