@@ -15,9 +15,7 @@ from bench.common.results import BenchError
 # A process that exhausts its quota is suspended for the rest of the period, so keep it far below the election timeout.
 PERIOD_US = 50_000
 SHARE_MIN = 1000 / PERIOD_US  # the kernel's minimum quota is 1 ms
-_PERMISSION_HINT = (
-    "Run it as root, or with `systemd-run --user --scope --property=Delegate=yes`"
-)
+_PERMISSION_HINT = "Run it as root, or with `systemd-run --user --scope --property=Delegate=yes`"
 
 
 class Quota:
