@@ -52,6 +52,10 @@ _ALREADY_ORDERED: Final = N_(
     "You have already placed an order from this cart, so we did not place another. Any other items are still in your "
     "cart."
 )
+_ALREADY_ORDERED_CART_KEPT: Final = N_(
+    "You have already placed an order from this cart, so we did not place another. Please look for its confirmation "
+    "email before you order these items again."
+)
 
 
 class _UserDetails(NamedTuple):
@@ -201,7 +205,7 @@ async def submit(visit: Visit) -> str | web.Response:
     except Refusal as refusal:
         if refusal.code == "cart_ordered" and visit.memory.cart_secret:  # this visitor may not see the first order
             _retire_guest_cart_id(visit)
-            visit.flash(_ALREADY_ORDERED)
+            visit.flash(_ALREADY_ORDERED_CART_KEPT)
             return "/cart"
         # A saved address may predate a validation rule. Copy it into the form so that the customer can correct it.
         if any(error.pointer.startswith("/ship_to/") for error in refusal.errors):

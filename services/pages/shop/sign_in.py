@@ -37,6 +37,7 @@ async def sign_in(visit: Visit) -> str | web.Response:
     visit.memory.checkout_pass = guest_state.checkout_pass
     visit.store_tokens(session)
     visit.memory.guest_cart, visit.memory.cart_units = guest_state.guest_cart, sum(guest_state.guest_cart.values())
+    visit.memory.cart_secret, visit.memory.cart_number = guest_state.cart_secret, guest_state.cart_number
     visit.memory.country, visit.memory.coupon = guest_state.country, guest_state.coupon
     visit.memory.order_tokens, visit.memory.last_order = guest_state.order_tokens, guest_state.last_order
     next_url = safe_local_url(visit.parameter("next"), "/staff" if visit.is_staff else "/")

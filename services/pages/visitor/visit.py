@@ -240,18 +240,14 @@ class Visit:
         old = self.memory
         self.clear_session()
         self.memory.guest_cart, self.memory.cart_units = old.guest_cart, old.cart_units
+        self.memory.cart_secret, self.memory.cart_number = old.cart_secret, old.cart_number
         self.memory.cart_copy = old.cart_copy
         self.store_tokens(session)
 
     def clear_session(self) -> None:
-        """Clear all visitor state except the ids of the browser and the guest cart, the language and `was_staff`."""
-        old = self.memory
+        """Clear all visitor state except the browser id, the language and `was_staff`."""
         self.memory = Memory(
-            browser=old.browser,
-            cart_secret=old.cart_secret,
-            cart_number=old.cart_number,
-            language=old.language,
-            was_staff=old.was_staff,
+            browser=self.memory.browser, language=self.memory.language, was_staff=self.memory.was_staff
         )
         self.set_user(None)
 

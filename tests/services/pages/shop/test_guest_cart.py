@@ -75,7 +75,7 @@ async def test_signing_in_after_a_lost_response_does_not_order_again(pages: Page
     await ada.sign_in("ada@example.com")
     await (await ada.open("/checkout")).submit("order", CUSTOMER_ORDER)
     assert (ada.url.path, await count_orders(pages)) == ("/cart", 1)
-    assert "did not place another" in ada.text("#notice")
+    assert "before you order these items again" in ada.text("#notice")
 
     await (await ada.open("/checkout")).submit("order", CUSTOMER_ORDER)
     assert await count_orders(pages) == 2
