@@ -13,7 +13,7 @@ BIN := $(VENV)/bin
 .DEFAULT_GOAL := help
 # Many container images set this, which would force hundreds of test subprocesses to recompile the project.
 unexport PYTHONDONTWRITEBYTECODE
-.PHONY: help run shop check test test-integration coverage lint docs reference verify sim chaos bench browser-deps bench-deps clean _clusters _mypy _ruff
+.PHONY: help run shop check test test-integration coverage lint docs verify sim chaos bench browser-deps bench-deps clean _clusters _mypy _ruff
 
 help:
 	@echo "Common tasks"
@@ -24,8 +24,7 @@ help:
 	@echo "  make check            run lint, type checks and the tests nearest to your change (usually under a minute)"
 	@echo "  make test             run ruff and the quick tests of every part (a few minutes)"
 	@echo "  make test-integration run mypy and the remaining tests, except those marked slow"
-	@echo "  make docs             build the documentation and the Python API reference in build/site"
-	@echo "  make reference        regenerate the pages in docs/reference from the code"
+	@echo "  make docs             regenerate docs/reference, and build the documentation in build/site"
 	@echo "  make clean            remove .venv, caches and ./data"
 	@echo
 	@echo "More ways to run and test"
@@ -165,13 +164,11 @@ coverage:
 	    && exit $$status
 
 docs: $(VENV)/installed-to-test
+	@echo "python -m docs.site.generate docs/reference"
+	@$(BIN)/python -m docs.site.generate docs/reference
 	@echo "sphinx-build"
 	@$(BIN)/sphinx-build -q --fresh-env --fail-on-warning --keep-going -c docs/site . build/site
 	@echo "open build/site/index.html"
-
-reference: $(VENV)/installed-to-test
-	@echo "python -m docs.site.generate docs/reference"
-	@$(BIN)/python -m docs.site.generate docs/reference
 
 # tests/campaigns/verify/campaigns.py lists the campaigns.
 # Accept these variables only from the command line, because some systems set NAME in the environment.

@@ -1,4 +1,4 @@
-"""Writes the pages of docs/reference/ for `make reference`.
+"""Writes the pages of docs/reference/ for `make docs`.
 
 The pages are committed, so their text must not depend on the machine, the Python version or the release.
 """
@@ -12,7 +12,7 @@ import click
 
 from docs.site import protocol_tables, redis_tables, shop_tables
 
-_NOTICE: Final = "<!-- Generated from the code by `make reference`. Do not edit. -->"
+_NOTICE: Final = "<!-- Generated from the code by `make docs`. Do not edit. -->"
 
 # Each function yields the Markdown blocks of its page.
 _PAGES: Final = {

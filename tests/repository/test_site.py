@@ -68,8 +68,8 @@ def test_reference_pages_are_up_to_date(tmp_path: Path) -> None:
     generated = {page.name: page.read_text(encoding="utf-8") for page in tmp_path.glob("*.md")}
     committed = {page.name: page.read_text(encoding="utf-8") for page in (ROOT / "docs/reference").glob("*.md")}
     for name, text in generated.items():
-        assert committed.get(name) == text, f"docs/reference/{name} is out of date: run `make reference`"
-    assert committed.keys() == generated.keys(), "docs/reference/ may contain only the pages of `make reference`"
+        assert committed.get(name) == text, f"docs/reference/{name} is out of date: run `make docs`"
+    assert committed.keys() == generated.keys(), "docs/reference/ may contain only the pages of `make docs`"
 
 
 @pytest.mark.slow
