@@ -37,6 +37,7 @@ def use_small_limits(log_tail_bytes: int = LOG_TAIL_BYTES) -> None:
     _patch(machine, "FLUSH_REQUESTS", FLUSH_REQUESTS)
     _patch(flush, "LOG_TAIL_BYTES", log_tail_bytes)
     _patch(wal, "ENTRY_OVERHEAD_BYTES", 0)  # it would leave hardly any entries in such a short tail
+    _patch(wal, "_LEGACY_SEGMENT_BYTES", SEGMENT_BYTES)  # older releases run with these limits too
     _patch(raft_node, "Wal", SmallWal)
     _patch(preflight, "Wal", SmallWal)
     _patch(repair, "Wal", SmallWal)
