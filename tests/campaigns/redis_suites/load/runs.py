@@ -34,6 +34,8 @@ _DELAY_S = 1
 _OLD_RECORDS_PER_JOB = 1.5
 # After this long without progress, the remaining jobs count as lost. Sidekiq polls for delayed jobs about every 15 s.
 _STALL_TIMEOUT_S = 60.0
+# An RQ worker takes 60 s to exit if its listener thread sees the reply to UNSUBSCRIBE before it is told to stop.
+_EXIT_TIMEOUT_S = 90.0
 _POLL_INTERVAL_S = 0.05
 _PROGRESS_INTERVAL_S = 10.0
 _TAIL_LINES = 8
@@ -83,7 +85,13 @@ class _Run:
         self.processes += started
         return started
 
-    async def until(self, condition: Callable[[], object], description: str, poll_s: float = _POLL_INTERVAL_S) -> float:
+    async def until(
+        self,
+        condition: Callable[[], object],
+        description: str,
+        poll_s: float = _POLL_INTERVAL_S,
+        stall_s: float = _STALL_TIMEOUT_S,
+    ) -> float:
         """Wait for the condition, logging progress, and return the time at which it held. Raises `_Aborted`."""
         journal = self.journal
         progress = ""
@@ -99,8 +107,8 @@ class _Run:
             before, progress = progress, f"{len(journal.added):,} jobs added, {len(journal.runs):,} run"
             if progress != before:
                 progressed_at = now
-            if now - progressed_at > _STALL_TIMEOUT_S:
-                raise _Aborted(f"no progress for {_STALL_TIMEOUT_S:g} s while waiting for {description}")
+            if now - progressed_at > stall_s:
+                raise _Aborted(f"no progress for {stall_s:g} s while waiting for {description}")
             if now - logged_at > _PROGRESS_INTERVAL_S:
                 self._log(f"{progress}, {len(journal.errors):,} errors")
                 logged_at = now
@@ -138,7 +146,11 @@ async def run_jobs(queue: Queue, ports: Sequence[int], jobs: int, log: LogFuncti
             await run.until(lambda: not client.exists(*queue.unfinished_keys), f"{queue.unfinished_keys} to drain", 0.5)
             for process in workers:
                 process.signal(signal.SIGTERM)
-            await run.until(lambda: all(process.exit_code == 0 for process in workers), "the workers to exit")
+            await run.until(
+                lambda: all(process.exit_code == 0 for process in workers),
+                "the workers to exit",
+                stall_s=_EXIT_TIMEOUT_S,
+            )
             if not await asyncio.to_thread(queue.is_cleaned, client):
                 faults.append("the library did not prune its old records")
         except (_Aborted, RedisError) as error:
