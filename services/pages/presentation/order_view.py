@@ -182,4 +182,4 @@ async def change_address(visit: Visit) -> None:
 async def request_return(visit: Visit) -> None:
     reason = visit.text("reason") or visit.reader.text(N_("No reason given"))
     await visit.command(order_path(visit, "/returns"), {"lines": visit.quantities(), "reason": reason})
-    visit.flash(N_("Your return has been requested."))
+    visit.flash(N_("The return has been requested."))
