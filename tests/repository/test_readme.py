@@ -68,7 +68,8 @@ def test_page_examples_print_documented_output(text: str, tmp_path: Path) -> Non
     assert run_python(["-m", "tests.reader", str(path)], tmp_path).splitlines() == expected_output(text)
 
 
-def test_guide_fixture_deletes_its_store(tmp_path: Path) -> None:
+def test_guide_fixture_deletes_its_store(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delenv("PYTEST_ADDOPTS", raising=False)  # may contain options of plugins, which are disabled below
     (example,) = (text for _, text in examples(GUIDE) if "@pytest.fixture" in text)
     fixture = re.sub(r"from (sales|tickets) .*", "", example.partition("def test_")[0])
     (tmp_path / "test_fixture.py").write_text(f"{fixture}def test_put(kv): kv.put('a', '1')", encoding="utf-8")

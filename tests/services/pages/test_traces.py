@@ -202,7 +202,8 @@ from services.shared.telemetry import logs, tracing
 logs.configure_logs("orders")
 tracing.trace_store(store := kvstore.connect("127.0.0.1:1"))
 public_app = app.create_public_app(store)
-assert (len(public_app.middlewares), store.around_request, tracing.client_middlewares()) == (1, None, [])
+assert tracing._server_middleware not in public_app.middlewares
+assert (store.around_request, tracing.client_middlewares()) == (None, [])
 assert not [name for name in sys.modules if name.startswith(("opentelemetry", "google.protobuf"))]
 
 os.environ.update(OTEL_EXPORTER_OTLP_ENDPOINT=sys.argv[1], OTEL_EXPORTER_OTLP_TIMEOUT="3600")
