@@ -94,6 +94,13 @@ def pytest_collection() -> Generator[None]:
         gc.enable()
 
 
+@pytest.hookimpl(tryfirst=True)
+def pytest_runtest_setup() -> None:
+    """Collect earlier tests' garbage before it is due. On a busy machine that takes seconds, so leases could expire."""
+    if gc.get_count()[1] >= GC_THRESHOLDS[1] // 2:
+        gc.collect(1)
+
+
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     if not hasattr(config, "workerinput"):  # serial runs keep the argument order, which `make check` relies on
         return

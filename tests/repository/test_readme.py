@@ -28,7 +28,7 @@ def run_python(arguments: list[str], directory: Path) -> str:
     process = subprocess.Popen(
         [sys.executable, "-W", "error", *arguments],
         cwd=directory,
-        env=os.environ | {"PYTHONPATH": str(ROOT), "PATH": search_path},
+        env=os.environ | {"PYTHONPATH": str(ROOT), "PATH": search_path, "PYTEST_ADDOPTS": ""},  # examples run pytest
         stdout=subprocess.PIPE,
         stderr=subprocess.PIPE,
         text=True,
@@ -39,7 +39,7 @@ def run_python(arguments: list[str], directory: Path) -> str:
     finally:
         with suppress(ProcessLookupError):
             os.killpg(process.pid, signal.SIGKILL)  # includes any leftover child processes
-    assert errors == ""
+    assert errors == "", errors  # pytest would truncate the difference
     return output
 
 
@@ -68,8 +68,7 @@ def test_page_examples_print_documented_output(text: str, tmp_path: Path) -> Non
     assert run_python(["-m", "tests.reader", str(path)], tmp_path).splitlines() == expected_output(text)
 
 
-def test_guide_fixture_deletes_its_store(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.delenv("PYTEST_ADDOPTS", raising=False)  # may contain options of plugins, which are disabled below
+def test_guide_fixture_deletes_its_store(tmp_path: Path) -> None:
     (example,) = (text for _, text in examples(GUIDE) if "@pytest.fixture" in text)
     fixture = re.sub(r"from (sales|tickets) .*", "", example.partition("def test_")[0])
     (tmp_path / "test_fixture.py").write_text(f"{fixture}def test_put(kv): kv.put('a', '1')", encoding="utf-8")
