@@ -22,6 +22,7 @@ from collections.abc import Callable, Sequence
 from functools import lru_cache
 from typing import Any
 
+from kvstore.system.cancellation import clean_up
 from kvstore.system.sockets import enable_keepalive
 
 # RFC 8305, section 5: 250 ms is the recommended delay between two attempts.
@@ -65,7 +66,7 @@ class Dialler:
         """Open a connection for the protocol that `factory` creates.
 
         Each address gets at least `timeout_s`. Raises OSError, or its subclass `TimeoutError` if no address responds in
-        time.
+        time. If the call is cancelled but `factory` has run, the connection is open, and the caller must close it.
         """
         addresses = await self.addresses(host, port)
         if len(addresses) > 1:
@@ -76,8 +77,11 @@ class Dialler:
                 sock = await self._connect_any(addresses)
         except TimeoutError as error:
             raise TimeoutError(errno.ETIMEDOUT, f"no response within {timeout_s:g} s") from error
-        # This does not wait for the peer, and must not have a timeout: if it is cancelled after `connection_made`,
-        # uvloop closes the connection without calling `connection_lost`.
+        # This does not wait for the peer, and must not be cancelled or time out: uvloop would close the connection
+        # without calling `connection_lost`, even after `connection_made`.
+        await clean_up(self._create_transport(factory, sock))
+
+    async def _create_transport(self, factory: Callable[[], asyncio.Protocol], sock: socket.socket) -> None:
         await self._loop.create_connection(factory, sock=sock)
         if not isinstance(self._loop, asyncio.BaseEventLoop):
             # uvloop closes the descriptor itself. Detach it so that the socket object does not close it a second time,

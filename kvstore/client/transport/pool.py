@@ -192,7 +192,7 @@ class Link:
         """Start connecting unless the link is backing off. Returns True if it is opening or ready."""
         if self.state is not LinkState.IDLE:
             return True
-        if now < self.retry_at:
+        if now < self.retry_at or self._pool.closed:
             return False
         key = self._pool.credentials
         if key is not None and not key.may_send_to(self.address):

@@ -62,7 +62,7 @@ class ClientTls:
         handshake: asyncio.Future[KvError | None] = loop.create_future()
         # Certificates contain neither IPv6 zone ids nor trailing dots.
         name = self._server_name or host.partition("%")[0].removesuffix(".")
-        stream: TlsStream
+        stream: TlsStream | None = None
 
         def on_handshake_done(error: KvError | None) -> None:
             if not handshake.done():
@@ -77,11 +77,12 @@ class ClientTls:
             )
             return stream
 
-        await dialler.connect(create_stream, host, port, timeout_s)
         try:
+            await dialler.connect(create_stream, host, port, timeout_s)
             error = await handshake
         except asyncio.CancelledError:
-            stream.abort()
+            if stream is not None:
+                stream.abort()
             raise
         if error is not None:
             raise error
