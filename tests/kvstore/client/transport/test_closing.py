@@ -38,6 +38,16 @@ async def test_close_leaves_no_connection_or_task() -> None:
         await until(lambda: not any(node.connections for node in cluster.nodes))
 
 
+async def test_client_works_after_all_tasks_are_cancelled(cluster: FakeCluster) -> None:
+    for iterations in range(ITERATIONS_MAX):
+        other_tasks = asyncio.all_tasks()
+        async with kvstore.connect(cluster.endpoints, timeout_s=PATIENCE_S) as kv:
+            await run_loop(iterations)
+            for task in asyncio.all_tasks() - other_tasks:
+                task.cancel()
+            assert await kv.get(b"a") is None
+
+
 async def test_closed_pool_does_not_connect_to_discovered_members() -> None:
     async with FakeCluster(2) as cluster:
         async with kvstore.connect(cluster.nodes[0].address, timeout_s=PATIENCE_S) as kv:
