@@ -11,7 +11,7 @@ import kvstore
 from kvstore.client.transport.connection import TcpConnector
 from kvstore.client.transport.pool import LinkState
 from kvstore.client.transport.tls import ClientTls
-from kvstore.system.dialling import Dialler
+from kvstore.system.dialling import AddressInfo, Dialler
 from kvstore.system.tls.transport import TlsStream
 from tests.support.fakes.pki import Pki
 from tests.support.fakes.server import FakeCluster
@@ -19,6 +19,16 @@ from tests.support.patience import PATIENCE_S, until
 
 # Enough loop iterations to connect to a follower on loopback, and then to the leader that it names.
 ITERATIONS_MAX = 40
+
+
+@pytest.fixture(autouse=True)
+def _connect_immediately(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Bypass uvloop's `sock_connect`, which takes an unpredictable number of iterations on a busy machine."""
+
+    async def connect_socket(_dialler: Dialler, address: AddressInfo) -> socket.socket:
+        return socket.create_connection(address[-1])
+
+    monkeypatch.setattr(Dialler, "_connect_socket", connect_socket)
 
 
 async def run_loop(iterations: int) -> None:
