@@ -25,10 +25,12 @@ async def _publish_block(store: kvstore.Client, record: kvstore.Record) -> Conve
 
 RELEASE_3_2: Final = Release(Service.USERS, 2, "3.2.0")
 RELEASE_3_3: Final = Release(Service.USERS, 3, "3.3.0")
+RELEASE_3_4: Final = Release(Service.USERS, 4, "3.4.0")
 
 MIGRATIONS: Final = Migrations(
     Service.USERS,
     Migration(1, "publish the mailboxes of blocked accounts", USERS, _is_blocked, _publish_block),
     RELEASE_3_2,
     RELEASE_3_3,
+    RELEASE_3_4,
 )

@@ -64,9 +64,11 @@ GROUPS: Final = {
             " && mkdir build/previous/3.1.0"
             " && git archive 5de97221 kvstore tests | tar -x -C build/previous/3.1.0"
             " && mkdir build/previous/3.2.0"
-            " && git archive 2369d2bd8 kvstore services demo bench tests | tar -x -C build/previous/3.2.0"
+            " && git archive 2369d2bd8 kvstore tests | tar -x -C build/previous/3.2.0"
+            " && mkdir build/previous/3.3.0"
+            " && git archive bbbc90b01 kvstore services demo bench tests | tar -x -C build/previous/3.3.0"
             ' && export KVSTORE_3_0_0="$PWD/build/previous/3.0.0" KVSTORE_3_1_0="$PWD/build/previous/3.1.0"'
-            ' KVSTORE_3_2_0="$PWD/build/previous/3.2.0"'
+            ' KVSTORE_3_2_0="$PWD/build/previous/3.2.0" KVSTORE_3_3_0="$PWD/build/previous/3.3.0"'
             ' && KVSTORE_PREVIOUS="$PWD/build/previous/1.0.0" KVSTORE_2_0_0="$PWD/build/previous/2.0.0"'
             f" {_PYTEST} tests/cluster/test_earlier_release.py tests/cluster/test_upgrade.py"
             f" && {_RUN}.upgrade --seed {{seed}}",
