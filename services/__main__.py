@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from importlib import import_module
+from pathlib import Path
 from typing import Final
 
 from services.shared.imports import explain_missing_packages, fast_imports
@@ -36,7 +37,27 @@ class _LazyGroup(click.Group):
         return command
 
 
+def _enter_shop(ctx: click.Context, option: click.Parameter, shop_dir: Path | None) -> None:
+    """Apply `--shop` before the command is imported, because some libraries read the environment on import."""
+    if shop_dir is None:
+        return
+    with fast_imports():
+        import kvstore
+        from services.admin.own_shop.layout import enter_shop
+        from services.shared.options import CALLER_DIRECTORY
+
+    ctx.meta[CALLER_DIRECTORY] = Path.cwd()
+    try:
+        enter_shop(shop_dir)
+    except (OSError, kvstore.StartupError) as error:
+        raise click.BadParameter(str(error)) from None
+
+
 @click.group(cls=_LazyGroup, context_settings={"help_option_names": ["-h", "--help"]})
+@click.option(
+    "--shop", type=Path, metavar="DIR", callback=_enter_shop, expose_value=False,
+    help="Run an operator command with the store, settings and secrets of this `make shop` directory, such as my-shop.",
+)  # fmt: skip
 def main() -> None:
     """The shop: a user service, an order service with its workers, the storefront, and operator commands.
 

@@ -16,7 +16,7 @@ from services.shared.command_line import (
     parse_networks,
     users_endpoints_option,
 )
-from services.shared.options import drop_output, print_result
+from services.shared.options import CallerPath, drop_output, print_result
 from services.shared.private_files import ADMIN
 from services.shared.serving.serve import CannotServe
 from services.shared.store.owners import Service
@@ -94,7 +94,7 @@ def reconcile_credit(endpoints: str, users_endpoints: str, apply: bool) -> None:
 
 
 @main.command("check-overlay")
-@click.argument("folder", type=click.Path(exists=True, file_okay=False, path_type=Path))
+@click.argument("folder", type=CallerPath(exists=True, file_okay=False, path_type=Path))
 def check_overlay(folder: Path) -> None:
     """Check your own templates and translations for errors."""
     from services.admin.check_overlay import validate_overlay
@@ -137,7 +137,7 @@ def check_provider(provider: str, card: str, declined_card: str, **options: Any)
 @endpoints_option(ADMIN)
 @click.argument("programs", nargs=-1, metavar="[PROGRAM]…")
 @click.option(
-    "--secrets", "directory", type=click.Path(file_okay=False, path_type=Path), metavar="DIRECTORY",
+    "--secrets", "directory", type=CallerPath(file_okay=False, path_type=Path), metavar="DIRECTORY",
     help="Authenticate with secrets instead of certificates. Each secret is a private file in this directory, named "
     "after its program and created if missing. Refer to it with kvstore://host:port?secret_file=FILE",
 )  # fmt: skip
@@ -173,7 +173,7 @@ def access(
 
 @main.command("import")
 @endpoints_option("orders")
-@click.argument("file", type=click.Path(exists=True, dir_okay=False, path_type=Path))
+@click.argument("file", type=CallerPath(exists=True, dir_okay=False, path_type=Path))
 @click.option("--dry-run", "is_dry_run", is_flag=True, help="Only report what would happen.")
 @click.option(
     "--currency", default="", show_default="the shop's shipping or product currency",
@@ -186,7 +186,7 @@ def access(
     help="The file's encoding, such as shift_jis or cp1251.",
 )
 @click.option(
-    "--images", type=click.Path(exists=True, file_okay=False, path_type=Path), metavar="FOLDER",
+    "--images", type=CallerPath(exists=True, file_okay=False, path_type=Path), metavar="FOLDER",
     help="Look for each image in this directory first, by file name.",
 )  # fmt: skip
 @click.option(
@@ -213,9 +213,9 @@ def import_products(endpoints: str, file: Path, **options: Any) -> None:
 
 @main.command("export")
 @endpoints_option("orders")
-@click.argument("file", type=click.Path(dir_okay=False, path_type=Path))
+@click.argument("file", type=CallerPath(dir_okay=False, path_type=Path))
 @click.option(
-    "--images", type=click.Path(file_okay=False, path_type=Path), metavar="FOLDER",
+    "--images", type=CallerPath(file_okay=False, path_type=Path), metavar="FOLDER",
     help="Also export the images to this directory, for importing into another shop.",
 )  # fmt: skip
 def export_products(endpoints: str, file: Path, images: Path | None) -> None:
@@ -228,7 +228,7 @@ def export_products(endpoints: str, file: Path, images: Path | None) -> None:
 @main.command("export-tables")
 @endpoints_option("orders")
 @users_endpoints_option("users")
-@click.argument("directory", type=click.Path(path_type=Path))
+@click.argument("directory", type=CallerPath(path_type=Path))
 @click.option("--personal-data", is_flag=True, help="Include names, email addresses, postal addresses and free text.")
 @click.option("--password-hashes", is_flag=True, help="Include the customers' password hashes.")
 def export_tables(

@@ -19,7 +19,7 @@ from pathlib import Path
 from threading import Thread
 from typing import IO, Final
 
-from services.shared.local_shop import MAIN_STORE
+from services.shared.local_shop import MAIN_STORE, STORE_VARIABLES
 from services.shared.private_files import create_private_file, make_private_directory, private_opener
 
 LOGS: Final = MAIN_STORE.directory / "logs"
@@ -95,8 +95,8 @@ class _Process:
 def process_environment(variables: Mapping[str, str]) -> dict[str, str]:
     """Return the environment for a process of a local shop, which must never connect to another store."""
     environment = {**variables, "PYTHONUNBUFFERED": "1"}
-    for name in ("KVSTORE_URL", "KVSTORE_ENDPOINTS", "KVSTORE_USERS_URL", "KVSTORE_CLUSTER_FILE"):
-        environment.pop(name, None)  # inherited values could point to another cluster
+    for name in STORE_VARIABLES:
+        environment.pop(name, None)
     return environment
 
 

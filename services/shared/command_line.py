@@ -18,7 +18,7 @@ import kvstore
 from services.shared.http.cors import parse_origin
 from services.shared.http.limits import Allowance
 from services.shared.local_shop import EXAMPLES_KEY, MAIN_STORE, local_store
-from services.shared.options import check_options, drop_output
+from services.shared.options import CallerPath, check_options, drop_output
 from services.shared.problems import Problem
 from services.shared.serving.serve import WORKERS_MAX, BuildApp, CannotServe, ServeOptions, run_service
 from services.shared.store.owners import Service
@@ -160,7 +160,7 @@ def subscription_options(command: F) -> F:
         click.option("--rotate", is_flag=True, help="Issue a new token, and revoke the old one immediately."),
         click.option("--type", "types", multiple=True, help="An event type. May be repeated. Default: all."),
         click.option(
-            "--token-file", required=True, type=click.Path(path_type=Path), help="File that stores the token."
+            "--token-file", required=True, type=CallerPath(path_type=Path), help="File that stores the token."
         ),
     ):
         command = option(command)

@@ -17,6 +17,8 @@ USERS_URL: Final = f"http://127.0.0.1:{USERS_PORT}"
 ORDERS_URL: Final = f"http://127.0.0.1:{ORDERS_PORT}"
 EXAMPLES_KEY: Final = "examples"  # the access key for example programs
 USERS_STORE: Final = "users-store"  # directory and Procfile entry used by `make run STORES=2`
+# A local shop ignores these variables, because inherited values could point to another cluster.
+STORE_VARIABLES: Final = ("KVSTORE_URL", "KVSTORE_ENDPOINTS", "KVSTORE_USERS_URL", "KVSTORE_CLUSTER_FILE")
 
 
 class LocalStore(Struct, frozen=True):

@@ -14,6 +14,15 @@ from urllib.parse import urlsplit
 import click
 
 _NUMBER_MAX: Final = 2**63 - 1  # the largest integer that the store can hold
+CALLER_DIRECTORY: Final = "services.caller_directory"  # context key: the working directory before `--shop` changed it
+
+
+class CallerPath(click.Path):
+    """A path that is relative to the directory in which the command was started, even with `--shop`."""
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
+        directory = ctx.meta.get(CALLER_DIRECTORY, "") if ctx else ""
+        return super().convert(os.path.join(directory, value), param, ctx)
 
 
 def check_options(command: click.Command) -> None:

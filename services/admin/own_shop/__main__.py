@@ -27,11 +27,11 @@ from services.admin.own_shop.layout import (
     SERVER_DIR,
     SETTINGS,
     TRIAL_MARKER,
+    apply_settings,
     exit_if_installed,
     exit_if_store_missing,
     local_backups,
     lock_shop,
-    read_settings,
     replaced_directories,
 )
 from services.admin.own_shop.sizing import node_variables
@@ -49,8 +49,6 @@ from services.shared.time_zone import shop_zone
 from services.shared.transfer_image import transfer_image_url
 
 _WELCOME_PROCESS: Final = "welcome"
-# These override both the settings file and the environment. SHOP_IS_TRIAL disables webhooks (services/shared/events).
-_TRIAL_OVERRIDES: Final = {"MAIL_URL": "", "PAYMENT_PROVIDERS": "", "SHOP_IS_TRIAL": "1"}
 
 
 @click.command()
@@ -103,8 +101,7 @@ def load_settings() -> dict[str, str]:
 
     Raises OSError, ValueError, `CannotServe` or `kvstore.StartupError`.
     """
-    sys.path.insert(0, os.getcwd())  # import custom providers from here, as the services do
-    os.environ.update(read_settings(SETTINGS) | (_TRIAL_OVERRIDES if TRIAL_MARKER.exists() else {}))
+    apply_settings()
     check_paths(os.environ)
     node_variables(os.environ)  # raises if the quota is invalid
     os.environ["SHOP_OVERLAY"] = "overlay"

@@ -13,6 +13,7 @@
 from __future__ import annotations
 
 import fcntl
+import os
 import re
 import shlex
 import sys
@@ -20,7 +21,7 @@ from pathlib import Path
 from typing import BinaryIO, Final
 
 import kvstore
-from services.shared.local_shop import MAIN_STORE
+from services.shared.local_shop import MAIN_STORE, STORE_VARIABLES
 from services.shared.private_files import create_private_file, private_opener, replace_file
 
 SETTINGS: Final = Path("settings.env")
@@ -32,6 +33,8 @@ MOVED_MARKER: Final = Path("moved-to-server")
 TRIAL_MARKER: Final = Path("trial")
 KVSTORE_COMMAND: Final = (sys.executable, "-m", "kvstore.cli.main")
 CLIENT_PORT_OFFSET: Final = 10  # `kvstore dev` listens for clients this far above its base port
+# These override both the settings file and the environment. SHOP_IS_TRIAL disables webhooks (services/shared/events).
+_TRIAL_OVERRIDES: Final = {"MAIL_URL": "", "PAYMENT_PROVIDERS": "", "SHOP_IS_TRIAL": "1"}
 _SETTINGS_TEMPLATE: Final = """\
 # Your shop's settings, explained in docs/shop/start.md. This file will contain passwords, so keep it private.
 # To enable a setting, remove its leading # and keep the quotes. Then restart the shop.
@@ -97,6 +100,28 @@ def read_settings(path: Path) -> dict[str, str]:
             raise kvstore.StartupError(f"{path} has a syntax error {location}. Write each setting as NAME='value'")
         settings[match[1]] = match[2]
     return settings
+
+
+def apply_settings() -> None:
+    """Give this process the settings and modules of the shop in the working directory.
+
+    Raises the same errors as `read_settings`.
+    """
+    sys.path.insert(0, os.getcwd())  # import custom providers from here, as the services do
+    os.environ.update(read_settings(SETTINGS) | (_TRIAL_OVERRIDES if TRIAL_MARKER.exists() else {}))
+    for name in STORE_VARIABLES:
+        os.environ.pop(name, None)
+
+
+def enter_shop(shop_dir: Path) -> None:
+    """Change to an existing shop's directory, and apply its settings. Raises OSError or `kvstore.StartupError`."""
+    # On a server, root must neither run the owner's modules nor create files that the services cannot replace.
+    if shop_dir.resolve() == SERVER_DIR and (os.geteuid() == 0 or not os.access(SERVER_DIR, os.R_OK)):
+        raise kvstore.StartupError(f"{shop_dir} is installed on this server: use `sudo deploy/server.sh run COMMAND`")
+    if not (shop_dir / SETTINGS).exists():
+        raise kvstore.StartupError(f"{shop_dir / SETTINGS} does not exist: name the directory that `make shop` created")
+    os.chdir(shop_dir)
+    apply_settings()
 
 
 def set_setting(path: Path, name: str, value: str) -> None:

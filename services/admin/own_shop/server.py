@@ -253,7 +253,7 @@ def wait_for_backup(hint: str) -> None:
 @click.argument("args", nargs=-1)
 def run(args: tuple[str, ...]) -> None:
     """Run a `python -m services` command in the shop directory, with the shop's settings."""
-    _wait(_spawn(_OPERATOR, os.environ | read_settings(SERVER_DIR / SETTINGS), "services", *args))
+    _wait(_spawn(_OPERATOR, os.environ, "services", f"--shop={SERVER_DIR}", *args))
 
 
 def _prompt_for_settings(

@@ -1,0 +1,49 @@
+"""`python -m services --shop DIR` runs a command in a shop's directory, with its settings."""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+from unittest.mock import AsyncMock, patch
+
+import pytest
+from click.testing import CliRunner
+
+from services.__main__ import main
+from services.shared.private_files import ADMIN, access_key
+
+
+@pytest.fixture
+def shop_dir(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(sys, "path", [*sys.path])
+    access_key(tmp_path / "my-shop/data/access", ADMIN)
+    (tmp_path / "my-shop/settings.env").write_text("OWN_KEY='from the settings'")
+    with patch.dict(os.environ):
+        yield tmp_path / "my-shop"
+
+
+def test_command_gets_the_settings_and_modules(shop_dir: Path) -> None:
+    (shop_dir / "own_key.py").write_text("import os\ndef show(session): raise ValueError(os.environ['OWN_KEY'])")
+    assert "from the settings" in CliRunner().invoke(main, "--shop my-shop check-provider own_key:show").output
+
+
+def test_store_is_the_shops_and_paths_are_the_callers(shop_dir: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("services.admin.import_export.run_export", run_export := AsyncMock())
+    CliRunner(env={"KVSTORE_URL": "kvstore://elsewhere:7421"}).invoke(main, "--shop my-shop export products.csv")
+    url, file, _ = run_export.call_args.args
+    assert url.endswith(f"secret_file={shop_dir}/data/access/orders")
+    assert file == shop_dir.parent / "products.csv"
+
+
+def test_other_directory_is_rejected_and_left_unchanged(shop_dir: Path) -> None:
+    assert "settings.env does not exist" in CliRunner().invoke(main, "--shop . audit").output
+    assert list(shop_dir.parent.iterdir()) == [shop_dir]
+
+
+def test_root_is_referred_to_the_servers_script(shop_dir: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("services.admin.own_shop.layout.SERVER_DIR", shop_dir)
+    monkeypatch.setattr(os, "geteuid", lambda: 0)
+    assert "deploy/server.sh run" in CliRunner().invoke(main, "--shop my-shop audit").output
