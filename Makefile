@@ -1,19 +1,14 @@
-# Requires python3 (3.11 or newer), python3-venv and make. Everything else is installed into .venv at the versions
-# pinned in constraints.txt, and reinstalled only when that file or pyproject.toml changes.
+# Requires Python (3.11 to 3.14), python3-venv and make. Everything else is installed into .venv at the versions
+# pinned in constraints.txt, and reinstalled only when that file, pyproject.toml or the interpreter changes.
+# deploy/venv.sh chooses the interpreter. Override it with PYTHON=...
 # macOS ships GNU make 3.81 and the BSD tools, so avoid newer features and GNU-only options.
 
-# An unoptimised Python build (pyenv's default) is much slower, so prefer the system Python if it is the same version.
-# Override with PYTHON=...
-SLOW_VERSION = python3 -c 'import sys, sysconfig; \
-    print("--enable-optimizations" in sysconfig.get_config_var("CONFIG_ARGS") or sys.version_info[:2])'
-SYSTEM_VERSION = /usr/bin/python3 -c 'import ensurepip, sys; print(sys.version_info[:2])' 2> /dev/null
-PYTHON ?= $(shell test "$$($(SLOW_VERSION))" = "$$($(SYSTEM_VERSION) || echo none)" && echo /usr/bin/python3 || echo python3)
 VENV := .venv
 BIN := $(VENV)/bin
 .DEFAULT_GOAL := help
 # Many container images set this, which would force hundreds of test subprocesses to recompile the project.
 unexport PYTHONDONTWRITEBYTECODE
-.PHONY: help run shop check test test-integration coverage lint docs verify sim chaos bench browser-deps bench-deps clean _clusters _mypy _ruff
+.PHONY: help run shop check test test-integration coverage lint docs verify sim chaos bench browser-deps bench-deps clean _always _clusters _mypy _ruff
 
 help:
 	@echo "Common tasks"
@@ -48,22 +43,22 @@ help:
 # are rarely imported.
 PIP := PIP_DISABLE_PIP_VERSION_CHECK=1 $(BIN)/python -m pip install --constraint constraints.txt --no-compile
 UNCOMPILED := /(tests?|geodata|carrierdata|typeshed|pip|mypyc?|stripe|fontTools|setuptools)/
+REPEAT = $(strip $(MAKECMDGOALS) $(filter-out PYTHON=%,$(MAKEOVERRIDES)))
 define install
-	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' \
-	    || { echo "$(PYTHON) is too old: Python 3.11 or newer is required. Select an interpreter with PYTHON=..."; exit 1; }
-	@test -x $(BIN)/python || { echo "Creating the virtual environment $(VENV) with $(PYTHON)"; $(PYTHON) -m venv $(VENV); } \
-	    || { rm -rf $(VENV); echo "Install python3-venv, then try again"; exit 1; }
 	@echo "Installing the store and the dependencies of $(1) into $(VENV)"
 	@{ $(PIP) pip && $(PIP) --build-constraint constraints.txt --editable '.[server]' $(addprefix --group=,$(1)); } \
-	    > $(VENV)/pip.log 2>&1 || { cat $(VENV)/pip.log; exit 1; }
+	    > $(VENV)/pip.log 2>&1 || { cat $(VENV)/pip.log; deploy/venv.sh explain $(VENV) "$(REPEAT)"; exit 1; }
 	@$(BIN)/python -W ignore -m compileall -qq -j 0 -x '$(UNCOMPILED)' $(VENV)/lib
 	@touch $@
 endef
 
-$(VENV)/installed-to-run: pyproject.toml constraints.txt
+$(VENV)/python-version: _always
+	@deploy/venv.sh prepare $(VENV) $(if $(findstring command line,$(origin PYTHON)),$(PYTHON))
+
+$(VENV)/installed-to-run: pyproject.toml constraints.txt $(VENV)/python-version
 	$(call install,shop)
 
-$(VENV)/installed-to-test: pyproject.toml constraints.txt
+$(VENV)/installed-to-test: pyproject.toml constraints.txt $(VENV)/python-version
 	$(call install,shop traces test docs bench)
 	@touch $(VENV)/installed-to-run
 
@@ -226,9 +221,9 @@ browser-deps:
 	$(call apt_install,chromium fonts-liberation)
 
 # Each Python client of etcd has its own environment, because python-etcd3 needs an old protobuf.
-build/etcd-clients/%/installed: bench/peers/%.txt
+build/etcd-clients/%/installed: bench/peers/%.txt $(VENV)/python-version
 	@echo "Installing $* into $(@D)"
-	@$(PYTHON) -m venv --clear $(@D)
+	@$(BIN)/python -m venv --clear $(@D)
 	@PIP_DISABLE_PIP_VERSION_CHECK=1 $(@D)/bin/python -m pip install -q -r $<
 	@touch $@
 

@@ -1,7 +1,7 @@
 #!/bin/sh
 # Runs the shop in ./my-shop on this Debian server (docs/shop/start.md). If a command is interrupted, run it again.
 #
-#     sudo deploy/server.sh install                 # rerun after changing the settings or the overlay
+#     sudo deploy/server.sh install                 # rerun after changing the settings, the overlay or Python
 #     sudo deploy/server.sh upgrade [--no-backup]   # to the version of this checkout
 #     sudo deploy/server.sh restore --from BACKUPS --keys FILE [--at TIME]
 #     sudo deploy/server.sh run audit               # or another command of `python -m services`
@@ -13,7 +13,7 @@ fail() { echo "Error: $*" >&2 && exit 1; }
 installed() { PYTHONPATH=/opt/kvstore /opt/kvstore/.venv/bin/python -P -m "$@"; }
 server() { MY_SHOP=$checkout/my-shop installed $module "$@"; }
 
-# Installs the Debian packages and this checkout, and removes earlier versions that are no longer in use.
+# Installs the Debian packages and the version in the directory $1, and removes earlier versions that are no longer in use.
 build() {
     echo "Installing the software. This takes a few minutes."
     export DEBIAN_FRONTEND=noninteractive
@@ -23,7 +23,14 @@ build() {
     for version in /opt/kvstore-20??????-??????; do
         readlink /opt/kvstore /opt/shop-* | grep -qx "$version" || rm -rf "$version"
     done
-    "$checkout/deploy/systemd/install.sh"
+    "$1/deploy/systemd/install.sh"
+}
+
+# Fails if the system's Python has been replaced since the installation.
+is_runnable() {
+    for link in /opt/kvstore /opt/shop-pages; do
+        "$checkout/deploy/venv.sh" is-intact $link/.venv || return
+    done
 }
 
 is_built() {
@@ -55,14 +62,24 @@ flock --nonblock 9 || fail "another instance of $0 is running: wait for it to fi
 if [ ! -e /srv/shop ]; then
     test "$1" = install || test "$1" = restore || fail "this server has no shop: install or restore one"
     check_machine
-    is_built || build
+    is_built && is_runnable || build "$checkout"
+elif ! is_runnable; then
+    case $* in
+        install* | restore*)
+            # The checkout may be newer, and only `upgrade` waits for a backup.
+            echo "The system's Python has changed, so the installed version must be rebuilt."
+            build "$(readlink /opt/kvstore)"
+            ;;
+        "upgrade --no-backup") ;;
+        *) fail "the system's Python has changed. First rebuild the installed version with: sudo $0 install" ;;
+    esac
 fi
 
 case $1 in
     upgrade)
         test $# = 2 || server back-up
         export CHECK="$module check"
-        is_built || build
+        is_built && is_runnable || build "$checkout"
         server install
         ;;
     run)

@@ -1,4 +1,5 @@
-# Opens a pull request every month that updates constraints.txt. This workflow has not yet run on GitHub.
+# Every month, tests the newest Python and proxies, and opens a pull request that updates constraints.txt.
+# This workflow has not yet run on GitHub.
 # It uses pip's resolver because the pins depend on each other, and Dependabot would raise each one separately.
 name: Dependencies
 
@@ -10,6 +11,30 @@ on:
 permissions: {}
 
 jobs:
+  newest:
+    runs-on: ubuntu-latest
+    timeout-minutes: 60
+    container:
+      image: debian:12
+      options: --init
+    permissions:
+      contents: read
+    steps:
+      - name: Install Debian packages
+        run: |
+          apt-get update -q
+          apt-get install -q -y --no-install-recommends ca-certificates curl git make openssl procps python3-venv
+          git config --system --add safe.directory "$GITHUB_WORKSPACE"
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+      - uses: mamba-org/setup-micromamba@v2
+        with:
+          micromamba-binary-path: /usr/local/bin/micromamba
+          init-shell: none
+      - run: .ci/install-programs
+      - run: make verify NAME=newest
+
   # Resolving runs the build scripts of new package versions, so this job has no write access.
   resolve:
     runs-on: ubuntu-latest

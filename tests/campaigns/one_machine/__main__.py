@@ -1,5 +1,6 @@
 from __future__ import annotations
 
+import asyncio
 import os
 import re
 import shlex
@@ -16,8 +17,9 @@ from services.pages.serving.proxy_files import PERIOD_S
 from tests.campaigns.one_machine.machine import HOST, Machine, base_system, private_network, shell
 from tests.campaigns.one_machine.visitors import BANK_DETAILS, ORDERS, OWNER_EMAIL, USERS, Visitors
 from tests.campaigns.verify import NOT_RUN
+from tests.support.fakes.fake_stripe import API_KEY, fake_stripe
 from tests.support.imports import ROOT
-from tests.support.patience import block_until
+from tests.support.patience import block_until, until
 
 _GUIDE = (ROOT / "docs/shop/start.md").read_text()
 INSTALL, UPGRADE, RESTORE, CREATE_STAFF, AUDIT = (
@@ -30,7 +32,7 @@ _UNITS = (*(f"kvstore-shop-{name}" for name in _SERVICES), "kvstore-node", "kvst
 _SETTINGS = f"""
 BANK_TRANSFER_INSTRUCTIONS={shlex.quote(BANK_DETAILS)}
 PAYMENT_PROVIDERS='bank_transfer stripe store_credit'
-STRIPE_API_KEY=sk_test_1
+STRIPE_API_KEY={API_KEY}
 STRIPE_WEBHOOK_SECRETS=whsec_1
 PAGES_PROCESSES=2
 ORDERS_PROCESSES=2
@@ -38,6 +40,8 @@ SHOP_TRUSTED_PROXIES='198.51.100.0/24 2001:db8::/32'
 """
 # Equivalent to `make shop`, but avoids spending minutes on a second virtual environment.
 _MAKE_SHOP = f"env PYTHONPATH=$PWD /opt/kvstore/.venv/bin/python -m services.admin.own_shop --email {OWNER_EMAIL}"
+_CHANGE_CHECKOUT = "sed -i 's/<body/<body data-upgraded/' services/pages/templates/base.html"
+_CHECK_PROVIDER = "sudo deploy/server.sh run check-provider fake:open_stripe"
 _RESTORE_NOTICE = "Shipping is paused because the shop was restored"
 _CUSTOMER = {"email": "bob@example.com", "password": "marble-orchard-31"}
 
@@ -167,6 +171,24 @@ def check_privilege_escalation(machine: Machine, visitors: Visitors) -> None:
     log("root neither follows planted symlinks nor runs the owner's modules")
 
 
+async def check_provider(machine: Machine) -> None:
+    async with fake_stripe() as fake:
+        fake.add_webhook_endpoint()
+        module = "from services.orders.providers.stripe import StripeProvider, open_stripe\n"
+        module += f"StripeProvider.__init__.__kwdefaults__['url'] = {fake.url!r}\n"
+        machine.run("sudo tee my-shop/fake.py", module)
+        check = asyncio.create_task(asyncio.to_thread(machine.run, _CHECK_PROVIDER))
+        await until(lambda: fake.events or check.done())
+        for event in fake.events:
+            event["pending_webhooks"] = 0  # the fake delivers nothing
+        output = await check
+    assert "ok       webhook is accepted" in output, output
+    for user in ("", "sudo"):
+        command = f"{user} /opt/kvstore/.venv/bin/python -Bm services --shop my-shop audit"
+        assert "deploy/server.sh run" in machine.run(command, fails=True)
+    log("check-provider passes with the key in the shop's settings")
+
+
 def kill_each_unit(machine: Machine, visitors: Visitors) -> None:
     visitors.buy_when_open()
     for unit in _UNITS:
@@ -190,7 +212,7 @@ def upgrade(machine: Machine, visitors: Visitors) -> None:
     machine.run("sudo systemctl start kvstore-node")
     visitors.buy_when_open()
     old_order = visitors.buy()
-    machine.run("sed -i 's/<body/<body data-upgraded/' services/pages/templates/base.html")
+    machine.run(_CHANGE_CHECKOUT)
     restore_point = re.findall(r"all changes up to (\S+Z)", machine.run(UPGRADE))[0]
     assert "data-upgraded" in visitors.call("GET", "/")
     new_order = visitors.buy()
@@ -248,6 +270,24 @@ def restore(machine: Machine, visitors: Visitors, wrong_keys: str, keys: str, or
     log("the back office shows the restore notice, the shop takes orders, and the audit is clean")
 
 
+def upgrade_debian(machine: Machine, visitors: Visitors) -> None:
+    old_order = visitors.buy()
+    apt = "sudo DEBIAN_FRONTEND=noninteractive apt-get -qq -o Dpkg::Options::=--force-confold"
+    machine.run(f"sudo sed -i s/bookworm/trixie/ /etc/apt/sources.list && {apt} update && {apt} full-upgrade")
+    machine.cut_power()
+    machine.boot()
+    assert "3.13" in machine.run("python3 --version")
+    machine.run(_CHANGE_CHECKOUT)
+    for command in (AUDIT, UPGRADE):
+        assert INSTALL in machine.run(command, fails=True)
+    machine.run(INSTALL)
+    assert "data-upgraded" not in visitors.call("GET", "/"), "only `upgrade` may install the checkout"
+    assert visitors.status("GET", f"{ORDERS}/v1/orders/{old_order}", visitors.sign_in()["access_token"]) == 200
+    visitors.buy()
+    machine.run(AUDIT)
+    log("the same version of the shop sells again after an upgrade to Debian 13")
+
+
 def main(work_dir: Path) -> None:
     system = base_system()
     with private_network(work_dir):
@@ -268,11 +308,13 @@ def main(work_dir: Path) -> None:
                 check_invalid_configuration(machine, visitors)
                 check_isolation(machine, visitors)
                 check_privilege_escalation(machine, visitors)
+                asyncio.run(check_provider(machine))
                 kill_each_unit(machine, visitors)
                 upgrade(machine, visitors)
                 order_ages = sell_until_destroyed(machine, visitors)
             with new_machine(system, work_dir) as machine:
                 restore(machine, visitors, wrong_keys, keys, order_ages)
+                upgrade_debian(machine, visitors)
         finally:
             shell('umount "$1"', work_dir / "disks")
 

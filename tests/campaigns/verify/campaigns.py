@@ -21,6 +21,7 @@ class Campaign(NamedTuple):
 
 _RUN = "python -m tests.campaigns"
 _PYTEST = "python -m pytest -q -m ''"  # includes the slow tests
+_CREATE_NEWEST = 'micromamba create --yes --quiet --channel conda-forge --prefix "$PWD"/build/newest'
 _LIBRARIES = f"{_RUN}.redis_suites.libraries"
 
 
@@ -117,6 +118,13 @@ GROUPS: Final = {
             skip_reason="the vulnerability database cannot be reached",
         ),
         Campaign("deploy-drill", f"{_RUN}.drill", 5),
+        Campaign(
+            "newest",
+            f'PATH="$PWD/build/newest/proxies/bin:$PATH" {_PYTEST} --fail-on-skip tests/campaigns/newest/checks.py'
+            " tests/repository/test_proxies.py tests/repository/test_nginx_file_cache.py",
+            6, needs=("micromamba",),
+            install=f"rm -rf build/newest && {_CREATE_NEWEST}/python python && {_CREATE_NEWEST}/proxies caddy nginx",
+        ),
         Campaign("options", "python -m tests.cluster.commands.edge_values", 7),
         Campaign(
             "one-machine", f"{_RUN}.one_machine", 20,

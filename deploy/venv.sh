@@ -1,0 +1,115 @@
+#!/bin/sh
+# Manages a virtual environment for the Makefile and server.sh. It must also run on macOS.
+#
+#     venv.sh prepare DIR [PYTHON]   # creates DIR, or replaces it if it is unusable or not of PYTHON's version
+#     venv.sh is-intact DIR          # fails if the interpreter of DIR was removed, or replaced by another version
+#     venv.sh explain DIR [GOALS]    # prints what to do after pip has failed during `make GOALS`
+#
+# Unlike the argument, the environment variable PYTHON only chooses the interpreter of a new environment.
+set -eu
+venv=$2
+pyproject=$(dirname "$0")/../pyproject.toml
+tested_versions=$(sed -n 's/.*"Programming Language :: Python :: \(3\.[0-9]*\)".*/\1/p' "$pyproject" | sort -r)
+newest_tested=$(echo "$tested_versions" | head -n 1)
+oldest_tested=$(echo "$tested_versions" | tail -n 1)
+
+fail() { echo "Error: $*" >&2 && exit 1; }
+evaluate() { "$1" -I -c "import os, sys, sysconfig; $2" 2> /dev/null; }
+# A free-threaded build, such as 3.14t, needs other wheels.
+version_of() { evaluate "$1" 'print(sysconfig.get_python_version() + sys.abiflags)'; }
+is_tested() { echo "$tested_versions" | grep -qxF "$(version_of "$1")"; }
+is_optimised() { evaluate "$1" 'assert "--enable-optimizations" in sysconfig.get_config_var("CONFIG_ARGS")'; }
+has_ensurepip() { evaluate "$1" 'import ensurepip'; }
+is_intact() { evaluate "$venv/bin/python" 'assert os.path.isdir(sysconfig.get_path("purelib"))'; }
+
+has_packages() {
+    evaluate "$venv/bin/python" 'from importlib.metadata import distributions
+assert {package.metadata["Name"] for package in distributions()} - {"pip", "setuptools"}'
+}
+
+find_tested_python() {
+    for suffix in 3 $tested_versions; do
+        candidate=python$suffix
+        is_tested "$candidate" && has_ensurepip "$candidate" || continue
+        # An unoptimised build (pyenv's default) is much slower, so prefer the system's build of the same version.
+        system_python=/usr/bin/python$(version_of "$candidate")
+        if ! is_optimised "$candidate" && has_ensurepip "$system_python"; then
+            candidate=$system_python
+        fi
+        echo "$candidate"
+        return
+    done
+    return 1
+}
+
+suggest_tested_python() {
+    echo "kvstore is tested with Python $oldest_tested to $newest_tested. To use a tested version, run:"
+    echo
+    if tested_python=$(find_tested_python); then
+        echo "    make $1 PYTHON=$tested_python"
+    elif conda=$(command -v micromamba || command -v conda); then
+        echo "    $conda create --yes --prefix ~/.python$newest_tested --channel conda-forge python=$newest_tested"
+        echo "    make $1 PYTHON=\$HOME/.python$newest_tested/bin/python"
+    else
+        echo "    $venv/bin/python -m pip install uv && $venv/bin/uv python install $newest_tested"
+        echo "    make $1 PYTHON=\"\$($venv/bin/uv python find $newest_tested)\""
+    fi
+    echo
+}
+
+# Prints the ids of the processes that have loaded a library from the environment.
+processes_using_venv() {
+    if [ -d /proc/self ]; then
+        grep -lsF " $(cd "$venv" && pwd -P)/" /proc/[0-9]*/maps | cut -d / -f 3 | xargs
+    else
+        lsof -t +D "$venv" | xargs
+    fi
+}
+
+create() {
+    # Resolve the name first, because it may refer to the environment that is about to be deleted.
+    python=$(evaluate "$1" 'assert sys.version_info >= (3, 11); print(sys._base_executable)') \
+        || fail "$1 is missing or too old. Install Python $oldest_tested to $newest_tested, or select one with PYTHON=..."
+    has_ensurepip "$1" || fail "$1 cannot create virtual environments. Install python3-venv, then try again"
+    clear=
+    if [ -e "$venv/pyvenv.cfg" ]; then
+        processes=$(processes_using_venv)
+        test -z "$processes" \
+            || fail "$venv must be rebuilt for $1, but is in use. Stop the shop first (processes: $processes)"
+        clear=--clear
+    fi
+    echo "Creating the virtual environment $venv with $python"
+    "$python" -m venv $clear "$venv"
+}
+
+prepare() {
+    if [ -n "$1" ]; then
+        is_intact && test "$(version_of "$1")" = "$(version_of "$venv/bin/python")" || create "$1"
+    # A failed installation with an untested Python leaves an environment without packages.
+    elif ! is_intact || ! { is_tested "$venv/bin/python" || has_packages; }; then
+        create "${PYTHON:-$(find_tested_python || echo python3)}"
+    fi
+    # uv creates environments without pip.
+    evaluate "$venv/bin/python" 'import pip' || "$venv/bin/python" -m ensurepip > /dev/null \
+        || fail "cannot add pip to $venv. Install python3-venv, then try again"
+    # make installs the packages again whenever this file changes.
+    version=$(version_of "$venv/bin/python")
+    grep -qsxF "$version" "$venv/python-version" || echo "$version" > "$venv/python-version"
+}
+
+explain() {
+    echo
+    if is_tested "$venv/bin/python"; then
+        echo "The installation failed. Fix the error that pip reports above, then try again."
+    else
+        echo "The installation failed, probably because a dependency has no wheel for Python $(version_of "$venv/bin/python")."
+        suggest_tested_python "$1"
+    fi
+}
+
+case $1 in
+    prepare) prepare "${3-}" ;;
+    is-intact) is_intact ;;
+    explain) explain "${3-}" ;;
+    *) fail "unknown command: $1" ;;
+esac

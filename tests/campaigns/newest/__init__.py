@@ -1,0 +1,1 @@
+"""The newest Python, Caddy and nginx from conda-forge: `make verify NAME=newest`."""

@@ -1,0 +1,90 @@
+"""When `make` keeps or rebuilds `.venv`. `make verify NAME=newest` installs with other real Pythons."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import subprocess
+import sys
+import sysconfig
+import venv
+from pathlib import Path
+
+import pytest
+
+from tests.support.imports import ROOT
+
+_VERSION = sysconfig.get_python_version()
+_LIB = Path(f".venv/lib/python{_VERSION}")
+_OWN_PACKAGE = _LIB / "site-packages/own-1.dist-info"
+
+
+@pytest.fixture(autouse=True)
+def checkout(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Work in a checkout with an installed environment, on a machine whose `python3` claims to be 3.99."""
+    monkeypatch.chdir(tmp_path)
+    shutil.copytree(ROOT / "deploy", "deploy")
+    for name in ("Makefile", "pyproject.toml", "constraints.txt"):
+        shutil.copy(ROOT / name, name)
+    Path("python3").write_text(f'#!/bin/sh\ncase $* in *_version*) echo 3.99 ;; *) {sys.executable} "$@" ;; esac')
+    Path("python3").chmod(0o755)
+    monkeypatch.setenv("PATH", os.pathsep.join([str(tmp_path), str(Path(sys.executable).parent), os.defpath]))
+    for name in ("MAKEFLAGS", "PYTHON"):
+        monkeypatch.delenv(name, raising=False)
+    venv.create(".venv", symlinks=True)
+    (_LIB / "site-packages/pip.py").touch()
+    _OWN_PACKAGE.mkdir()
+    (_OWN_PACKAGE / "METADATA").write_text("Name: own")
+    Path(".venv/python-version").write_text(_VERSION)
+    Path(".venv/installed-to-run").touch()
+
+
+def install(*variables: str) -> str:
+    """Run make with a pip that fails, and return the output."""
+    command = ["make", ".venv/installed-to-run", "PIP=false", *variables]
+    return subprocess.run(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True).stdout
+
+
+def test_working_environment_is_left_alone(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("PYTHON", "python3")  # other tools use this variable too
+    assert "Installing" not in install()
+    assert "Installing" not in install(f"PYTHON={sys.executable}")
+    assert "missing or too old" in install("PYTHON=pyhton")
+    assert _OWN_PACKAGE.exists()
+
+
+def test_failure_with_an_untested_python_ends_with_advice() -> None:
+    Path("pyproject.toml").write_text('"Programming Language :: Python :: 3.99",')
+    os.utime(".venv/installed-to-run", (0, 0))
+    last_lines = "\n".join(install("EMAIL=ann@example.com").splitlines()[-6:])
+    assert f"no wheel for Python {_VERSION}" in last_lines
+    assert "EMAIL=ann@example.com" in last_lines
+    assert "PYTHON=python3\n" in last_lines
+    assert _OWN_PACKAGE.exists()
+
+
+def test_environment_in_use_is_not_rebuilt() -> None:
+    with subprocess.Popen([shutil.copy("/bin/cat", _LIB)], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as shop:
+        assert f"Stop the shop first (processes: {shop.pid})" in install("PYTHON=python3")
+    assert _OWN_PACKAGE.exists()
+
+
+@pytest.mark.slow
+def test_environment_is_rebuilt_after_its_python_was_replaced() -> None:
+    old_lib = _LIB.rename(".venv/lib/python3.0")
+    assert "Installing" in install()
+    assert not old_lib.exists()
+
+
+@pytest.mark.slow
+def test_environment_is_rebuilt_for_the_requested_python() -> None:
+    assert "Installing" in install("PYTHON=python3")
+    assert not _OWN_PACKAGE.exists()
+
+
+@pytest.mark.slow
+def test_pip_is_added_to_an_environment_without_it() -> None:
+    (_LIB / "site-packages/pip.py").unlink()
+    install()
+    assert (_LIB / "site-packages/pip").is_dir()
+    assert _OWN_PACKAGE.exists()
