@@ -89,7 +89,7 @@ from services.shared.store.records import encode, read_ranges, revision_of
 
 _PNG: Final = "image/png"  # some email clients cannot display WebP
 _TEST_EMAIL_TIMEOUT_S: Final = 10.0  # below the storefront's 15-second timeout
-_FAILURE_CHARS_MAX: Final = 300
+_FAILURE_CHARS_MAX: Final = 600  # fits a full SMTP reply line, which has up to 512
 
 Language = Annotated[str, Meta(pattern=r"\A[a-z]{2}\Z", description="A language code (ISO 639-1).", examples=["en"])]
 PageName = Annotated[
@@ -375,7 +375,10 @@ class ShopApi:
                 await send_tracked(self._store, self._mailer, message)
         except TimeoutError:
             return f"the mail server did not respond within {_TEST_EMAIL_TIMEOUT_S:g} seconds"
-        except (NotSent, OSError) as error:
+        except NotSent as error:
+            # Only the reply names the cause: Postfix, for example, rejects a sender in its response to the recipient.
+            return f"the mail server replied: {error.reply}" if error.reply else str(error)
+        except OSError as error:
             return str(error) or type(error).__name__
         return ""
 

@@ -52,18 +52,24 @@ class EmailMessage(Struct, frozen=True):
 
 
 class NotSent(Exception):
-    """An email was not sent. `code` is one of the reason codes above. The message contains no personal data."""
+    """An email was not sent. `code` is one of the reason codes above. The message contains no personal data.
 
-    def __init__(self, code: str, message: str) -> None:
+    `reply` quotes the server's rejection of the recipient or the content, if any. It may contain personal data, so
+    never log it, and store it only for the test email.
+    """
+
+    def __init__(self, code: str, message: str, reply: str = "") -> None:
         super().__init__(message)
         self.code = code
+        self.reply = reply
 
 
 class UnknownRecipient(NotSent):
     """The mail server reported that the recipient's mailbox does not exist, so a retry cannot help."""
 
-    def __init__(self) -> None:
-        super().__init__(EMAIL_REFUSED, "the server rejected the recipient with 5.1.1: the mailbox does not exist")
+    def __init__(self, reply: str = "") -> None:
+        message = "the server rejected the recipient with 5.1.1: the mailbox does not exist"
+        super().__init__(EMAIL_REFUSED, message, reply)
 
 
 class MailServerFailed(NotSent):

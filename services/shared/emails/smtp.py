@@ -115,13 +115,13 @@ class SmtpMailer:
         try:
             async with self._slots, asyncio.timeout(_SEND_TIMEOUT_S):
                 await self._deliver(to, self._encode_message(message, to), sender_accepted)
-        # Report only status codes, because the server's message may contain the recipient's address.
+        # Error messages have only status codes, because the server's reply may contain personal data.
         except aiosmtplib.SMTPRecipientRefused as rejection:
             if rejection.code >= 500 and _UNKNOWN_RECIPIENT.match(rejection.message):
-                raise UnknownRecipient from None
-            raise _rejection_error("the recipient", rejection) from None
+                raise UnknownRecipient(_quote_reply(rejection, to)) from None
+            raise _rejection_error("the recipient", rejection, to) from None
         except aiosmtplib.SMTPDataError as rejection:
-            raise _rejection_error("the email", rejection) from None
+            raise _rejection_error("the email", rejection, to) from None
         except aiosmtplib.SMTPNotSupported as error:
             raise NotSent(MAILER_FAILED if to.isascii() else EMAIL_REFUSED, str(error)) from None
         except (aiosmtplib.SMTPException, OSError) as error:
@@ -231,11 +231,18 @@ def _encode_domain(domain: str) -> str:
     return idna.encode(domain, uts46=True).decode()
 
 
-def _rejection_error(rejected_part: str, response: aiosmtplib.SMTPResponseException) -> NotSent:
+def _rejection_error(rejected_part: str, response: aiosmtplib.SMTPResponseException, to: str) -> NotSent:
     match = _SENDER_ERROR.match(response.message)
     is_permanent = response.code >= 500 and response.code != aiosmtplib.SMTPStatus.access_denied and not match
     reason = f"the server rejected {rejected_part} with {response.code} {match[0] if match else ''}".strip()
-    return NotSent(EMAIL_REFUSED if is_permanent else MAILER_FAILED, reason)
+    return NotSent(EMAIL_REFUSED if is_permanent else MAILER_FAILED, reason, _quote_reply(response, to))
+
+
+def _quote_reply(response: aiosmtplib.SMTPResponseException, to: str) -> str:
+    """Return the server's reply as one printable line, with a placeholder for the recipient's address."""
+    text = re.sub(rf"(?<![\w.+-]){re.escape(to)}", "…", response.message, flags=re.IGNORECASE)
+    printable = "".join(character if character.isprintable() else " " for character in text)
+    return f"{response.code} {printable}"
 
 
 def _server_error(error: Exception) -> MailServerFailed:

@@ -74,7 +74,7 @@ async def test_email_check_result_is_discarded_when_smtp_settings_change(store: 
 
         await shop.orders.put("/v1/shop", json={"name": "Tea"}, headers=admin)
         await shop.orders.put("/v1/shop/logo", data=encode(solid_image(RED)), headers=admin)
-        for response, failure in (("550 no", "the server rejected the recipient with 550"), (SMTP_OK, "")):
+        for response, failure in (("550 no", "the mail server replied: 550 no"), (SMTP_OK, "")):
             server.rcpt_reply = response.__str__
             await shop.orders.post("/v1/shop/test-mail", json={"email": "ada@example.com"}, headers=admin)
             assert (await last_test_email(shop))["failure"] == failure
@@ -86,6 +86,23 @@ async def test_email_check_result_is_discarded_when_smtp_settings_change(store: 
         other_settings = Settings(mailer=SmtpMailer(server.url.replace("shop@", "other@")))
         async with Shop(store, orders_settings=other_settings) as restarted:
             assert await last_test_email(restarted) is None
+
+
+async def test_email_check_quotes_the_reply_without_the_recipient(store: kvstore.Client) -> None:
+    sender_rejected = "553 5.7.1 <shop@lamps.example>: Sender address rejected: not owned by user"
+    async with (
+        EmailServer.open() as server,
+        Shop(store, orders_settings=Settings(mailer=SmtpMailer(server.url))) as shop,
+    ):
+        admin = (await shop.admin()).headers
+        for reply, quoted in (
+            (sender_rejected, sender_rejected),
+            ("550 5.1.1 <Ada@example.com>: User unknown", "550 5.1.1 <…>: User unknown"),
+            (b"550-not\xffUTF-8\r\n550 on two lines", "550 not UTF-8 on two lines"),
+        ):
+            server.rcpt_reply = lambda reply=reply: reply
+            response = await shop.orders.post("/v1/shop/test-mail", json={"email": "ada@example.com"}, headers=admin)
+            assert (await response.json())["failure"] == f"the mail server replied: {quoted}"
 
 
 async def test_tax_step_is_incomplete_while_a_country_cannot_order(pages: Pages) -> None:
