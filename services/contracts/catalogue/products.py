@@ -31,7 +31,7 @@ OPTIONS_MAX: Final = 10  # per product; Shopify allows 3
 PRODUCT_CATEGORIES_MAX: Final = 100  # per product; more than any menu shows
 PRICE_MAX: Final = 10**12  # minor units: ten billion euros
 QUANTITY_MAX: Final = 1_000_000  # per variant in a cart or order
-IMAGE_BYTES_MAX: Final = 8 * 1024 * 1024  # per upload; enough for a phone photo
+IMAGE_BYTES_MAX: Final = 16 * 1024 * 1024  # per upload; a 26-megapixel camera photo takes 10 to 15 MB
 
 Sku = Annotated[
     str,

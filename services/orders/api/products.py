@@ -176,9 +176,9 @@ class ProductApi:
     async def add_picture(self, call: Call, id: Id, body: bytes) -> web.Response:
         """Add an image to a product
 
-        The body is a JPEG, PNG or WebP file of at most 25 megapixels. It is stored in two sizes, without metadata.
-        Transparent areas become white, and animations are reduced to their first frame. The image is appended unless
-        the product already has it. To reorder or remove images, replace the product.
+        The body is a JPEG, PNG or WebP file of at most 25 megapixels, or 50 for most camera JPEGs. It is stored in two
+        sizes, without metadata. Transparent areas become white, and animations are reduced to their first frame. The
+        image is appended unless the product already has it. To reorder or remove images, replace the product.
         """
         return await self._response(call, await self._images.add(id, body, call.staff), str(id))
 

@@ -23,6 +23,10 @@ Size = Literal["small", "large"]
 
 # Guards against decompression bombs. A 24-megapixel photo fits, and takes 100 MB per decoded copy.
 PIXELS_MAX: Final = 25_000_000
+# A JPEG may have more pixels, because it is decoded at a fraction of its size. A file with several scans, progressive
+# or not, still takes 2 bytes per sample. This allows as many samples as a CMYK file of `PIXELS_MAX` has, which is
+# 33 megapixels in full colour, and 50 or 66 with a camera's chroma subsampling.
+_JPEG_SAMPLES_MAX: Final = 4 * PIXELS_MAX
 SIDE_PIXELS_MAX: Final = 16_384  # rows and columns have a memory overhead, even in an image 1 pixel wide
 # Each JPEG scan costs a pass over all pixels. Typical files have 1 to 10 scans, and other data matches the
 # start-of-scan marker by accident about 16 times per MiB.
@@ -72,13 +76,14 @@ def decode_upload(upload: bytes, *, keep_alpha: bool = False) -> Image.Image:
     decoder = _decoder_for(upload)
     try:
         with decoder(io.BytesIO(upload)) as image:  # this reads only the header
-            if image.width * image.height > PIXELS_MAX or max(image.size) > SIDE_PIXELS_MAX:
-                raise _too_many_pixels()
+            pixels_max = _pixels_max(image)
+            if image.width * image.height > pixels_max or max(image.size) > SIDE_PIXELS_MAX:
+                raise _too_many_pixels(pixels_max)
             return _normalise(image, keep_alpha)
     except Problem:
         raise
     except Image.DecompressionBombError:
-        raise _too_many_pixels() from None
+        raise _too_many_pixels(PIXELS_MAX) from None
     except Exception as error:  # Pillow has no common exception class for damaged files
         detail = f"The {decoder.format} file is damaged or incomplete. Save it again and upload the new file"
         raise Problem("invalid_picture", detail) from error
@@ -108,9 +113,17 @@ def _decoder_for(upload: bytes) -> type[JpegImageFile | PngImageFile | WebPImage
     raise Problem("invalid_picture", "The file is not a JPEG, PNG or WebP image. Save it in one of these formats")
 
 
-def _too_many_pixels() -> Problem:
-    limits = f"{PIXELS_MAX // 10**6} million pixels, and {SIDE_PIXELS_MAX} on each side"
-    return Problem("invalid_picture", f"An image may have at most {limits}. Make it smaller")
+def _pixels_max(image: Image.Image) -> int:
+    """Return how many pixels an image with this header may have."""
+    if not isinstance(image, JpegImageFile) or min(image.size) < 2 * max(SIDES.values()):
+        return PIXELS_MAX  # `_normalise` decodes it at full size
+    sampling_factors = [horizontal * vertical for _, horizontal, vertical, _ in image.layer]
+    return _JPEG_SAMPLES_MAX * max(sampling_factors) // sum(sampling_factors)
+
+
+def _too_many_pixels(pixels_max: int) -> Problem:
+    limits = f"{pixels_max // 10**6} million pixels, and {SIDE_PIXELS_MAX} on each side"
+    return Problem("invalid_picture", f"An image of this kind may have at most {limits}. Make it smaller")
 
 
 def _normalise(image: Image.Image, keep_alpha: bool) -> Image.Image:

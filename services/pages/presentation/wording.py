@@ -363,13 +363,15 @@ REFUSALS: Final = {
     "malformed_request": N_("Invalid request. Please reload the page."),
     **dict.fromkeys(_VALIDATION_CODES, _INVALID_FIELD),
     "invalid_parameter": N_("This search is not valid. Please check your entries."),
-    "body_too_large": N_("The upload is too large. The limit is 8 MiB for images and 64 MiB for product files."),
+    "body_too_large": N_("The upload is too large. The limit is 16 MiB for images and 64 MiB for product files."),
     "invalid_file": N_(
         "Unrecognised file format. Upload a product CSV file with a header row, exported from Shopify, WooCommerce or "
         "this shop."
     ),
     "import_running": N_("Another import is running. Stop it or wait for it to finish."),
-    "invalid_picture": N_("Unsupported file. Choose a JPEG, PNG or WebP image of up to 25 megapixels."),
+    "invalid_picture": N_(
+        "Unsupported file. Choose a JPEG, PNG or WebP image of up to 25 megapixels (50 for most camera JPEGs)."
+    ),
     "order_changed": N_(
         "The order has changed since you opened it, so your request was not applied. Please review it and try again."
     ),

@@ -36,7 +36,7 @@ from services.shared.api import paging
 _ADJUSTMENTS_PER_PAGE: Final = 10
 _VARIANTS_PER_PAGE: Final = 15  # each adds several KB to the page
 _SKUS_PER_REQUEST: Final = 5  # an encoded SKU can exceed 500 bytes, and the request line is limited to 8 KB
-_UPLOAD_BYTES_MAX: Final = 4 * IMAGE_BYTES_MAX  # about ten phone photos
+_UPLOAD_BYTES_MAX: Final = 4 * IMAGE_BYTES_MAX  # the most that the proxies accept in one request
 _CURRENCIES: Final = [(code, code) for code in sorted(MINOR_DIGITS)]
 
 

@@ -20,9 +20,9 @@ from services.shared.http.bodies import media_type, reject_compressed
 from services.shared.problems import Problem
 
 # Limits on concurrent uploads per endpoint and process. Each body stays in memory until its handler returns.
-UPLOADS_MAX: Final = 8
+UPLOADS_MAX: Final = 4
 _TOTAL_BYTES_MAX: Final = 64 * 2**20
-UPLOAD_TIMEOUT_S: Final = 60.0  # enough for 8 MiB at a little more than 1 Mbit/s
+UPLOAD_TIMEOUT_S: Final = 60.0  # enough for 16 MiB at a little more than 2 Mbit/s
 OCTET_STREAM: Final = "application/octet-stream"
 
 RequestHandler = Callable[[web.Request], Awaitable[web.StreamResponse]]

@@ -27,7 +27,7 @@ from services.shared.problems import Problem
 
 TIMEOUT_S: Final = 20.0  # per image, including redirects
 _CACHE_SIZE: Final = 32  # products often share an image
-_CONCURRENCY: Final = 8  # buffers at most 64 MiB in total
+_CONCURRENCY: Final = 4  # buffers at most 64 MiB in total
 _REDIRECTS_MAX: Final = 5
 # A host is skipped after this many consecutive connection failures. If this many hosts fail in a row, the machine is
 # presumed offline and all downloads are skipped. The next import tries again.

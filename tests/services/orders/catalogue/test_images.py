@@ -70,6 +70,12 @@ def png_with_declared_size(width: int, height: int) -> bytes:
     return file[:12] + header + struct.pack(">I", zlib.crc32(header)) + file[33:]
 
 
+def jpeg_with_declared_size(width: int, height: int, mode: str = "RGB", subsampling: str = "4:4:4") -> bytes:
+    file = encode(solid_image(RED).convert(mode), "JPEG", subsampling=subsampling)
+    offset = file.index(b"\xff\xc0") + 5  # after the frame's marker, length and precision
+    return file[:offset] + struct.pack(">HH", height, width) + file[offset + 4 :]
+
+
 async def product_path(shop: Shop, sku: str) -> str:
     """Return the URL path of the product with this SKU, or of a nonexistent product if there is none."""
     stored = await Catalogue(shop.store).by_sku(sku)
@@ -168,6 +174,11 @@ def test_invalid_files_are_rejected_with_a_reason() -> None:
         (jpeg[:-12], "JPEG file is damaged"),
         (encode(solid_image(RED), "WEBP")[:30], "WEBP file is damaged"),
         (jpeg + b"\xff\xda" * 200, "scans"),
+        (jpeg_with_declared_size(5001, 5000, "CMYK"), "25 million pixels"),
+        (jpeg_with_declared_size(16_000, 1999), "25 million pixels"),  # too narrow to decode at half its size
+        (jpeg_with_declared_size(10_000, 3334), "33 million pixels"),
+        (jpeg_with_declared_size(10_000, 5001, subsampling="4:2:2"), "50 million pixels"),
+        (jpeg_with_declared_size(10_000, 6667, subsampling="4:2:0"), "66 million pixels"),
         (png_with_declared_size(5001, 5000), "25 million pixels"),
         (png_with_declared_size(1, 20_000), "25 million pixels"),
         (png_with_declared_size(2**31 - 1, 2**31 - 1), "25 million pixels"),
@@ -175,6 +186,15 @@ def test_invalid_files_are_rejected_with_a_reason() -> None:
         with pytest.raises(Problem, match=reason) as raised:
             resize_upload(file)
         assert raised.value.code == "invalid_picture"
+
+
+@pytest.mark.parametrize(("size", "size_bytes"), [((6240, 4160), 0), ((60, 40), 15_000_000)])
+async def test_camera_photo_is_within_the_limits(
+    shop: Shop, staff: Person, size: tuple[int, int], size_bytes: int
+) -> None:
+    photo = encode(solid_image(RED, size), "JPEG", subsampling="4:2:2").ljust(size_bytes)
+    response = await upload(shop, staff, photo, content_type="image/jpeg")
+    assert response.status == 200, await response.text()
 
 
 async def test_images_are_added_served_sorted_and_removed(shop: Shop, staff: Person) -> None:
