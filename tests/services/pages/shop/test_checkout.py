@@ -62,6 +62,16 @@ async def test_payment_method_can_be_changed_after_leaving_the_bank_page(pages: 
     assert (await customer.submit("refill")).fields("update")["pieces:pot"] == "5"
 
 
+async def test_guest_returning_from_bank_in_another_browser_is_told_not_to_order_again(pages: Pages) -> None:
+    guest = await (await pages.guest()).start_checkout("cup", 1)
+    await guest.submit("order", {**ADDRESS, "email": "zoe@example.com"})
+    other_browser = await pages.guest()
+    text = (await other_browser.open(f"{guest.url.path}/from-bank?session=of-the-provider")).text("main")
+    assert "do not order again" in text
+    assert (await other_browser.open("/orders/1/from-bank")).text("main") == text  # this order does not exist
+    assert "do not order again" not in (await other_browser.open(guest.url.path)).text("main")
+
+
 async def test_guest_order_is_placed_once_and_requires_its_link(pages: Pages) -> None:
     guest = await (await pages.guest()).start_checkout("cup", 2)
     assert not guest.page.select("[value=cash_on_delivery]")
