@@ -79,6 +79,8 @@ def decode_upload(upload: bytes, *, keep_alpha: bool = False) -> Image.Image:
             pixels_max = _pixels_max(image)
             if image.width * image.height > pixels_max or max(image.size) > SIDE_PIXELS_MAX:
                 raise _too_many_pixels(pixels_max)
+            if decoder is JpegImageFile:
+                _check_scans(upload, image.width * image.height)
             return _normalise(image, keep_alpha)
     except Problem:
         raise
@@ -103,8 +105,6 @@ def image_from_files(files: dict[Size, bytes]) -> ResizedImage:
 def _decoder_for(upload: bytes) -> type[JpegImageFile | PngImageFile | WebPImageFile]:
     """Choose a decoder by magic bytes. Pillow's many other decoders must never see untrusted input."""
     if upload.startswith(b"\xff\xd8\xff"):
-        if upload.count(b"\xff\xda") > _SCANS_MAX:
-            raise Problem("invalid_picture", f"The JPEG file has more than {_SCANS_MAX} scans. Save it again")
         return JpegImageFile
     if upload.startswith(b"\x89PNG\r\n\x1a\n"):
         return PngImageFile
@@ -119,6 +119,13 @@ def _pixels_max(image: Image.Image) -> int:
         return PIXELS_MAX  # `_normalise` decodes it at full size
     sampling_factors = [horizontal * vertical for _, horizontal, vertical, _ in image.layer]
     return _JPEG_SAMPLES_MAX * max(sampling_factors) // sum(sampling_factors)
+
+
+def _check_scans(jpeg: bytes, pixels: int) -> None:
+    """Raise `Problem` `invalid_picture` if the scans cost more than `_SCANS_MAX` passes over `PIXELS_MAX` pixels."""
+    scans_max = _SCANS_MAX * PIXELS_MAX // max(pixels, PIXELS_MAX)
+    if jpeg.count(b"\xff\xda") > scans_max:
+        raise Problem("invalid_picture", f"The JPEG file has more than {scans_max} scans. Save it again")
 
 
 def _too_many_pixels(pixels_max: int) -> Problem:

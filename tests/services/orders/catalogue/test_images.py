@@ -174,6 +174,7 @@ def test_invalid_files_are_rejected_with_a_reason() -> None:
         (jpeg[:-12], "JPEG file is damaged"),
         (encode(solid_image(RED), "WEBP")[:30], "WEBP file is damaged"),
         (jpeg + b"\xff\xda" * 200, "scans"),
+        (jpeg_with_declared_size(10_000, 10_000, "L") + b"\xff\xda" * 50, "more than 50 scans"),
         (jpeg_with_declared_size(5001, 5000, "CMYK"), "25 million pixels"),
         (jpeg_with_declared_size(16_000, 1999), "25 million pixels"),  # too narrow to decode at half its size
         (jpeg_with_declared_size(10_000, 3334), "33 million pixels"),
