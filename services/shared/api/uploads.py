@@ -20,7 +20,7 @@ from services.shared.http.bodies import media_type, reject_compressed
 from services.shared.problems import Problem
 
 # Limits on concurrent uploads per endpoint and process. Each body stays in memory until its handler returns.
-UPLOADS_MAX: Final = 4
+UPLOADS_MAX: Final = 8
 _TOTAL_BYTES_MAX: Final = 64 * 2**20
 UPLOAD_TIMEOUT_S: Final = 60.0  # enough for 16 MiB at a little more than 2 Mbit/s
 OCTET_STREAM: Final = "application/octet-stream"
@@ -49,7 +49,7 @@ class UploadReader:
     def __init__(self, upload: Upload) -> None:
         self._upload = upload
         self._families = tuple(f"{name.partition('/')[0]}/" for name in upload.media_types)
-        self._active_uploads: set[int] = set()  # `id()` of each request whose body is in memory
+        self._active_uploads: dict[int, int] = {}  # bytes reserved for each body, by the `id()` of its request
 
     def wrap(self, handler: RequestHandler) -> RequestHandler:
         """Wrap a handler so that the upload's slot is released when the request ends."""
@@ -58,7 +58,7 @@ class UploadReader:
             try:
                 return await handler(request)
             finally:
-                self._active_uploads.discard(id(request))
+                self._active_uploads.pop(id(request), None)
 
         return wrapper
 
@@ -73,9 +73,11 @@ class UploadReader:
             raise Problem("unsupported_media_type", f"Send the raw file with one of these content types: {allowed}")
         reject_compressed(request)
         self._check_size(request.content_length or 0)
-        if len(self._active_uploads) >= min(UPLOADS_MAX, max(1, _TOTAL_BYTES_MAX // self._upload.bytes_max)):
+        # Requiring room for the largest body also keeps imports, which can expand in memory, to one at a time.
+        has_room = sum(self._active_uploads.values()) + self._upload.bytes_max <= _TOTAL_BYTES_MAX
+        if len(self._active_uploads) >= UPLOADS_MAX or (self._active_uploads and not has_room):
             raise Problem("overloaded", f"{len(self._active_uploads)} uploads are in progress; try again in a moment")
-        self._active_uploads.add(id(request))
+        self._active_uploads[id(request)] = request.content_length or self._upload.bytes_max
         body = bytearray()
         try:
             async with asyncio.timeout(UPLOAD_TIMEOUT_S):

@@ -255,9 +255,11 @@ async def test_rejected_upload_changes_nothing(shop: Shop, staff: Person) -> Non
     assert (await shop.store.range(PICTURES)).revision == before
 
 
+@pytest.mark.parametrize(("uploads_max", "accepted"), [(2, 2), (uploads.UPLOADS_MAX, 4)], ids=["count", "bytes"])
 async def test_slow_uploads_are_limited_in_number_and_duration(
-    shop: Shop, staff: Person, monkeypatch: pytest.MonkeyPatch
+    shop: Shop, staff: Person, monkeypatch: pytest.MonkeyPatch, uploads_max: int, accepted: int
 ) -> None:
+    monkeypatch.setattr(uploads, "UPLOADS_MAX", uploads_max)
     resume = asyncio.Event()
 
     async def slow_body() -> AsyncIterator[bytes]:
@@ -265,10 +267,10 @@ async def test_slow_uploads_are_limited_in_number_and_duration(
         await resume.wait()
 
     await problem(await upload(shop, await shop.customer(), slow_body()), 403, "forbidden")  # the body is never read
-    tasks = [asyncio.create_task(upload(shop, staff, slow_body())) for _ in range(uploads.UPLOADS_MAX + 1)]
+    tasks = [asyncio.create_task(upload(shop, staff, slow_body())) for _ in range(accepted + 1)]
     await problem(await next(asyncio.as_completed(tasks)), 503, "overloaded")
     resume.set()
-    assert sorted(response.status for response in await asyncio.gather(*tasks)) == [422] * uploads.UPLOADS_MAX + [503]
+    assert sorted(response.status for response in await asyncio.gather(*tasks)) == [422] * accepted + [503]
     await add_image(shop, staff, RED)
     resume.clear()
     monkeypatch.setattr(uploads, "UPLOAD_TIMEOUT_S", 0.01)
