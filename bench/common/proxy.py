@@ -30,12 +30,17 @@ def running(
     directories = dict.fromkeys(("XDG_CONFIG_HOME", "XDG_DATA_HOME"), str(directory))
     caddy = Process(
         directory / "caddy.log",
-        [require("caddy", "caddy"), "run", "--config", str(config), "--adapter", "caddyfile"],
+        caddy_command(config),
         environment={"SHOP_URL": f"http://127.0.0.1:{port}", **environment, **directories},
     )
     with caddy:
         caddy.wait_for_port(port)
         yield caddy
+
+
+def caddy_command(config: Path) -> list[str]:
+    """Return the command that starts Caddy as its unit does. Raises BenchError if Caddy is not installed."""
+    return [str(CADDYFILE.with_name("run-caddy.sh")), require("caddy", "caddy"), str(config)]
 
 
 def adapt_caddyfile(caddyfile: str, upstreams: Mapping[str, int]) -> str:

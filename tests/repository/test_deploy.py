@@ -279,7 +279,7 @@ async def test_nginx_routes_by_host_name_and_hides_internal_paths(tmp_path: Path
     text += "".join(f"{kind}_temp_path {tmp_path};" for kind in ("client_body", "proxy", "fastcgi", "uwsgi", "scgi"))
     settings = tmp_path / "nginx.conf"
     settings.write_text(
-        f"daemon off; master_process off; pid {tmp_path}/pid; events {{}} http {{ access_log off; {text} }}"
+        f"daemon off; master_process off; user root; pid {tmp_path}/pid; events {{}} http {{ access_log off; {text} }}"
     )
     process = await asyncio.create_subprocess_exec(nginx, "-c", settings, "-e", "stderr")
 

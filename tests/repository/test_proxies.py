@@ -58,7 +58,7 @@ class ProxyHarness:
         if self.name == "caddy":
             text = proxy.adapt_caddyfile(proxy.CADDYFILE.read_text(), {"pages": self._pages_port})
             patterns = {"service 256": f"service {POOL_SIZE}"}
-            command = [program, "run", f"--config={config}", "--adapter=caddyfile"]
+            command = proxy.caddy_command(config)
         else:
             text = "".join((DEPLOY / name).read_text() for name in ("nginx/services.conf", "nginx/shop.conf"))
             text = re.sub("include .*", lambda _: text, (DEPLOY / "container/nginx.conf").read_text())
@@ -71,7 +71,8 @@ class ProxyHarness:
                 ":8000": f":{self._pages_port}",
                 "max_conns=256": f"max_conns={POOL_SIZE}",
             }
-            command = [program, "-c", str(config), "-e", "stderr", "-g", "daemon off; master_process off;"]
+            # The default user's group depends on the build, and may not exist. Only root is affected.
+            command = [program, "-c", str(config), "-e", "stderr", "-g", "daemon off; master_process off; user root;"]
         for pattern, replacement in (patterns | changes.get(self.name, {})).items():
             text, count = re.subn(pattern, replacement, text)
             assert count, pattern
@@ -141,6 +142,14 @@ async def test_header_limit_just_fits_the_largest_cart(harness: ProxyHarness) ->
     await harness.start()
     assert (await harness.send("/cart", Cookie="x" * (HEADER_BYTES_MAX - len("Cookie: \r\n"))))[0] == 200
     assert (await harness.send("/cart", Cookie="x" * 40_000))[0] in (400, 431)
+
+
+@only_caddy
+@pytest.mark.parametrize(("trusted", "forwarded"), [("", "127.0.0.1"), ("::1/128 127.0.0.0/8", "192.0.2.1, 127.0.0.1")])
+async def test_only_trusted_proxies_can_name_the_client(harness: ProxyHarness, trusted: str, forwarded: str) -> None:
+    await harness.start(caddy={r"{\$SHOP_TRUSTED_PROXIES}": trusted})
+    await harness.send("/", **{"X-Forwarded-For": "192.0.2.1"})
+    assert harness.requests[0].headers["X-Forwarded-For"] == forwarded
 
 
 async def test_queue_reports_are_internal(harness: ProxyHarness) -> None:

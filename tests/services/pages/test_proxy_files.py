@@ -42,7 +42,7 @@ async def caddy(pages: Pages, files: Path, *wrapper: str) -> AsyncIterator[int]:
     (port,), config = free_ports(1), files.with_name("Caddyfile")
     config.write_text(proxy.adapt_caddyfile(proxy.CADDYFILE.read_text(), {"pages": pages.server.port or 0}))
     variables = {"SHOP_URL": f"http://127.0.0.1:{port}", "SHOP_FILES": str(files), "HOME": str(files.parent)}
-    command = [*wrapper, "caddy", "run", f"--config={config}", "--adapter=caddyfile"]
+    command = [*wrapper, *proxy.caddy_command(config)]
     with Process(files.with_name("caddy.log"), command, environment=variables) as process:
         await asyncio.to_thread(process.wait_for_port, port)
         yield port
@@ -81,7 +81,13 @@ async def test_caddy_serves_current_copies_like_the_storefront(pages: Pages, tmp
             responses = [await get(port, path, **hostile_headers) for _ in range(2)]
             copy = next(response for response in responses if "X-Request-Id" not in response[2])
             framing = ("Content-Length", "Transfer-Encoding", "Connection")  # Caddy sends a compressed file in chunks
-            for ignored_header in ("X-Request-Id", "Date", "Server", *(framing if path.endswith(".css") else ())):
+            for ignored_header in (
+                "X-Request-Id",
+                "Date",
+                "Server",
+                "Via",
+                *(framing if path.endswith(".css") else ()),
+            ):
                 headers.pop(ignored_header, None)
                 copy[2].pop(ignored_header, None)
             assert copy == (200, body, headers)
