@@ -32,7 +32,11 @@ from tests.support.rig.process import Process
 
 POOL_SIZE = 2
 BUSY_PAGE = (DEPLOY / "nginx/busy.html").read_text()
-QUEUE_FILES = {"/queue/now.json": 1, "/queue/wait.de.html": 600, "/queue/reloads.js": 600}  # path -> max-age
+QUEUE_FILES = {
+    "/queue/now.json": "public, max-age=1",
+    "/queue/wait.de.html": "public, max-age=600, no-transform",
+    "/queue/reloads.js": "public, max-age=600, no-transform",
+}
 only_caddy = pytest.mark.parametrize("harness", ["caddy"], indirect=True)
 only_nginx = pytest.mark.parametrize("harness", ["nginx"], indirect=True)
 
@@ -134,7 +138,8 @@ async def harness(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterat
 async def assert_busy(harness: ProxyHarness, path: str, form: str | None) -> None:
     status, text, headers = await harness.send(path, form)
     assert (status, text, headers["Content-Type"][:9]) == (503, BUSY_PAGE, "text/html")
-    assert (headers["Shop-Queue"], headers["Retry-After"], headers["Cache-Control"]) == ("waiting", "5", "no-store")
+    assert (headers["Shop-Queue"], headers["Retry-After"]) == ("waiting", "5")
+    assert headers["Cache-Control"] == "no-store, no-transform"
     assert headers.get("Refresh") == (None if form else "5")
 
 
@@ -215,7 +220,7 @@ async def test_slow_clients_stay_out_of_the_pool(harness: ProxyHarness) -> None:
 @only_caddy
 async def test_queue_files_are_served_from_disk_if_present(harness: ProxyHarness) -> None:
     await harness.start()
-    for path, max_age in QUEUE_FILES.items():
+    for path, cache_control in QUEUE_FILES.items():
         _, text, headers = await harness.send(path)
         assert (text, headers.getall("Cache-Control")) == ("storefront", ["public, max-age=60"])
         period = int(time.time()) // 100
@@ -223,7 +228,7 @@ async def test_queue_files_are_served_from_disk_if_present(harness: ProxyHarness
             file.parent.mkdir(parents=True, exist_ok=True)
             file.write_text("file")
         _, text, headers = await harness.send(f"{path}?a=1", Cookie="queue=1", **{"If-None-Match": "*"})
-        assert (text, headers["Cache-Control"]) == ("file", f"public, max-age={max_age}")
+        assert (text, headers["Cache-Control"]) == ("file", cache_control)
         assert headers["X-Content-Type-Options"] == "nosniff"
         assert not {"Etag", "Last-Modified"} & set(headers)
         if path != "/queue/now.json":
@@ -256,7 +261,7 @@ async def test_only_public_pages_are_cached_and_only_for_anonymous_visitors(harn
         return len(harness.requests)
 
     await harness.start()
-    public = "?Cache-Control=public, max-age=0, s-maxage=5&Vary=Accept-Language"
+    public = "?Cache-Control=public, max-age=0, s-maxage=5, no-transform&Vary=Accept-Language"
     assert await count_misses(f"/products/a{public}") == 2
     assert await count_misses(f"/products/a{public}", **{"Accept-Language": "de"}) in (1, 2)
     assert await count_misses(f"/products/a{public}", Cookie="shop-cart-0=a:1") == 4

@@ -62,6 +62,9 @@ def add_headers(response: web.StreamResponse, request: web.BaseRequest) -> None:
     headers = response.headers
     context = request[CONTEXT]
     headers.merge(_DEFAULT_HEADERS)
+    if headers.get("Content-Type", "").startswith("text/html"):
+        # Cloudflare would otherwise hide email addresses behind a script, which our CSP blocks.
+        headers["Cache-Control"] += ", no-transform"
     headers[REQUEST_ID_HEADER] = context.request_id
     if context.limit_headers is not None:
         headers.update(context.limit_headers)

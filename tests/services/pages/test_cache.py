@@ -144,7 +144,7 @@ async def test_cached_responses_never_leak_data_between_visitors(pages: Pages, h
             if is_file:
                 assert body == expected, address
                 continue
-            assert headers["Cache-Control"] == "no-store", address
+            assert headers["Cache-Control"] == "no-store, no-transform", address
             assert re.findall(rb'class="count">(\d+)<', body) == [count], address
             assert (b'href="/account"' in body) == (visitor is ada), address
             assert not [secret for secret in secrets_by_visitor[id(other)] if secret in body], address
@@ -247,7 +247,7 @@ async def test_concurrent_misses_render_once_and_errors_are_not_cached(pages: Pa
     await pages.serve(has_cache=False)
     guest = await pages.guest()
     harness.calls[:] = []
-    assert [(await fetch(guest, "/terms"))[2]["Cache-Control"] for _ in range(2)] == ["no-store"] * 2
+    assert [(await fetch(guest, "/terms"))[2]["Cache-Control"] for _ in range(2)] == ["no-store, no-transform"] * 2
     assert (len(harness.calls), list(guest.session.cookie_jar)) == (2, [])
     image = f"/pictures/{await add_image(pages.paid_shop.shop, pages.paid_shop.staff, RED)}/small"
     assert ([(await fetch(guest, image))[0] for _ in range(2)], len(harness.calls)) == ([200, 200], 3)

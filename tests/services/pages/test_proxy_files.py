@@ -99,7 +99,7 @@ async def test_caddy_serves_current_copies_like_the_storefront(pages: Pages, tmp
         )
         for path in ("/pictures/old/small", f"/pictures/../../{period - 1}/pictures/old/small", "/pictures/a/other"):
             status, _, headers = await get(port, path)
-            assert (status, headers["Cache-Control"]) == (404, ["no-store"])
+            assert (status, headers["Cache-Control"]) == (404, ["no-store, no-transform"])
         assert (await get(port, "/cart"))[1] != b"x"
         assert (await get(port, "/style-0123456789ab.css"))[2]["Cache-Control"] == ["no-store"]
 

@@ -37,7 +37,8 @@ def cookies_of(visitor: Visitor) -> dict[str, str]:
 async def test_place_survives_retries_signing_in_and_a_restart(pages: Pages, queue: ManualQueue) -> None:
     await pages.customer("ada@example.com")
     _, ada, late = [await queue.arrive(**{"Accept-Language": "de"}) for _ in range(3)]
-    assert (ada.status, ada.headers["Retry-After"], ada.headers["Cache-Control"]) == (503, "1", "no-store")
+    assert (ada.status, ada.headers["Retry-After"]) == (503, "1")
+    assert ada.headers["Cache-Control"] == "no-store, no-transform"
     assert "Warteschlange: 2" in ada.text(SHOWN)
     url = place_of(ada)["url"]
     assert place_of(await buy_now(ada))["number"] == 2

@@ -28,7 +28,8 @@ async def test_page_repeats_only_the_shops_own_requests(pages: Pages) -> None:
         with throttled(pages.server.app):
             await guest.request(method, guest.url.with_path(path), headers={"Sec-Fetch-Site": site})
         headers = guest.headers or {}
-        assert (guest.status, headers["Shop-Queue"], headers["Cache-Control"]) == (429, "waiting", "no-store")
+        assert (guest.status, headers["Shop-Queue"]) == (429, "waiting")
+        assert headers["Cache-Control"] == "no-store, no-transform"
         assert ("Refresh" in headers, "<script>" in guest.html) == (refreshes, reloads), (method, path, site)
         assert "Set-Cookie" not in headers
         assert "zu viele Anfragen" in guest.text()

@@ -42,7 +42,7 @@ async def update_product(pages: Pages, sku: str, **fields: Any) -> None:
 
 async def status_and_location(visitor: Visitor, path: str) -> str:
     async with visitor.session.get(visitor.url.join(URL(path)), allow_redirects=False) as response:
-        assert response.status == 200 or response.headers["Cache-Control"] == "no-store"
+        assert response.status == 200 or response.headers["Cache-Control"].startswith("no-store")
         return f"{response.status} {URL(response.headers.get('Location', '')).human_repr()}".strip()
 
 

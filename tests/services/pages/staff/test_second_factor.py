@@ -25,7 +25,7 @@ async def enrol(staff: Visitor) -> list[str]:
     await staff.submit("begin", {"password": PASSWORD})
     totp = pyotp.TOTP(staff.text("#secret").replace(" ", ""))
     codes = staff.text("#recovery-codes").split()
-    assert (staff.headers or {})["Cache-Control"] == "no-store"
+    assert (staff.headers or {})["Cache-Control"] == "no-store, no-transform"
     await staff.submit("confirm", {"code": "12345"}, 403)
     assert staff.text("#recovery-codes").split() == codes
     assert (await staff.submit("confirm", {"code": totp.now()})).url.path == "/staff"
