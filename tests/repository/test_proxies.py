@@ -157,6 +157,23 @@ async def test_only_trusted_proxies_can_name_the_client(harness: ProxyHarness, t
     assert harness.requests[0].headers["X-Forwarded-For"] == forwarded
 
 
+async def test_other_names_redirect_to_the_shop(harness: ProxyHarness) -> None:
+    shop_url = f"http://127.0.0.1:{harness.port}"
+    await harness.start(
+        caddy={
+            r"{\$SHOP_REDIRECT_HOSTS}": "www.shop.example",
+            r"example {": f"example:{harness.port} {{",
+            "admin off": f"admin off\nhttp_port {harness.port}",
+        },
+        nginx={r"# (?=if \(\$host)": "", "https://shop.example": shop_url},
+    )
+    for path in ("/", "/products/a%2Fb?c=%26", "/api/orders/v1/products", "//evil.example"):
+        headers = {"Host": "www.shop.example"}
+        async with aiohttp.request("GET", shop_url + path, headers=headers, allow_redirects=False) as response:
+            assert (response.status, response.headers["Location"]) == (308, shop_url + path)
+    assert (await harness.send("/"))[0] == 200
+
+
 async def test_queue_reports_are_internal(harness: ProxyHarness) -> None:
     await harness.start()
     prefix = "/api/orders" if harness.name == "caddy" else ""

@@ -52,6 +52,9 @@ _SETTINGS_TEMPLATE: Final = """\
 #MAIL_URL='smtp://USER:PASSWORD@mail.example?from=Lamps <shop@lamps.example>'
 #SHOP_URL='http://127.0.0.1:8000'
 
+# Other host names that redirect to the shop on a server, separated by spaces.
+#SHOP_REDIRECT_HOSTS='www.lamps.example'
+
 # The maximum quantity of one product in an order, so that a single unpaid order cannot reserve a large stock.
 ORDER_UNITS='20'
 

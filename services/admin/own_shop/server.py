@@ -212,6 +212,7 @@ def _stage_and_validate() -> None:
     os.chdir(SERVER_DIR)
     check_paths(settings := read_settings(SETTINGS))
     node_variables(settings)  # raises if the quota is invalid
+    redirect_hosts(settings)  # raises if a name is invalid
     _remove(_STAGING_DIR)
     make_private_directory(_STAGING_DIR / "overlay")
     for name in overlay_files(Path("overlay")):
@@ -265,7 +266,7 @@ def _prompt_for_settings(
     """
     url_match = re.fullmatch(f"https://({_HOST_PATTERN})/?", settings.get("SHOP_URL", ""))
     host = host or (url_match[1] if url_match else click.prompt("The shop's host name, such as lamps.example"))
-    if not re.fullmatch(_HOST_PATTERN, host):
+    if not _is_valid_host(host):
         raise click.UsageError("--host must be a lower-case ASCII name without https:// or a port, e.g. lamps.example")
     if backups is None and (is_first_install or not url_match or "BACKUP_DIRECTORY" not in settings):
         previous = settings.get("BACKUP_DIRECTORY", "")
@@ -280,6 +281,29 @@ def _prompt_for_settings(
         raise click.UsageError(_BAD_BACKUP_DIR.format(backups))
     # SHOP_URL is saved last, so that an interrupted installation prompts again.
     return {"BACKUP_DIRECTORY": backups, "SHOP_URL": f"https://{host}"}
+
+
+def redirect_hosts(settings: Mapping[str, str]) -> list[str]:
+    """Return the other names that redirect to the shop. Raises `kvstore.StartupError`.
+
+    Caddy would not start with a malformed or repeated name, and the shop's own name would redirect to itself.
+    """
+    hosts = set(settings.get("SHOP_REDIRECT_HOSTS", "").split())
+    if not all(_is_valid_host(host) for host in hosts):
+        raise kvstore.StartupError(
+            "SHOP_REDIRECT_HOSTS must be lower-case ASCII names without https:// or a port, separated by spaces, "
+            "e.g. www.lamps.example"
+        )
+    return sorted(host for host in hosts if f"https://{host}" != settings["SHOP_URL"])
+
+
+def _is_valid_host(host: str) -> bool:
+    """Return whether a name is well-formed, including any internationalised labels, which Caddy decodes."""
+    try:
+        decoded_labels = [label.encode().decode("punycode") for label in re.findall(r"(?:^|\.)xn--([^.]*)", host)]
+    except UnicodeError:
+        return False
+    return bool(re.fullmatch(_HOST_PATTERN, host)) and not any(label.isascii() for label in decoded_labels)
 
 
 def _is_valid_backup_dir(backups: str) -> bool:
@@ -391,6 +415,7 @@ def _write_configuration(settings: dict[str, str]) -> None:
     # Normalise the networks, because Caddy accepts fewer notations than our validation does.
     proxies = " ".join(str(ip_network(cidr, strict=False)) for cidr in settings.get("SHOP_TRUSTED_PROXIES", "").split())
     files["caddy"] = {"SHOP_URL": settings["SHOP_URL"], "SHOP_TRUSTED_PROXIES": proxies}
+    files["caddy"]["SHOP_REDIRECT_HOSTS"] = " ".join(redirect_hosts(settings))
     for name, environment in files.items():
         lines = [f"# Each installation replaces this file. Edit {SERVER_DIR / SETTINGS} instead.\n"]
         lines += ['{}="{}"\n'.format(var, re.sub(r'["\\]', r"\\\g<0>", value)) for var, value in environment.items()]

@@ -37,6 +37,7 @@ STRIPE_WEBHOOK_SECRETS=whsec_1
 PAGES_PROCESSES=2
 ORDERS_PROCESSES=2
 SHOP_TRUSTED_PROXIES='198.51.100.0/24 2001:db8::/32'
+SHOP_REDIRECT_HOSTS=www.{HOST}
 """
 # Equivalent to `make shop`, but avoids spending minutes on a second virtual environment.
 _MAKE_SHOP = f"env PYTHONPATH=$PWD /opt/kvstore/.venv/bin/python -m services.admin.own_shop --email {OWNER_EMAIL}"

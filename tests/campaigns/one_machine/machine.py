@@ -58,7 +58,8 @@ def private_network(work_dir: Path) -> Iterator[None]:
     """Move this process into an outbound-only network in which `HOST` resolves to loopback."""
     outside = os.open("/proc/self/ns/net", os.O_RDONLY)
     assert ctypes.CDLL(None).unshare(_NEW_NETWORK_AND_MOUNTS) == 0, "cannot create namespaces"
-    (work_dir / "hosts").write_text(f"127.0.0.1 localhost lamps {HOST} api.stripe.com\n")  # nothing may reach Stripe
+    # Nothing may reach Stripe.
+    (work_dir / "hosts").write_text(f"127.0.0.1 localhost lamps {HOST} www.{HOST} api.stripe.com\n")
     shell('mount --make-rprivate /; mount --bind "$1" /etc/hosts', work_dir / "hosts")
     router = [
         "slirp4netns",

@@ -47,14 +47,16 @@ class Visitors:
         self.call("PUT", f"{ORDERS}/v1/products/cup", {"name": "A cup", "price": 1250, "currency": "EUR"}, token)
         self.call("POST", f"{ORDERS}/v1/products/cup/stock", {"delta": 100_000, "reason": "delivery"}, token)
 
+    def _connect(self, host: str) -> HTTPSConnection:
+        ca_file = self.machine.root / "var/lib/caddy/.local/share/caddy/pki/authorities/local/root.crt"
+        return HTTPSConnection(host, context=ssl.create_default_context(cafile=ca_file), timeout=30)
+
     @contextmanager
     def send(self, method: str, path: str, body: Any = None, token: str = "", **headers: str) -> Iterator[HTTPResponse]:
         """Send a request with a forged client address, without normalising the path."""
-        ca_file = self.machine.root / "var/lib/caddy/.local/share/caddy/pki/authorities/local/root.crt"
         headers |= {"Content-Type": "application/json", "Idempotency-Key": secrets.token_hex(16)}
         headers |= {"X-Forwarded-For": "198.51.100.7"} | ({"Authorization": f"Bearer {token}"} if token else {})
-        context = ssl.create_default_context(cafile=ca_file)
-        with closing(HTTPSConnection(HOST, context=context, timeout=30)) as connection:
+        with closing(self._connect(HOST)) as connection:
             connection.request(method, path, None if body is None else json.dumps(body), headers)
             yield connection.getresponse()
 
@@ -139,9 +141,10 @@ class Visitors:
                 assert response.headers["Strict-Transport-Security"]
         with self.send("GET", f"{ORDERS}/v1/orders/{self.buy()}/events/stream", token=token) as stream:
             assert any(b"event: order." in line for line in stream)
-        with closing(HTTPConnection(HOST)) as connection:
-            connection.request("GET", "/cart")
-            assert connection.getresponse().headers["Location"] == f"https://{HOST}/cart"
+        for connection in (HTTPConnection(HOST), self._connect(f"www.{HOST}")):
+            with closing(connection):
+                connection.request("GET", "/cart?a=1")
+                assert connection.getresponse().headers["Location"] == f"https://{HOST}/cart?a=1"
 
     def check_in_browser(self) -> None:
         with _browser() as person:

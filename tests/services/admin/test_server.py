@@ -30,6 +30,21 @@ def no_sync(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(os, "sync", lambda: None)  # a real sync would flush every other test's files too
 
 
+def test_redirect_hosts_omit_repeated_names_and_the_shop_itself() -> None:
+    settings = {"SHOP_URL": "https://a.example"}
+    assert server.redirect_hosts(settings) == []
+    settings["SHOP_REDIRECT_HOSTS"] = "www.a.example a.example\nwww.a.example xn--strae-oqa.example"
+    assert server.redirect_hosts(settings) == ["www.a.example", "xn--strae-oqa.example"]
+
+
+@pytest.mark.parametrize(
+    "hosts", ["www", "https://b.example", "*.example", "b.example {", "xn--9.example", "xn--a-.de"]
+)
+def test_malformed_redirect_hosts_are_rejected(hosts: str) -> None:
+    with pytest.raises(kvstore.StartupError, match="SHOP_REDIRECT_HOSTS"):
+        server.redirect_hosts({"SHOP_URL": "https://a.example", "SHOP_REDIRECT_HOSTS": hosts})
+
+
 def prepare_move(path: Path) -> tuple[Path, Path]:
     for name in ("my-shop", "my-shop-backups"):
         (path / name).mkdir(parents=True)
