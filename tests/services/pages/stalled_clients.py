@@ -8,15 +8,19 @@ from __future__ import annotations
 import asyncio
 import socket
 import subprocess
+import time
 from contextlib import ExitStack, suppress
 
 import pytest
 
 from tests.services.pages.front_door import ATTACKER, SCALE, FrontDoor, door, limit_connections
+from tests.support.patience import PATIENCE_S
 
 __all__ = ["door"]
 
 _CONNECTIONS_MAX = 320
+_BURST_CONNECTIONS = 640
+_CONNECTIONS_PER_S = 32
 _HEADERS = f"HTTP/1.1\r\nHost: 127.0.0.1\r\nCookie: a={'x' * 7000}\r\n"
 _FORM_PATHS = ("/products/a-cup", "/checkout", "/queue/add", "/api/orders/v1/orders", "/api/users/v1/sessions")
 _STALLED_REQUESTS = {
@@ -70,3 +74,31 @@ def test_firewall_limits_each_client_except_trusted_proxies() -> None:
     with ExitStack() as stack:
         stack.enter_context(socket.create_server(("", 443), family=socket.AF_INET6, dualstack_ipv6=True, backlog=4096))
         assert {source: count_accepted(source) for source in counts} == counts
+
+
+def test_firewall_limits_the_connection_rate_except_for_trusted_proxies() -> None:
+    attempts = 3 * _BURST_CONNECTIONS
+
+    def count_until_dropped(*sources: str) -> int:
+        for count in range(attempts):
+            source = sources[count % len(sources)]
+            try:  # TCP retries a dropped attempt after 1 s
+                with socket.create_connection((source, 443), timeout=0.3, source_address=(source, 0)):
+                    server.accept()[0].close()
+            except TimeoutError:
+                return count
+        return attempts
+
+    limit_connections(443, "127.8.0.0/16", "fd03::/16")
+    for address in ("fd02::1", "fd02:0:0:ff::1", "fd02:0:0:100::1", "fd03::1"):
+        subprocess.run(["ip", "address", "add", address, "dev", "lo", "nodad"], check=True)
+    with socket.create_server(("", 443), family=socket.AF_INET6, dualstack_ipv6=True) as server:
+        for client in (["127.67.0.1"], ["127.67.0.2"], ["fd02::1", "fd02:0:0:ff::1"], ["fd02:0:0:100::1"]):
+            started_at = time.monotonic()
+            count = count_until_dropped(*client)
+            refill = _CONNECTIONS_PER_S * (time.monotonic() - started_at)
+            assert _BURST_CONNECTIONS <= count <= _BURST_CONNECTIONS + refill, client
+            socket.create_connection((client[0], 443), PATIENCE_S, (client[0], 0)).close()  # it is not banned
+            server.accept()[0].close()
+        assert count_until_dropped("127.8.0.1") == attempts
+        assert count_until_dropped("fd03::1") == attempts
