@@ -22,7 +22,7 @@ _TEMP_PATHS = ("client_body", "proxy", "fastcgi", "uwsgi", "scgi")
 @contextmanager
 def run_nginx(directory: Path, port: int, upstreams: Mapping[str, int], *, has_tls: bool = False) -> Iterator[Process]:
     """Run nginx as a single process. See `proxy.running` for the arguments. Raises BenchError or ProcessError."""
-    site = (_CONFIG_DIRECTORY / "services.conf").read_text() + (_CONFIG_DIRECTORY / "shop.conf").read_text()
+    site = "".join((_CONFIG_DIRECTORY / name).read_text() for name in ("curves.conf", "services.conf", "shop.conf"))
     changes = {
         **{rf"127\.0\.0\.1:{default}\b": f"127.0.0.1:{upstreams.get(name, 1)}" for name, default in _PORTS.items()},
         r"server \{\s+listen 80 [^}]*\}": "",  # the redirect to https

@@ -64,6 +64,7 @@ TESTS: Final[dict[str, tuple[str, ...]]] = {
     "filled-log": ("kvstore/server/writes/test_admission_control.py",),
     "stalled-clients": (
         "services/pages/test_stalled_clients.py",
+        "repository/test_nginx_curves.py",
         "repository/test_proxies.py::test_slow_clients_stay_out_of_the_pool",
         "repository/test_proxies.py::test_http2_is_off_because_its_streams_would_evade_the_connection_limit",
         "repository/test_proxies.py::test_deadline_ends_unsent_bodies_but_not_slow_responses",
