@@ -14,13 +14,18 @@ newest_tested=$(echo "$tested_versions" | head -n 1)
 oldest_tested=$(echo "$tested_versions" | tail -n 1)
 
 fail() { echo "Error: $*" >&2 && exit 1; }
+real_path() { (cd "$venv" && pwd -P); }
 evaluate() { "$1" -I -c "import os, sys, sysconfig; $2" 2> /dev/null; }
 # A free-threaded build, such as 3.14t, needs other wheels.
 version_of() { evaluate "$1" 'print(sysconfig.get_python_version() + sys.abiflags)'; }
 is_tested() { echo "$tested_versions" | grep -qxF "$(version_of "$1")"; }
 is_optimised() { evaluate "$1" 'assert "--enable-optimizations" in sysconfig.get_config_var("CONFIG_ARGS")'; }
 has_ensurepip() { evaluate "$1" 'import ensurepip'; }
-is_intact() { evaluate "$venv/bin/python" 'assert os.path.isdir(sysconfig.get_path("purelib"))'; }
+
+is_intact() {
+    prefix=$(evaluate "$venv/bin/python" 'assert os.path.isdir(sysconfig.get_path("purelib")); print(sys.prefix)') \
+        && test "$prefix" -ef "$venv"
+}
 
 has_packages() {
     evaluate "$venv/bin/python" 'from importlib.metadata import distributions
@@ -60,7 +65,7 @@ suggest_tested_python() {
 # Prints the ids of the processes that have loaded a library from the environment.
 processes_using_venv() {
     if [ -d /proc/self ]; then
-        grep -lsF " $(cd "$venv" && pwd -P)/" /proc/[0-9]*/maps | cut -d / -f 3 | xargs
+        grep -lsF " $(real_path)/" /proc/[0-9]*/maps | cut -d / -f 3 | xargs
     else
         lsof -t +D "$venv" | xargs
     fi
@@ -79,7 +84,8 @@ create() {
         clear=--clear
     fi
     echo "Creating the virtual environment $venv with $python"
-    "$python" -m venv $clear "$venv"
+    mkdir -p "$venv"
+    "$python" -m venv $clear "$(real_path)"  # it rejects a symbolic link
 }
 
 prepare() {

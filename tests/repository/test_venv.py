@@ -78,6 +78,7 @@ def test_environment_is_rebuilt_after_its_python_was_replaced() -> None:
 
 @pytest.mark.slow
 def test_environment_is_rebuilt_for_the_requested_python() -> None:
+    Path(".venv").symlink_to(Path(".venv").rename("elsewhere"))
     assert "Installing" in install("PYTHON=python3")
     assert not _OWN_PACKAGE.exists()
 

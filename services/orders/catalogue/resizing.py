@@ -28,8 +28,9 @@ PIXELS_MAX: Final = 25_000_000
 # 33 megapixels in full colour, and 50 or 66 with a camera's chroma subsampling.
 _JPEG_SAMPLES_MAX: Final = 4 * PIXELS_MAX
 SIDE_PIXELS_MAX: Final = 16_384  # rows and columns have a memory overhead, even in an image 1 pixel wide
-# Each JPEG scan costs a pass over all pixels. Typical files have 1 to 10 scans, and other data matches the
-# start-of-scan marker by accident about 16 times per MiB.
+# The marker and each valid length. The marker alone also occurs by accident, as in the video of a motion photo.
+_SCAN_HEADERS: Final = tuple(b"\xff\xda\x00%c" % (6 + 2 * components) for components in range(1, 5))
+# Each JPEG scan costs a pass over all pixels. Typical files have 1 to 10 scans.
 _SCANS_MAX: Final = 200
 
 # The longest side and maximum file size of each rendition. Both files fit easily in one transaction (1.5 MiB).
@@ -124,7 +125,7 @@ def _pixels_max(image: Image.Image) -> int:
 def _check_scans(jpeg: bytes, pixels: int) -> None:
     """Raise `Problem` `invalid_picture` if the scans cost more than `_SCANS_MAX` passes over `PIXELS_MAX` pixels."""
     scans_max = _SCANS_MAX * PIXELS_MAX // max(pixels, PIXELS_MAX)
-    if jpeg.count(b"\xff\xda") > scans_max:
+    if sum(map(jpeg.count, _SCAN_HEADERS)) > scans_max:
         raise Problem("invalid_picture", f"The JPEG file has more than {scans_max} scans. Save it again")
 
 

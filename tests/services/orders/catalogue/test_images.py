@@ -173,8 +173,8 @@ def test_invalid_files_are_rejected_with_a_reason() -> None:
         (encode(solid_image(RED))[:50], "PNG file is damaged"),
         (jpeg[:-12], "JPEG file is damaged"),
         (encode(solid_image(RED), "WEBP")[:30], "WEBP file is damaged"),
-        (jpeg + b"\xff\xda" * 200, "scans"),
-        (jpeg_with_declared_size(10_000, 10_000, "L") + b"\xff\xda" * 50, "more than 50 scans"),
+        (jpeg + b"\xff\xda\x00\x08" * 200, "scans"),
+        (jpeg_with_declared_size(10_000, 10_000, "L") + b"\xff\xda\x00\x0c" * 50, "more than 50 scans"),
         (jpeg_with_declared_size(5001, 5000, "CMYK"), "25 million pixels"),
         (jpeg_with_declared_size(16_000, 1999), "25 million pixels"),  # too narrow to decode at half its size
         (jpeg_with_declared_size(10_000, 3334), "33 million pixels"),
@@ -194,6 +194,7 @@ async def test_camera_photo_is_within_the_limits(
     shop: Shop, staff: Person, size: tuple[int, int], size_bytes: int
 ) -> None:
     photo = encode(solid_image(RED, size), "JPEG", subsampling="4:2:2").ljust(size_bytes)
+    photo += b"\xff\xda" * 200  # other data, such as a motion photo's video, can resemble scans
     response = await upload(shop, staff, photo, content_type="image/jpeg")
     assert response.status == 200, await response.text()
 
