@@ -81,6 +81,7 @@ create() {
         processes=$(processes_using_venv)
         test -z "$processes" \
             || fail "$venv must be rebuilt for $1, but is in use. Stop the shop first (processes: $processes)"
+        echo "Deleting $venv, because it is unusable or was built for another Python"
         clear=--clear
     fi
     echo "Creating the virtual environment $venv with $python"

@@ -22,9 +22,9 @@ def explain_missing_packages() -> Iterator[None]:
         if (error.name or "").partition(".")[0] in ("kvstore", "services"):
             raise
         sys.exit(
-            f"error [not_installed]: the package {error.name} is not installed for {sys.executable}. After `make "
-            "run`, use: .venv/bin/python -m services. To install it for this Python, run in the checkout (with pip "
-            "25.1 or newer): pip install --editable . --group shop"
+            f"error [not_installed]: the package {error.name} is not installed for {sys.executable}. Install it with "
+            "`make run` or `make shop`, and use: .venv/bin/python -m services. For another Python, run in the checkout "
+            "(with pip 25.1 or newer): pip install --editable . --group shop"
         )
 
 
