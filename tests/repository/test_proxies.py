@@ -11,7 +11,7 @@ import re
 import sys
 import time
 from collections.abc import AsyncIterator
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, closing
 from pathlib import Path
 from typing import Any
 
@@ -171,6 +171,10 @@ async def test_other_names_redirect_to_the_shop(harness: ProxyHarness) -> None:
         headers = {"Host": "www.shop.example"}
         async with aiohttp.request("GET", shop_url + path, headers=headers, allow_redirects=False) as response:
             assert (response.status, response.headers["Location"]) == (308, shop_url + path)
+    reader, writer = await asyncio.open_connection("127.0.0.1", harness.port)
+    with closing(writer):
+        writer.write(b"GET x:.evil.example HTTP/1.0\r\nHost: www.shop.example\r\n\r\n")
+        assert b"308" not in await reader.readline()
     assert (await harness.send("/"))[0] == 200
 
 
@@ -247,7 +251,7 @@ async def test_queue_files_are_served_from_disk_if_present(harness: ProxyHarness
         _, text, headers = await harness.send(f"{path}?a=1", Cookie="queue=1", **{"If-None-Match": "*"})
         assert (text, headers["Cache-Control"]) == ("file", cache_control)
         assert headers["X-Content-Type-Options"] == "nosniff"
-        assert not {"Etag", "Last-Modified"} & set(headers)
+        assert not {"Etag", "Last-Modified", "Vary"} & set(headers)
         if path != "/queue/now.json":
             assert "worker-src 'self'" in headers["Content-Security-Policy"]
             assert headers["Referrer-Policy"] == "same-origin"
