@@ -6,12 +6,14 @@ together with the store. It contains:
 - the low-level queue that `Client.queue` is built on: `Queue`, `Worker`, its task factory and the types of jobs;
 - `max_staleness`, which moves the reads in a block to a replica;
 - helpers for TLS servers, for the expiry of certificates, and for the keys and revisions that the store generates;
+- what is needed to verify a continuous backup's manifest, and to compare it with the store;
 - the classes of objects that the client returns and that a program never constructs, such as `NodeStatus`. The
   attributes and methods that the stable API documents for these objects are stable, but the class names are not.
 """
 
 from __future__ import annotations
 
+from kvstore.backup.authentication import WriteKey, is_signed
 from kvstore.client.client import client_certificate_expiry
 from kvstore.client.collections.collection import TransactionCollection
 from kvstore.client.queue.attempts import AttemptOutcome, JobLost, JobRun
@@ -38,6 +40,7 @@ from kvstore.protocol.model import (
     OperationResult,
     PeerStatus,
     PrefixSize,
+    ReadChanges,
     SlowRequest,
     append_key,
 )
@@ -69,6 +72,7 @@ __all__ = [
     "PrefixSize",
     "Queue",
     "QueueInTransaction",
+    "ReadChanges",
     "Reloader",
     "SlowRequest",
     "SyncQueueInTransaction",
@@ -76,9 +80,11 @@ __all__ = [
     "TlsProtocolFactory",
     "TransactionCollection",
     "Worker",
+    "WriteKey",
     "accept_tls",
     "append_key",
     "client_certificate_expiry",
     "create_isolated_task",
+    "is_signed",
     "max_staleness",
 ]

@@ -28,7 +28,7 @@ from kvstore.backup.directory import Base, DirectoryWriter
 from kvstore.backup.take import BackupReporter, BackupSource, back_up_to_file
 from kvstore.protocol.digests import access_digest
 from kvstore.protocol.errors import KvError, Refused, StartupError, Unavailable
-from kvstore.protocol.model import INT64_MAX, BackupResult, ChangesPage, ReadChanges, Renewal
+from kvstore.protocol.model import INT64_MAX, ROLLBACK_PROBLEM, BackupResult, ChangesPage, ReadChanges, Renewal
 from kvstore.system.env import Log, SystemClock
 
 T = TypeVar("T")
@@ -53,8 +53,8 @@ _CLOCK_SKEW_MS_MAX = 60_000
 # Requests only the revision, the time, and when each access key last changed.
 _METADATA_ONLY = ReadChanges(renewed_ms=INT64_MAX)
 _ROLLBACK_MESSAGE = (
-    "the cluster has lost changes, because its disks were rolled back to an earlier copy. The backup still contains "
-    "them, up to revision {}. Recently removed access keys may be valid again"
+    f"{ROLLBACK_PROBLEM}. The backup still contains them, up to revision {{}}. Recently removed access keys may be "
+    "valid again"
 )
 
 

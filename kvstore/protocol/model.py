@@ -636,6 +636,10 @@ class CountSizes(Struct, array_like=True, forbid_unknown_fields=True, frozen=Tru
     prefix_bytes: int
 
 
+ROLLBACK_PROBLEM = "the cluster has lost changes, because its disks were rolled back to an earlier copy"
+"""Nodes recognise a rollback by this part of `NoteBackup.problem`, so it must not be reworded."""
+
+
 class NoteBackup(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False, tag=63):
     """Record that a backup was saved, or that it failed with `problem`. Does not increment the revision.
 

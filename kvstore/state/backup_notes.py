@@ -12,7 +12,7 @@ from msgspec import Struct
 from msgspec.msgpack import decode
 from msgspec.structs import replace
 
-from kvstore.protocol.model import NoteBackup
+from kvstore.protocol.model import ROLLBACK_PROBLEM, NoteBackup
 from kvstore.state.storage.layout import M_BACKUPS
 from kvstore.state.storage.storage import Storage
 
@@ -75,4 +75,6 @@ class BackupNotes(Struct, array_like=True, frozen=True):
             metrics.update(backup_age_seconds=max(0, now_ms - self.saved_ms) / 1000, backup_revision=self.revision)
         if self.followed_ms:
             metrics.update(backup_follower_age_seconds=max(0, now_ms - self.followed_ms) / 1000)
+        if ROLLBACK_PROBLEM in self.problem:
+            metrics.update(rollback_timestamp_seconds=self.failed_ms / 1000)
         return metrics

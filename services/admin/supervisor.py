@@ -106,6 +106,7 @@ def supervise(
     foreground: str,
     display_dir: Path = Path(),
     auto_restart: bool = False,
+    gate: str = "",
 ) -> int:
     """Run the named shell commands until Ctrl-C or until one exits, and return the exit code (0 after Ctrl-C).
 
@@ -114,6 +115,8 @@ def supervise(
 
     With `auto_restart`, the foreground command signals a successful startup by exiting with 0. From then on, a process
     that exits is restarted with exponential backoff while the others keep running.
+
+    The commands after `gate` start only once it has exited with 0. It also writes to the terminal.
     """
     environment = process_environment(variables)
     if sys.stdout.isatty() and not os.environ.get("NO_COLOR"):
@@ -131,13 +134,25 @@ def supervise(
             with suppress(OSError):  # the terminal may be gone
                 print(f"\n{message}\n\n{''.join(processes[name].last_lines)}", file=sys.stderr)
 
+    unstarted = iter(commands.items())
+
+    def start_up_to_gate() -> None:
+        for name, command in unstarted:
+            log = None if name in (foreground, gate) else LOGS / f"{name}.log"
+            processes[name] = _Process(command, environment, log)
+            if name == gate:
+                return
+
     try:
-        for name, command in commands.items():
-            processes[name] = _Process(command, environment, None if name == foreground else LOGS / f"{name}.log")
+        start_up_to_gate()
         while not signals:
             for name in [name for name, process in processes.items() if process.child.poll() is not None]:
                 exited_process = processes[name]
-                if not auto_restart or processes[foreground].child.returncode != 0:
+                if name == gate and exited_process.child.returncode == 0:
+                    del processes[gate]
+                    start_up_to_gate()
+                    continue
+                if not auto_restart or gate in processes or processes[foreground].child.returncode != 0:
                     _stop(processes)
                     report_exit(name, "so all others were stopped")
                     return exited_process.child.returncode or 1

@@ -72,6 +72,7 @@ STATISTICS = {
     "backup_age_seconds": "Age of the data in the newest backup. Absent if there is no backup.",
     "backup_follower_age_seconds": "Lag of the continuous backup (`kvstore backup --follow`). Absent if none has run.",
     "backup_revision": "Revision of the newest backup.",
+    "rollback_timestamp_seconds": "When the backup noticed a rollback. Absent unless that was its last failure.",
 }
 _HISTOGRAM_HELP = {
     "commit": "Commit latency on the leader, from proposal to response.",

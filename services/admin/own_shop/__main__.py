@@ -49,6 +49,7 @@ from services.shared.time_zone import shop_zone
 from services.shared.transfer_image import transfer_image_url
 
 _WELCOME_PROCESS: Final = "welcome"
+_ROLLBACK_PROCESS: Final = "rollback-check"
 
 
 @click.command()
@@ -84,7 +85,8 @@ def main(email: str, directory: Path, port: int, store_port: int) -> None:
         "SHOP_URL": f"http://127.0.0.1:{port}",
         "STORE_CREDIT_URL": f"http://127.0.0.1:{port + 1}",
     }
-    if code := supervise(processes, defaults | variables, _WELCOME_PROCESS, directory, auto_restart=True):
+    variables = defaults | variables
+    if code := supervise(processes, variables, _WELCOME_PROCESS, directory, auto_restart=True, gate=_ROLLBACK_PROCESS):
         sys.exit(code)
     click.echo("\nStopped. Run `make shop` to resume with the same data.")
 
@@ -202,6 +204,7 @@ def _build_commands(variables: dict[str, str], email: str, port: int, store_port
     commands = {
         "store": f"kvstore.cli.main dev --nodes 1 --data-dir data --base-port {store_port} --restart-after 1"
         " --admin-key data/access/admin",
+        _ROLLBACK_PROCESS: f"services.admin.own_shop.rollback --endpoints {shlex.quote(store.url(SHOP_BACKUP))}",
         **{
             name: f"services {name} {options} --endpoints {shlex.quote(store.url(name))}"
             for name, options in arguments.items()

@@ -22,6 +22,7 @@ import os
 import re
 import stat
 from contextlib import suppress
+from datetime import UTC, datetime
 from pathlib import Path
 from typing import Annotated, Final, NamedTuple
 from zipfile import ZIP_DEFLATED, ZipFile
@@ -30,6 +31,7 @@ import msgspec
 import pyrage
 
 import kvstore
+from kvstore import unstable
 from services.admin.own_shop.layout import FIRST_ADMIN_MARKER, KEYS_FILE, SETTINGS, TOKEN_FILE
 from services.shared.overlay import overlay_files
 from services.shared.private_files import SECRETS, replace_file
@@ -60,13 +62,24 @@ class _Base(msgspec.Struct):
     time_ms: _TimeMs
 
 
-class _Chain(msgspec.Struct):
+class Chain(msgspec.Struct):
+    """An unbroken part of the store's history, which ends at `time_ms`. See kvstore/backup/directory.py."""
+
     time_ms: _TimeMs
     bases: list[_Base]
+    fingerprint: tuple[int, int] | None = None
+    access_fingerprint: tuple[int, int] | None = None
+    is_lost: bool = False
 
 
 class _Manifest(msgspec.Struct):
-    chains: list[_Chain]
+    chains: list[Chain]
+    ancestors: tuple[str, ...] = ()
+
+
+def format_time(time_ms: int) -> str:
+    """Format a Unix time for a restore's `--at`."""
+    return datetime.fromtimestamp(time_ms / 1000, UTC).isoformat(timespec="milliseconds").replace("+00:00", "Z")
 
 
 def read_untrusted(path: Path) -> bytes:
@@ -113,6 +126,7 @@ class Keys:
             message = f"{path} is damaged or is not a {KEYS_FILE} file: use your saved copy"
             raise kvstore.StartupError(message, code="key_unusable") from None
         self.recipient = str(store_identity.to_public())
+        self.write_key = unstable.WriteKey.derive(self.recipient, str(store_identity))
         self.shop = f"shop-{hashlib.sha256(self.recipient.encode()).hexdigest()[:12]}"
 
     def are_marked_as_signing(self, path: Path) -> bool:
@@ -173,13 +187,13 @@ def files_to_save(shop_dir: Path) -> list[Path]:
 class Generation(NamedTuple):
     """A set of backups of one cluster, covering the period from `first_ms` to `last_ms`.
 
-    Both are 0 until the first base backup completes. `chains` is the number of chains that have a base.
+    Both are 0 until the first base backup completes. `chains` are those that have a base, oldest first.
     """
 
     last_ms: int
     first_ms: int
     path: Path
-    chains: int = 0
+    chains: tuple[Chain, ...] = ()
 
     @classmethod
     def read(cls, path: Path) -> Generation:
@@ -191,10 +205,23 @@ class Generation(NamedTuple):
         if checksum.partition(b" ")[0] == hashlib.sha256(body).hexdigest().encode():
             with suppress(msgspec.DecodeError, RecursionError):  # a valid checksum does not imply authenticity
                 if chains := [chain for chain in msgspec.json.decode(body, type=_Manifest).chains if chain.bases]:
-                    return cls(chains[-1].time_ms, chains[0].bases[0].time_ms, path, len(chains))
+                    return cls(chains[-1].time_ms, chains[0].bases[0].time_ms, path, tuple(chains))
                 return cls(0, 0, path)
         advice = f"Replace it with a good copy, restore from the last .base file next to it, or move {path} away"
         raise kvstore.StartupError(f"{manifest} is missing or damaged. {advice}", code="backup_damaged")
+
+
+def newest_signed_chain(generation: Path, keys: Keys, cluster_id: str) -> Chain | None:
+    """Return a cluster's newest restorable chain in a series, ignoring unreadable, damaged and forged manifests."""
+    for path in list_series(generation):
+        with suppress(OSError, kvstore.StartupError, msgspec.DecodeError):  # the backup process reports these
+            signatures, _, body = read_untrusted(path / _MANIFEST).partition(b"\n")
+            if unstable.is_signed([keys.write_key], signatures, "manifest", body):
+                manifest = msgspec.json.decode(body, type=_Manifest)
+                chains = [chain for chain in manifest.chains if chain.bases]
+                if chains and manifest.ancestors[0] == cluster_id:
+                    return chains[-1]
+    return None
 
 
 def is_restorable(generation: Path) -> bool:

@@ -27,6 +27,7 @@ import kvstore
 from services.admin.own_shop.archive import (
     ERASURES,
     SAVED_AT,
+    Chain,
     Generation,
     Keys,
     files_to_save,
@@ -34,8 +35,11 @@ from services.admin.own_shop.archive import (
     is_restorable,
     list_archives,
     list_series,
+    newest_signed_chain,
+    read_untrusted,
 )
 from services.admin.own_shop.layout import KEYS_FILE, KVSTORE_COMMAND, SETTINGS, local_backups
+from services.admin.own_shop.rollback import arm, disarm, has_lost
 from services.orders.records.backups import BACKUP_KEY, StoredBackup, is_nearly_full
 from services.shared.command_line import Command
 from services.shared.private_files import SECRETS, make_private_directory, replace_file
@@ -71,7 +75,6 @@ class Backup:
         self._target = target
         self._default_target = local_backups(shop_dir)
         self._keys = Keys(shop_dir / KEYS_FILE)
-        self._write_key = ""  # lets the follower encrypt backups, but not decrypt them
         self._archived_state: object = None  # today's and the newest archive's paths, and the metadata of the files
         self._saved_at_ms = 0
         self._has_check_failed = False
@@ -115,11 +118,14 @@ class Backup:
         except (OSError, kvstore.StartupError):  # the follower would never accept this manifest
             _start_next_generation(generation)
             raise
-        self._write_key = self._write_key or await self._derive_write_key()
+        if lost_chain := await self._find_lost_chain(store, generation):
+            disarm(self._shop_dir)
+            _preserve_archive(generation, lost_chain)
         options = (generation / "store", "--keep", f"{_RETENTION_S}s", "--recipient", self._keys.recipient, "--labels")
         async with self._spawn_backup("--follow", *options) as follower, asyncio.TaskGroup() as tasks:
             assert follower.stdin is not None
             tasks.create_task(self._verify_periodically(generation))
+            tasks.create_task(self._arm_rollback_check(store, generation))
             last_error = ""
             label = 0
             while follower.returncode is None:
@@ -141,12 +147,18 @@ class Backup:
                 await asyncio.sleep(_POLL_INTERVAL_S)
             raise kvstore.StartupError(f"`kvstore backup --follow` exited with code {follower.returncode}")
 
-    async def _derive_write_key(self) -> str:
-        async with self._spawn_backup("--print-write-key", self._shop_dir / KEYS_FILE, output=PIPE) as process:
-            write_key, error = map(os.fsdecode, await process.communicate())
-        if process.returncode:
-            raise kvstore.StartupError(error, code="key_unusable")
-        return write_key
+    async def _find_lost_chain(self, store: kvstore.Client, generation: Path) -> Chain | None:
+        """Return the newest chain if the store has lost its changes. Raises `KvError`."""
+        chain = newest_signed_chain(generation, self._keys, (await store.status()).cluster_id)
+        return chain if chain and await has_lost(store, chain) else None
+
+    async def _arm_rollback_check(self, store: kvstore.Client, generation: Path) -> None:
+        while await self._find_lost_chain(store, generation):  # noqa: ASYNC110
+            await asyncio.sleep(_POLL_INTERVAL_S)  # until the follower's new chain has a base
+        try:
+            arm(self._shop_dir, generation)
+        except OSError as error:  # a full system disk must not stop the backups
+            log.error("failed to enable the check for rollbacks", error=str(error))
 
     def save_files(self, generation: Path) -> str:
         """Write today's archive if any file has changed. Return an error message, or "" on success."""
@@ -233,7 +245,8 @@ class Backup:
 
     @asynccontextmanager
     async def _spawn_backup(self, *arguments: str | Path, output: int | None = None) -> AsyncIterator[Process]:
-        variables = {**os.environ, "KVSTORE_URL": self._endpoints, "KVSTORE_WRITE_KEYS": self._write_key}
+        write_key = f"{self._keys.recipient}:{self._keys.write_key.secret}"  # can encrypt backups, but not decrypt them
+        variables = {**os.environ, "KVSTORE_URL": self._endpoints, "KVSTORE_WRITE_KEYS": write_key}
         child = await asyncio.create_subprocess_exec(
             *KVSTORE_COMMAND, "backup", *arguments, env=variables, stdin=PIPE, stdout=output, stderr=output
         )
@@ -296,6 +309,17 @@ def _write(path: Path, content: bytes) -> None:
         replace_file(Path(path.name), content, generation)
     finally:
         os.close(generation)
+
+
+def _preserve_archive(generation: Path, lost_chain: Chain) -> None:
+    """Copy the newest archive before rolled-back files replace it, because a restore needs its keys and erasures.
+
+    Raises OSError or `kvstore.StartupError`.
+    """
+    for archive in list_archives(generation)[:1]:
+        copy = archive.with_name(archive.name.replace(".zip", f"-lost-{lost_chain.time_ms}.zip"))  # sorts as older
+        if not copy.exists():
+            _write(copy, read_untrusted(archive))
 
 
 def _start_next_generation(generation: Path) -> bool:

@@ -8,6 +8,7 @@
 | `trial` | an empty file that marks a trial restore, which must not act as the real shop |
 | `data/` | the store, its access keys, the secrets and the logs, as for `make run` |
 | `data/admin` | an empty file that records that the first admin account has been created |
+| `data/rollback/` | the markers of the check for a rolled-back server (`rollback.py`) |
 """
 
 from __future__ import annotations
@@ -28,6 +29,8 @@ SETTINGS: Final = Path("settings.env")
 KEYS_FILE: Final = Path("backup-keys")
 FIRST_ADMIN_MARKER: Final = MAIN_STORE.directory / "admin"
 TOKEN_FILE: Final = MAIN_STORE.directory / "token"
+ARMED_MARKER: Final = MAIN_STORE.directory / "rollback/armed"
+CLOSED_MARKER: Final = MAIN_STORE.directory / "rollback/closed"
 SERVER_DIR: Final = Path("/srv/shop")
 MOVED_MARKER: Final = Path("moved-to-server")
 TRIAL_MARKER: Final = Path("trial")

@@ -16,9 +16,10 @@ import shlex
 import shutil
 import subprocess
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from datetime import datetime, timedelta
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -31,6 +32,7 @@ from services.admin.own_shop.archive import (
     SAVED_AT,
     Generation,
     Keys,
+    format_time,
     generation_number,
     is_restorable,
     list_archives,
@@ -51,6 +53,7 @@ from services.admin.own_shop.layout import (
     replaced_directories,
     set_setting,
 )
+from services.admin.own_shop.rollback import read_rollback, restore_command
 from services.shared.command_line import Command
 from services.shared.private_files import SECRETS, make_private_directory, replace_file, sync_directory
 
@@ -71,7 +74,8 @@ _TRIAL_SETTINGS = (
 @click.option("--keys", "keys_file", type=Path, required=True, help=f"Your copy of the {KEYS_FILE} file.")
 @click.option(
     "--at",
-    type=click.DateTime(["%Y-%m-%dT%H:%M:%S%z"]),
+    type=click.DateTime(["%Y-%m-%dT%H:%M:%S%z", "%Y-%m-%dT%H:%M:%S.%f%z"]),
+    metavar="TIME",
     help="Restore to this point in time, such as 2030-01-31T13:00:00Z.",
 )
 @click.option(
@@ -150,6 +154,8 @@ def _restore_to_staging(
             path for generation in generations for path in (*list_series(generation.path), generation.path)
         )
         archives = [archive for path in paths for archive in list_archives(path)]
+        if at is None and revision is None:
+            _require_one_history(generations, partial(restore_command, shop_dir, source, keys_file, is_trial=trial))
         restore_args = _select_restore_point(
             [generation for generation in generations if generation.chains], at, revision
         )
@@ -166,13 +172,7 @@ def _restore_to_staging(
     for name, content in {**files, str(KEYS_FILE): keys_file.read_bytes()}.items():
         make_private_directory((staging / name).parent)
         replace_file(staging / name, content)
-    try:
-        settings = read_settings(staging / SETTINGS)
-    except kvstore.StartupError:  # edits are backed up before they are validated
-        click.echo(f"warning: the saved {SETTINGS} has a syntax error. Fix it before starting the shop", err=True)
-        last_line = os.fsencode(f"\nBACKUP_DIRECTORY={shlex.quote(str(source))}\n")  # the last assignment wins
-        replace_file(staging / SETTINGS, files[str(SETTINGS)] + last_line)
-        settings = {"BACKUP_DIRECTORY": str(source)}
+    settings = _read_restored_settings(staging, source)
     if trial:
         _convert_to_trial(staging, settings)
     elif source != shop_dir / (settings.get("BACKUP_DIRECTORY") or local_backups(shop_dir)):
@@ -188,7 +188,7 @@ def _restore_to_staging(
             code="backup_damaged",
         )
     is_point_chosen = at is not None or revision is not None or is_base
-    if not (is_point_chosen or allow_data_loss or trial):
+    if not (is_point_chosen or allow_data_loss or trial or _undoes_rollback(shop_dir, restore_info)):
         for name in (f"{_NODE_DIR}.damaged", _NODE_DIR):  # a damaged node advises renaming its directory
             _require_current_backup(shop_dir / name, restore_info)
     next_step = "Run `make shop` to start this trial" if trial else f"New backups will be written to {source}"
@@ -197,6 +197,41 @@ def _restore_to_staging(
     saved_at = time.strftime("%FT%TZ", time.gmtime(saved_ms // 1000)) if saved_ms else "an unknown time"
     click.echo(f"These backups end at {restore_info['backup_end']}, and their files were saved at {saved_at}.")
     click.echo("Check these dates: anyone with write access to the backups could have substituted an older copy.")
+
+
+def _read_restored_settings(staging: Path, source: Path) -> dict[str, str]:
+    try:
+        return read_settings(staging / SETTINGS)
+    except kvstore.StartupError:  # edits are backed up before they are validated
+        click.echo(f"warning: the saved {SETTINGS} has a syntax error. Fix it before starting the shop", err=True)
+        last_line = os.fsencode(f"\nBACKUP_DIRECTORY={shlex.quote(str(source))}\n")  # the last assignment wins
+        replace_file(staging / SETTINGS, (staging / SETTINGS).read_bytes() + last_line)
+        return {"BACKUP_DIRECTORY": str(source)}
+
+
+def _require_one_history(generations: list[Generation], command_for: Callable[[int], str]) -> None:
+    """Raise `kvstore.StartupError` if the newest generation's store kept running after a rollback."""
+    series = [generation for generation in generations if generation.path.stem == generations[0].path.stem]
+    chains = [chain for generation in reversed(series) for chain in generation.chains]
+    lost_ends_ms = [chain.time_ms for chain in chains[:-1] if chain.is_lost]
+    if not lost_ends_ms:
+        return
+    lines = ["the server was rolled back, so the backups contain histories that cannot be merged. Choose one."]
+    for end_ms in lost_ends_ms:
+        lines.append(f"The shop before the rollback. This loses all orders and changes after {format_time(end_ms)}:")
+        lines.append(f"    {command_for(end_ms)}")
+    lines.append(
+        "The shop as it continued. This loses the orders and changes from the time of the image until "
+        f"{format_time(lost_ends_ms[-1])}, and any after {format_time(chains[-1].time_ms)}:"
+    )
+    lines += [f"    {command_for(chains[-1].time_ms)}", "Nothing was changed"]
+    raise kvstore.StartupError("\n".join(lines), code="backup_time_unclear")
+
+
+def _undoes_rollback(shop_dir: Path, restore_info: dict[str, Any]) -> bool:
+    """Return whether the shop has stayed closed since a rollback, and the restore brings back what it lost."""
+    rollback = read_rollback(shop_dir)
+    return rollback is not None and restore_info["backup_end"] >= format_time(rollback.backups_ms)
 
 
 def _require_current_backup(node_dir: Path, restore_info: dict[str, Any]) -> None:
@@ -324,7 +359,7 @@ def _select_restore_point(generations: list[Generation], at: datetime | None, re
         raise kvstore.StartupError(message, code="backup_time_unclear")
     # If no generation covers that time, `kvstore restore` reports the range that the nearest one does cover.
     nearest = min(generations, key=lambda generation: max(generation.first_ms - at_ms, at_ms - generation.last_ms, 0))
-    option = f"--at={at.isoformat()}" if at else f"--chain={nearest.chains}"  # a later chain may have no base yet
+    option = f"--at={at.isoformat()}" if at else f"--chain={len(nearest.chains)}"  # a later one may lack a base
     return [str(nearest.path / "store"), option if revision is None else f"--revision={revision}"]
 
 

@@ -42,6 +42,7 @@ from services.admin.own_shop.__main__ import (
 )
 from services.admin.own_shop.archive import ERASURES, MASTER_KEYS, Keys
 from services.admin.own_shop.layout import (
+    ARMED_MARKER,
     FIRST_ADMIN_MARKER,
     KEYS_FILE,
     MOVED_MARKER,
@@ -56,6 +57,7 @@ from services.admin.own_shop.layout import (
     read_settings,
     set_setting,
 )
+from services.admin.own_shop.rollback import exit_if_rolled_back
 from services.admin.own_shop.sizing import node_variables, process_count
 from services.admin.permissions import SHOP_BACKUP
 from services.contracts.email_addresses import email_or_none
@@ -150,6 +152,7 @@ def install(my_shop: Path, host: str | None, email: str, backups: str | None) ->
     _run("systemctl", "daemon-reload")
     _run("systemctl", "--quiet", "enable", "caddy", *_UNITS)
     _run("systemctl", "restart", "caddy", *_UNITS)
+    exit_if_rolled_back(SERVER_DIR)
     urls = "http://127.0.0.1:8000", USERS_URL, ORDERS_URL
     _watch_units(_spawn(_OPERATOR, settings, "services.admin.own_shop.welcome", _STORE.endpoints, email, "", *urls))
     replace_file(FIRST_ADMIN_MARKER, b"")
@@ -240,6 +243,7 @@ main.command("check")(_stage_and_validate)
 @main.command("back-up")
 def back_up() -> None:
     """Wait until the backups are up to date."""
+    exit_if_rolled_back(SERVER_DIR)
     _wait(_spawn(_OPERATOR, {}, _MODULE, "wait-for-backup", "Nothing was upgraded. To upgrade anyway, add --no-backup"))
 
 
@@ -374,8 +378,9 @@ def _prepare_shop_dir(backups: str) -> None:
     _chown_tree("shop-users", Path(ERASURES))
     # This file lets `ensure_keys` detect that missing keys were in use.
     _run("ln", "-sf", "/var/lib/kvstore-backup/data/backup-cluster-id", MAIN_STORE.directory)
-    make_private_directory(local_backups(SERVER_DIR))
-    _chown_tree("shop-backup", local_backups(SERVER_DIR))
+    for directory in (local_backups(SERVER_DIR), ARMED_MARKER.parent):
+        make_private_directory(directory)
+        _chown_tree("shop-backup", directory)
     if os.path.isdir(backups):
         try:
             make_private_directory(shop_backups := Path(backups, Keys(KEYS_FILE).shop))
@@ -424,7 +429,8 @@ def _write_configuration(settings: dict[str, str]) -> None:
     drop_in_dirs = list(Path("/opt/kvstore/deploy/one-machine").glob("*.d"))
     for drop_ins in drop_in_dirs:
         copy_directory(drop_ins, _SYSTEMD_DIR / drop_ins.name)
-    shutil.copy("/opt/kvstore/deploy/one-machine/run-shop-files.mount", _SYSTEMD_DIR)
+    for unit in ("run-shop-files.mount", "kvstore-rollback-check.service"):
+        shutil.copy(f"/opt/kvstore/deploy/one-machine/{unit}", _SYSTEMD_DIR)
     backups = settings["BACKUP_DIRECTORY"] or local_backups(SERVER_DIR)
     drop_in = f'[Service]\nReadWritePaths="-{backups}"\n'
     replace_file(_SYSTEMD_DIR / "kvstore-backup.service.d/directory.conf", drop_in.encode())

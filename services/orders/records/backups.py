@@ -19,7 +19,7 @@ import kvstore
 from services.contracts.shop import Alarm, BackupBody
 from services.orders.records.alerts import raise_alert
 from services.orders.records.damage import decode_intact
-from services.shared.store.alarms import BACKUP_ALARMS
+from services.shared.store.alarms import BACKUP_ALARMS, with_rollback
 
 BACKUP_KEY: Final = b"orders/shop/backup"
 _BACKUP_AGE_MAX_S: Final = 120  # as for the store's `backup_late` alarm, which needs a first report to fire
@@ -52,12 +52,12 @@ async def read_backup(store: kvstore.Client) -> tuple[BackupBody, set[Alarm]]:
     """Return the backup status and the active alarms. Raises `KvError`."""
     record = await store.get(BACKUP_KEY)
     stats = (await store.report()).statistics
-    node = await store.status()
+    alarms = with_rollback(set((await store.status()).alarms), stats)
     (stored,) = await decode_intact(store, [record] if record else [], decode_backup) or [StoredBackup()]
     is_late = record is not None and stats.get("backup_follower_age_seconds", math.inf) > _BACKUP_AGE_MAX_S
     is_full = is_nearly_full(stats.get("disk_free_bytes", 0), stats.get("disk_total_bytes", 0))
     problems = {
-        Alarm.BACKUP_FAILED: stored.has_failed or is_late or bool(BACKUP_ALARMS & {*node.alarms}),
+        Alarm.BACKUP_FAILED: stored.has_failed or is_late or bool(BACKUP_ALARMS & alarms),
         Alarm.BACKUP_ON_SAME_DISK: stored.is_on_same_disk and stored.has_directory,
         Alarm.DISK_FULL: stored.is_disk_full or is_full,
     }

@@ -212,6 +212,10 @@ STORE_ALARMS: Final = {
         "need to restore the latest backup. Backups may have stopped, and a restore loses all later orders, even paid "
         "ones. Check the time of the last backup on the overview first."
     ),
+    "rolled_back": N_(
+        "The server was rolled back to an earlier copy, so orders are missing and invoice numbers may repeat. Stop "
+        "shipping, and restore a backup today."
+    ),
     "replicas_differ": N_(
         "The copies of the database differ or have differed, so recent orders or changes may be missing. Follow "
         "“When replicas differ” in docs/operate/operations.md today."

@@ -20,12 +20,14 @@ from services.shared.store.owners import Service, use_reserve
 
 QUOTA: Final = "quota"
 BACKUP_ALARMS: Final = frozenset({"backup_failed", "backup_late"})
-# The nodes do not raise these two, which are derived from their status.
+# The nodes do not raise these three, which are derived from their status.
 QUOTA_NEARLY_USED: Final = "quota_nearly_used"
+ROLLED_BACK: Final = "rolled_back"  # followed by the time at which the backup noticed it
 STORAGE_FAILED: Final = "storage_failed"
 KNOWN_KINDS: Final = BACKUP_ALARMS | {
     QUOTA,
     QUOTA_NEARLY_USED,
+    ROLLED_BACK,
     STORAGE_FAILED,
     "certificate_expires",
     "disk_stalled",
@@ -38,6 +40,7 @@ KNOWN_KINDS: Final = BACKUP_ALARMS | {
 }
 
 _QUOTA_WARNING_RATIO: Final = 0.75  # as for `KvstoreQuotaSoon` in deploy/prometheus/alerts.yaml
+_ROLLBACK_VISIBLE_S: Final = 3 * 24 * 3600  # long enough to span a weekend
 _NODE_TIMEOUT_S: Final = 1.0  # the overview waits two seconds, and a node that is down must not hide the others' alarms
 _CHECK_INTERVAL_S: Final = 30.0  # an alarm must persist for two checks, so that restarting a node sends no email
 REPEAT_INTERVAL_S: Final = 3600.0  # enough for a daily reminder, while using little of a full store's reserve
@@ -52,9 +55,10 @@ def alarm_kind(alarm: str) -> str:
 async def read_alarms(store: kvstore.Client) -> set[str]:
     """Return the alarms of all reachable nodes. This needs no leader. Raises `KvError` if no node responds."""
     status = await store.status()
+    statistics = (await store.report()).statistics
     # Keep the first response, because a client behind a proxy may not reach any node at its advertised address.
     alarms = _status_alarms(status).union(
-        await _read_quota_warning(store, status),
+        _quota_warning(statistics, status),
         *await asyncio.gather(
             *(
                 _read_node_alarms(store, member.client_address)
@@ -63,7 +67,16 @@ async def read_alarms(store: kvstore.Client) -> set[str]:
             ),
         ),
     )
+    alarms = with_rollback(alarms, statistics)
     return alarms - {QUOTA_NEARLY_USED} if QUOTA in alarms else alarms
+
+
+def with_rollback(alarms: set[str], statistics: dict[str, float]) -> set[str]:
+    """Return `alarms` with any recent rollback, in place of the `backup_failed` that the store raises for it."""
+    noticed_at_s = statistics.get("rollback_timestamp_seconds", -math.inf)
+    if abs(time.time() - noticed_at_s) > _ROLLBACK_VISIBLE_S:
+        return alarms
+    return (alarms - {"backup_failed"}) | {time.strftime(f"{ROLLED_BACK}:%FT%TZ", time.gmtime(noticed_at_s))}
 
 
 async def watch_alarms(store: kvstore.Client, service: Service, alert: Callable[[str], kvstore.Operation]) -> None:
@@ -91,8 +104,8 @@ def _status_alarms(status: unstable.NodeStatus) -> set[str]:
     return alarms
 
 
-async def _read_quota_warning(store: kvstore.Client, status: unstable.NodeStatus) -> set[str]:
-    quota_bytes = (await store.report()).statistics["quota_bytes"]
+def _quota_warning(statistics: dict[str, float], status: unstable.NodeStatus) -> set[str]:
+    quota_bytes = statistics["quota_bytes"]
     return {QUOTA_NEARLY_USED} if quota_bytes and status.size_bytes >= quota_bytes * _QUOTA_WARNING_RATIO else set()
 
 

@@ -15,6 +15,7 @@ from pathlib import Path
 
 from services.pages.serving.proxy_files import PERIOD_S
 from tests.campaigns.one_machine.machine import HOST, Machine, base_system, private_network, shell
+from tests.campaigns.one_machine.trading_day import TradingDay
 from tests.campaigns.one_machine.visitors import BANK_DETAILS, ORDERS, OWNER_EMAIL, USERS, Visitors
 from tests.campaigns.verify import NOT_RUN
 from tests.support.fakes.fake_stripe import API_KEY, fake_stripe
@@ -205,6 +206,29 @@ def kill_each_unit(machine: Machine, visitors: Visitors) -> None:
     log("the shop recovered after a reboot")
 
 
+def roll_back(machine: Machine, visitors: Visitors) -> None:
+    day = TradingDay(visitors)
+    directories = "srv var/lib/shop var/lib/kvstore-backup etc/kvstore"
+    machine.run("sudo systemctl kill --signal=STOP " + " ".join(_UNITS))
+    shell(f'cd "$1"; tar -cf image.tar --numeric-owner {directories}', machine.root)
+    machine.run("sudo systemctl kill --signal=CONT " + " ".join(_UNITS))
+    day.trade()
+    machine.run(UPGRADE)  # waits for the backups
+    machine.cut_power()
+    shell(f'cd "$1"; rm -r {directories}; tar -xf image.tar --numeric-owner', machine.root)
+    for _ in range(2):
+        machine.cut_power()
+        machine.boot()
+        machine.run("systemctl is-system-running --wait", fails=True)
+        assert "The shop stays closed" in machine.run("sudo journalctl --boot -u 'kvstore-*'")
+        assert visitors.status("GET", "/") == 503
+    restore_command = re.findall(r"^    (sudo .+)", machine.run(INSTALL, fails=True), re.M)[0]
+    machine.run(restore_command)
+    day.check()
+    machine.run(AUDIT)
+    log("a rolled-back server stays closed, and the command that it prints brings everything back")
+
+
 def upgrade(machine: Machine, visitors: Visitors) -> None:
     machine.run(CREATE_STAFF + " --password-stdin", "copper-lantern-23\n")
     machine.run("sudo deploy/server.sh run orders rotate-master-key")
@@ -311,6 +335,7 @@ def main(work_dir: Path) -> None:
                 check_privilege_escalation(machine, visitors)
                 asyncio.run(check_provider(machine))
                 kill_each_unit(machine, visitors)
+                roll_back(machine, visitors)
                 upgrade(machine, visitors)
                 order_ages = sell_until_destroyed(machine, visitors)
             with new_machine(system, work_dir) as machine:

@@ -23,7 +23,7 @@ from tests.services.pages.journeys import Person
 from tests.support.browser import find_chromium
 from tests.support.patience import PATIENCE_S, block_until
 
-OWNER_EMAIL = "you@example.com"
+OWNER_EMAIL = "owner@example.com"
 BANK_DETAILS = 'Zoë "Lamps" \\ $HOME 100%,\nIBAN DE00'  # it must survive systemd's quoting
 USERS = "/api/users"
 ORDERS = "/api/orders"
@@ -65,9 +65,9 @@ class Visitors:
             response.read()
             return response.status
 
-    def call(self, method: str, path: str, body: Any = None, token: str = "") -> Any:
+    def call(self, method: str, path: str, body: Any = None, token: str = "", **headers: str) -> Any:
         """Return the response's body. Raises OSError if the shop is unavailable."""
-        with self.send(method, path, body, token) as response:
+        with self.send(method, path, body, token, **headers) as response:
             text = response.read().decode()
         if response.status in (502, 503):
             raise ConnectionError(f"{path}: {response.status} {text}")

@@ -8,9 +8,8 @@ import os
 import re
 import shutil
 import sys
-from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
-from contextlib import asynccontextmanager, closing, contextmanager, suppress
-from datetime import UTC, datetime
+from collections.abc import Callable
+from contextlib import closing
 from functools import partial
 from pathlib import Path
 from unittest.mock import AsyncMock, Mock, patch
@@ -29,8 +28,6 @@ from services.admin.own_shop.__main__ import _build_commands, load_settings, mai
 from services.admin.own_shop.archive import (
     ERASURES,
     MASTER_KEYS,
-    Generation,
-    Keys,
     ensure_keys,
     files_to_save,
     is_restorable,
@@ -54,87 +51,15 @@ from services.orders.records.settings import alert_key
 from services.shared.events.sending import ALL_NETWORKS, is_internal_address_error, webhook_session
 from services.shared.store.ids import now_ms
 from services.shared.store.records import encode
+from tests.services.admin.backup_machine import Machine, machine, run_in_background
 from tests.services.shared.store.test_full_store import QUOTA_BYTES, fill_store
 from tests.services.test_wrong_clock import DAY_S, YEAR_S, clock_ahead
 from tests.support.imports import ROOT
 from tests.support.patience import PATIENCE_S, until
-from tests.support.rig.cluster import free_base_port
-from tests.support.rig.process import Process, python
 from tests.support.shop import programs
 from tests.support.stores import embedded_store
 
-
-class Machine:
-    """A shop directory with a real node, a backup directory, and the owner's copy of the backup keys."""
-
-    def __init__(self, path: Path) -> None:
-        self.path, self.shop_dir, self.disk, self.port = path, path / "shop", path / "disk", free_base_port()
-        self.url = f"127.0.0.1:{self.port + 10}"
-        for name in (*MASTER_KEYS, ERASURES, "data/token"):
-            self.write(name, "first\n")
-        self.write(str(SETTINGS), "")
-        ensure_keys(self.shop_dir)
-        shutil.copy(self.shop_dir / KEYS_FILE, path)
-        self.disk.mkdir()
-        self.keys = Keys(path / KEYS_FILE)
-        self.backup = backup.Backup(self.url, self.shop_dir, self.disk)
-
-    def write(self, name: str, text: str) -> None:
-        (self.shop_dir / name).parent.mkdir(parents=True, exist_ok=True)
-        (self.shop_dir / name).write_text(text)
-
-    @contextmanager
-    def run_node(self) -> Iterator[Process]:
-        options = f"--name n1 --data-dir data/n1 --cluster-token first --peers n1=127.0.0.1:{self.port}/{self.url}"
-        command = python("kvstore.cli.main", "serve", *options.split())
-        with Process(self.path / "node.log", command, directory=self.shop_dir) as node:
-            node.wait_for_port(self.port + 10)
-            yield node
-
-    @asynccontextmanager
-    async def run(self) -> AsyncIterator[kvstore.Client]:
-        with self.run_node():
-            async with kvstore.connect(self.url) as store, run_in_background(self.backup.run()):
-                await store.get("ready")
-                self.generation = self.backup.generation((await store.status()).cluster_id)
-                yield store
-
-    async def wait_for_backup(self) -> str:
-        """Wait until all changes are backed up. Return a timestamp for `--at`."""
-        await until(lambda: is_restorable(self.generation))
-        second = now_ms() // 1000 + 1
-        await until(lambda: Generation.read(self.generation).last_ms > second * 1000)
-        return datetime.fromtimestamp(second, UTC).isoformat()
-
-    def restore(self, *extra_args: str, code: int = 0) -> str:
-        options = (
-            f"--from {self.disk} --keys {self.path / KEYS_FILE} --directory {self.shop_dir} --store-port {self.port}"
-        )
-        result = CliRunner().invoke(restore.main, [*options.split(), *extra_args], catch_exceptions=False)
-        assert result.exit_code == code, result.output
-        return result.output
-
-
-@pytest.fixture
-def machine(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Machine:
-    for name in MASTER_KEYS:
-        monkeypatch.delenv(Path(name).name, raising=False)
-    monkeypatch.setenv("KVSTORE_CLUSTER_FILE", "none")
-    monkeypatch.setattr(backup, "_POLL_INTERVAL_S", 0.05)
-    monkeypatch.setattr(backup, "_RETRY_INTERVAL_S", 0.5)
-    monkeypatch.setattr(restore, "_WATCH_DURATION_S", 0)
-    return Machine(tmp_path)
-
-
-@asynccontextmanager
-async def run_in_background(coroutine: Coroutine[None, None, None]) -> AsyncIterator[None]:
-    task = asyncio.create_task(coroutine)
-    try:
-        yield
-    finally:
-        task.cancel()
-        with suppress(asyncio.CancelledError):
-            await task
+__all__ = ["machine"]
 
 
 async def test_shop_can_be_restored_twice_with_its_original_keys(machine: Machine) -> None:

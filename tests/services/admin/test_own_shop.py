@@ -4,9 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import re
-import signal
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack
 from pathlib import Path
 
 import pyotp
@@ -26,6 +25,7 @@ from services.shared.private_files import ADMIN
 from services.shared.serving.serve import CannotServe
 from services.shared.store.migrations import Position, UpgradeState
 from services.shared.store.records import encode
+from tests.services.admin.make_shop import OWNER, own_shop
 from tests.services.pages.journeys import Person
 from tests.services.pages.test_in_chromium import RUN_AXE
 from tests.services.shared.store.test_full_store import fill_store
@@ -33,11 +33,9 @@ from tests.support.browser import CHROMIUM_ARGS, NO_CHROMIUM, WIDE, find_chromiu
 from tests.support.fakes.mail_server import EmailServer
 from tests.support.patience import PATIENCE_S, block_until
 from tests.support.rig.cluster import ROOT, free_base_port, free_ports
-from tests.support.rig.process import Process, python
 
 GUIDE = (ROOT / "docs/shop/start.md").read_text(encoding="utf-8")
 GUIDE_LABELS = {" ".join(label.split()) for label in re.findall(r"\*\*(.+?)\*\*", GUIDE, re.DOTALL)}
-OWNER = "owner@example.com"
 
 
 class GuideReader(Person):
@@ -72,19 +70,6 @@ class GuideReader(Person):
     def take_snapshot(self) -> None:
         """Save the current page for the accessibility check, replacing any earlier page of the same kind."""
         self.snapshots[re.sub(r"\d+|[#?].*|(?<=/setup/).*", "", self.page.url)] = self.page.content()
-
-
-@contextmanager
-def own_shop(path: Path, port: int, store_port: int) -> Iterator[str]:
-    """Run the equivalent of `make shop`, and yield its output once it is ready."""
-    options = ["--email", OWNER, "--port", str(port), "--store-port", str(store_port)]
-    process = Process(path / "terminal.txt", python("services.admin.own_shop", *options), directory=path).start()
-    try:
-        process.wait_for_log("Your shop is running")
-        yield process.log()
-    finally:
-        code = process.stop(signal.SIGINT)
-    assert code == 0, process.log()
 
 
 def code_blocks(language: str) -> str:

@@ -11,7 +11,7 @@ import kvstore
 from services.admin.own_shop.archive import Generation
 from services.admin.own_shop.layout import replaced_directories
 from services.orders.records.backups import read_backup
-from tests.services.admin.test_backups import Machine, machine
+from tests.services.admin.backup_machine import Machine, machine
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import until
 

@@ -13,6 +13,7 @@ import pyotp
 import pytest
 
 import kvstore
+from kvstore.backup.follow import _ROLLBACK_MESSAGE
 from kvstore.raft.node import RaftNode
 from services.contracts.shop import Alarm
 from services.orders.records.alerts import raise_alert
@@ -86,6 +87,14 @@ async def test_damage_alert_shows_what_a_restore_would_lose(pages: Pages, monkey
     await staff.open("/staff")
     assert re.search("A restore would lose all orders .*15.*2024", staff.text("#attention"))
     assert staff.text('#attention a[href="/staff/orders?from=2024-03-15"]') == "Orders since that day"
+
+
+async def test_rollback_is_named_instead_of_a_failed_backup(pages: Pages) -> None:
+    await pages.store.note_backup_failure(f"the backup has a gap: {_ROLLBACK_MESSAGE}")
+    staff = await pages.staff()
+    assert staff.text("#attention").count("The server was rolled back") == 1
+    assert staff.text("#attention time")
+    assert "Check the backup disk" not in staff.text()
 
 
 async def test_full_store_records_the_shops_own_alerts(pages: Pages) -> None:

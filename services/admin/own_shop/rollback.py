@@ -1,0 +1,165 @@
+"""Keeps a single-machine shop closed after its server was rolled back to an image that is older than its backups.
+
+The check runs once the store is up, and before the services and the backup process start. It has two marker files:
+
+- `ARMED_MARKER` names the generation to compare with. The backup process creates it once that generation agrees with
+  the store. Opening without a successful comparison removes it, because the shop may then trade on a rolled-back
+  store, and closing it later would invite a restore that loses those orders.
+- `CLOSED_MARKER` replaces it when a rollback is found. The shop stays closed until a restore replaces its directory,
+  or the owner deletes the file.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import shlex
+import sys
+import time
+from contextlib import suppress
+from pathlib import Path
+from queue import Empty, SimpleQueue
+from threading import Thread
+from typing import Final
+
+import click
+import msgspec
+
+import kvstore
+from kvstore import unstable
+from services.admin.own_shop.archive import Chain, Keys, format_time, newest_signed_chain
+from services.admin.own_shop.layout import ARMED_MARKER, CLOSED_MARKER, KEYS_FILE, SERVER_DIR
+from services.shared.private_files import make_private_directory, replace_file, sync_directory
+from services.shared.untrusted_files import read_inside
+
+_STORE_TIMEOUT_S: Final = 300.0  # for a slow start, during which the services could not work either
+_DISK_TIMEOUT_S: Final = 5.0  # allows for a disk that is mounted late, and bounds the delay from a missing or hung one
+_POLL_INTERVAL_S: Final = 0.2
+
+
+class Rollback(msgspec.Struct, frozen=True):
+    """The contents of `CLOSED_MARKER`: the backup directory, and the Unix times at which each history ends."""
+
+    backups: str
+    database_ms: int
+    backups_ms: int
+
+
+def arm(shop_dir: Path, generation: Path) -> None:
+    """Compare the store with `generation` at the next start. Raises OSError."""
+    make_private_directory(shop_dir / ARMED_MARKER.parent)
+    replace_file(shop_dir / ARMED_MARKER, bytes(generation))
+
+
+def disarm(shop_dir: Path) -> None:
+    """Skip the comparison until `arm` is called again. Raises OSError."""
+    with suppress(FileNotFoundError):
+        (shop_dir / ARMED_MARKER).unlink()
+        sync_directory(shop_dir / ARMED_MARKER.parent)
+
+
+def read_rollback(shop_dir: Path) -> Rollback | None:
+    """Return the rollback that keeps a shop closed, if any. Raises OSError."""
+    marker = shop_dir / CLOSED_MARKER
+    if not os.path.exists(marker):
+        return None
+    return msgspec.json.decode(read_inside(marker.parent, marker.name), type=Rollback)
+
+
+def restore_command(shop_dir: Path, backups: Path, keys_file: Path, at_ms: int = 0, *, is_trial: bool = False) -> str:
+    """Return the command with which the owner restores a shop."""
+    if shop_dir == SERVER_DIR:
+        command = ["sudo", "deploy/server.sh", "restore", "--from", str(backups), "--keys", str(keys_file)]
+        return shlex.join([*command, "--at", format_time(at_ms)] if at_ms else command)
+    command = ["make", "shop", f"RESTORE={backups}", f"KEYS={keys_file}", *(["TRIAL=1"] if is_trial else [])]
+    return shlex.join([*command, f"AT={format_time(at_ms)}"] if at_ms else command)
+
+
+def exit_if_rolled_back(shop_dir: Path) -> None:
+    """Exit with instructions for the owner if a rollback keeps the shop closed. Raises OSError."""
+    if (rollback := read_rollback(shop_dir)) is None:
+        return
+    disarm(shop_dir)
+    paths = shop_dir, Path(rollback.backups), shop_dir / KEYS_FILE
+    remove = shlex.join(["rm", str(shop_dir / CLOSED_MARKER)])
+    is_server = shop_dir == SERVER_DIR
+    start = "" if is_server else " && make shop"
+    sys.exit(
+        "The shop stays closed, because its database was rolled back to an earlier copy [rolled_back].\n"
+        f"The database is from about {format_time(rollback.database_ms)}, but the backups continue until "
+        f"{format_time(rollback.backups_ms)}.\n"
+        "To bring back everything that was backed up, run this in your clone:\n"
+        f"    {restore_command(*paths)}{start}\n"
+        "If you wanted the earlier state, restore that instead, so that you can review what was lost:\n"
+        f"    {restore_command(*paths, rollback.database_ms)}{start}\n"
+        "To open anyway, which loses the later orders and erasures, and repeats invoice numbers:\n"
+        f"    {f'sudo {remove} && sudo deploy/server.sh install' if is_server else remove + start}"
+    )
+
+
+async def has_lost(store: kvstore.Client, chain: Chain) -> bool:
+    """Return whether the store lacks changes that one of its own chains contains. Raises `KvError`."""
+    try:
+        await store.changes(
+            unstable.ReadChanges(fingerprint=chain.fingerprint, access_fingerprint=chain.access_fingerprint)
+        )
+    except kvstore.Refused as error:
+        if error.code != "history_diverged":
+            raise
+        return True
+    return False
+
+
+def _wait_for_chain(generation: Path, keys: Keys, cluster_id: str) -> Chain:
+    """Return `newest_signed_chain`, or raise TimeoutError. It uses a daemon thread, because the disk may hang."""
+    deadline_s = time.monotonic() + _DISK_TIMEOUT_S
+    chains: SimpleQueue[Chain] = SimpleQueue()
+
+    def poll() -> None:
+        while time.monotonic() < deadline_s:
+            if chain := newest_signed_chain(generation, keys, cluster_id):
+                chains.put(chain)
+                return
+            time.sleep(_POLL_INTERVAL_S)
+
+    Thread(target=poll, daemon=True).start()
+    try:
+        return chains.get(timeout=_DISK_TIMEOUT_S)
+    except Empty:
+        raise TimeoutError(f"{generation} is unavailable, or has no intact backups of this shop") from None
+
+
+async def _find_rollback(endpoints: str, shop_dir: Path) -> Rollback | None:
+    generation = Path(os.fsdecode((shop_dir / ARMED_MARKER).read_bytes()))
+    async with kvstore.connect(endpoints, timeout_s=_STORE_TIMEOUT_S) as store:
+        cluster_id, _ = await store.changes(unstable.ReadChanges())
+        chain = await asyncio.to_thread(_wait_for_chain, generation, Keys(shop_dir / KEYS_FILE), cluster_id)
+        if not await has_lost(store, chain):
+            return None
+        report = await store.report()
+    # The follower reports to the store every ten seconds, from its first base onwards.
+    age_s = report.statistics.get("backup_follower_age_seconds")
+    database_ms = report.clock_ms - round(age_s * 1000) if age_s else chain.bases[0].time_ms
+    return Rollback(str(generation.parents[1]), database_ms, chain.time_ms)
+
+
+@click.command()
+@click.option("--endpoints", envvar="KVSTORE_URL", required=True, help="The store's URL, with the shop-backup key.")
+@click.option("--directory", type=Path, default=".", help="The shop directory.")
+def main(endpoints: str, directory: Path) -> None:
+    """Exit with code 1 if the shop's backups contain later changes than its database."""
+    shop_dir = directory.absolute()
+    if (shop_dir / ARMED_MARKER).exists():
+        try:
+            rollback = asyncio.run(_find_rollback(endpoints, shop_dir))
+        except (OSError, kvstore.KvError) as error:
+            click.echo(f"Warning: opening the shop without checking for a rollback: {error}")
+            disarm(shop_dir)
+        else:
+            if rollback:
+                replace_file(shop_dir / CLOSED_MARKER, msgspec.json.encode(rollback))
+    exit_if_rolled_back(shop_dir)
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,228 @@
+"""A server is rolled back to an image, but its backup disk is not."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import re
+import shlex
+import shutil
+import subprocess
+import time
+from collections.abc import Callable
+from contextlib import AbstractContextManager
+from http.client import HTTPConnection, HTTPResponse
+from pathlib import Path
+from threading import Event
+from typing import Any
+from unittest.mock import Mock, patch
+
+import pytest
+from click.testing import CliRunner, Result
+
+from services.admin.own_shop import archive, restore, rollback
+from services.admin.own_shop.archive import ERASURES, MASTER_KEYS, Generation
+from services.admin.own_shop.layout import ARMED_MARKER, CLIENT_PORT_OFFSET
+from services.shared.local_shop import LocalStore
+from services.shared.store.alarms import alarm_kind, read_alarms
+from services.shared.store.ids import now_ms
+from tests.campaigns.one_machine.trading_day import TradingDay
+from tests.campaigns.one_machine.visitors import BANK_DETAILS, ORDERS, USERS, Visitors
+from tests.services.admin.backup_machine import Machine, machine
+from tests.services.admin.make_shop import own_shop
+from tests.support.patience import PATIENCE_S, block_until, until
+from tests.support.rig.cluster import free_base_port
+from tests.support.rig.process import python
+
+__all__ = ["machine"]
+
+
+async def check(machine: Machine) -> Result:
+    options = ["--endpoints", machine.url, "--directory", str(machine.shop_dir)]
+    return await asyncio.to_thread(CliRunner().invoke, rollback.main, options, catch_exceptions=False)
+
+
+async def start(machine: Machine) -> Result:
+    with machine.run_node():
+        return await check(machine)
+
+
+async def sell(machine: Machine, order: str) -> None:
+    """Back up an order, and then kill the node, as a power cut would."""
+    async with machine.run() as store:
+        await store.put(f"order/{order}", order)
+        await until((machine.shop_dir / ARMED_MARKER).exists)
+        await machine.wait_for_backup()
+
+
+async def orders(machine: Machine) -> set[str]:
+    async with machine.run() as store:
+        return {record.text async for record in store.scan(prefix="order/")}
+
+
+def replace_directory(directory: Path, image: Path) -> None:
+    shutil.rmtree(directory, ignore_errors=True)
+    shutil.copytree(image, directory)
+
+
+async def roll_back(machine: Machine) -> None:
+    await sell(machine, "yesterday")
+    shutil.copytree(machine.shop_dir, machine.path / "image")
+    shutil.copytree(machine.disk, machine.path / "old-disk")
+    machine.write(MASTER_KEYS[0], "rotated\nfirst\n")
+    machine.write(ERASURES, "first\ntoday\n")
+    await sell(machine, "today")
+    replace_directory(machine.shop_dir, machine.path / "image")
+
+
+async def test_shop_stays_closed_until_it_is_restored(machine: Machine) -> None:
+    await roll_back(machine)
+    refusal = await start(machine)
+    assert refusal.exit_code == 1
+    assert f"RESTORE={machine.disk}" in refusal.output
+    assert (await check(machine)).output == refusal.output
+    for segment in machine.shop_dir.glob("data/n1/wal/*.wal"):
+        os.utime(segment, (0, time.time() + 5 * 3600))
+    assert "ALLOW_DATA_LOSS" in machine.restore("--from", str(machine.path / "old-disk"), code=1)
+    machine.restore()
+    assert (await check(machine)).exit_code == 0
+    assert await orders(machine) == {"yesterday", "today"}
+
+
+@pytest.mark.slow
+async def test_shop_opens_after_a_deliberate_restore_of_the_earlier_state(machine: Machine) -> None:
+    await roll_back(machine)
+    machine.restore("--at", re.findall(r"AT=(\S+)", (await start(machine)).output)[0])
+    assert (await start(machine)).exit_code == 0
+    await sell(machine, "later")
+    assert (await start(machine)).exit_code == 0
+    assert await orders(machine) == {"yesterday", "later"}
+
+
+@pytest.mark.slow
+async def test_shop_that_opened_anyway_stays_open_and_has_two_histories(machine: Machine) -> None:
+    await roll_back(machine)
+    os.remove(re.findall(r" rm (\S+)", (await start(machine)).output)[0])
+    assert [(await start(machine)).exit_code for _ in range(2)] == [0, 0]
+    await sell(machine, "later")
+    assert (await start(machine)).exit_code == 0
+    async with machine.run() as store:
+        assert list(map(alarm_kind, await read_alarms(store))) == ["rolled_back"]
+    for at, order in zip(re.findall(r"AT=(\S+)", machine.restore(code=1)), ("today", "later"), strict=True):
+        shutil.rmtree(machine.shop_dir)
+        machine.restore("--at", at)
+        assert await orders(machine) == {"yesterday", order}
+        assert "rotated" in (machine.shop_dir / MASTER_KEYS[0]).read_text()
+        assert "today" in (machine.shop_dir / ERASURES).read_text()
+
+
+@pytest.mark.slow
+async def test_shop_opens_after_a_power_cut_with_older_backups_and_after_an_upgrade(machine: Machine) -> None:
+    await sell(machine, "yesterday")
+    shutil.copytree(machine.disk, machine.path / "old-disk")
+    await sell(machine, "today")
+    results = [await start(machine)]
+    replace_directory(machine.disk, machine.path / "old-disk")
+    results.append(await start(machine))
+    shutil.rmtree(machine.shop_dir / ARMED_MARKER.parent)  # 3.3.0 has no markers
+    results.append(await start(machine))
+    assert [(result.exit_code, result.output) for result in results] == [(0, "")] * 3
+
+
+@pytest.mark.slow
+async def test_shop_opens_without_usable_backups_and_then_stays_open(machine: Machine) -> None:
+    await roll_back(machine)
+    shutil.copytree(machine.disk, machine.path / "intact")
+    manifest = machine.generation / "store/MANIFEST"
+    checksum = manifest.read_text().split()[0]
+    body = manifest.read_text().partition("\n")[2]
+    never = Event()
+    faults: dict[str, Callable[[], object]] = {
+        "missing": lambda: shutil.rmtree(machine.disk),
+        "damaged": lambda: manifest.write_text(manifest.read_text()[:-9]),
+        "unsigned": lambda: manifest.write_text(f"{checksum}\n{body}"),
+        "hung": patch.object(archive, "list_series", lambda _: never.wait(PATIENCE_S) and []).start,
+    }
+    with machine.run_node():
+        for name, inject in faults.items():
+            rollback.arm(machine.shop_dir, machine.generation)
+            inject()
+            with patch.object(rollback, "_DISK_TIMEOUT_S", 0.5):
+                result = await check(machine)
+            patch.stopall()
+            assert (result.exit_code, "without checking" in result.output) == (0, True), name
+            replace_directory(machine.disk, machine.path / "intact")
+            assert (await check(machine)).exit_code == 0, "the shop may have traded in the meantime"
+    never.set()
+
+
+@pytest.mark.slow
+async def test_backups_of_another_cluster_do_not_count(machine: Machine) -> None:
+    await sell(machine, "elsewhere")
+    shutil.rmtree(machine.shop_dir / "data/n1")
+    machine.restore()
+    rollback.arm(machine.shop_dir, machine.generation)
+    result = await start(machine)
+    assert (result.exit_code, "no intact backups of this shop" in result.output) == (0, True)
+
+
+class LocalVisitors(Visitors):
+    """Visitors of `make shop`, where each service has a port instead of a path."""
+
+    def __init__(self, port: int, password: str) -> None:
+        self._ports = {USERS: port + 1, ORDERS: port + 2, "": port}
+        super().__init__(Mock(), password)
+
+    def send(self, method: str, path: str, *args: Any, **headers: str) -> AbstractContextManager[HTTPResponse]:
+        self._prefix = next(filter(path.startswith, self._ports))
+        return super().send(method, path.removeprefix(self._prefix), *args, **headers)
+
+    def _connect(self, host: str) -> HTTPConnection:
+        return HTTPConnection("127.0.0.1", self._ports[self._prefix], timeout=PATIENCE_S)
+
+
+def take_image(shop_dir: Path, image: Path) -> None:
+    """Copy a running shop's directory, until the database has not changed during the copy."""
+
+    def is_copy_consistent() -> bool:
+        shutil.rmtree(image, ignore_errors=True)
+        commands = ["cp", "-a", shop_dir, image], ["diff", "-rq", shop_dir / "data/n1", image / "data/n1"]
+        return all(subprocess.run(command).returncode == 0 for command in commands)
+
+    block_until(is_copy_consistent)
+
+
+@pytest.mark.slow
+def test_following_the_message_of_make_shop_brings_back_the_whole_day(tmp_path: Path) -> None:
+    port = free_base_port()
+    store_port = free_base_port()
+    shop_dir = tmp_path / "my-shop"
+    shop_dir.mkdir()
+    (shop_dir / "settings.env").write_text(f"BANK_TRANSFER_INSTRUCTIONS={shlex.quote(BANK_DETAILS)}")
+    with own_shop(tmp_path, port, store_port) as output:
+        day = TradingDay(LocalVisitors(port, re.findall(r"with the password (\S+)", output)[0]))
+        block_until((shop_dir / ARMED_MARKER).exists)
+        take_image(shop_dir, tmp_path / "image")
+        day.trade()
+        traded_until_ms = now_ms()
+        block_until(lambda: Generation.read(Path((shop_dir / ARMED_MARKER).read_text())).last_ms > traded_until_ms)
+    replace_directory(shop_dir, tmp_path / "image")
+
+    def read_backups() -> list[bytes]:
+        return [path.read_bytes() for path in sorted(tmp_path.glob("my-shop-backups/**/*")) if path.is_file()]
+
+    backups = read_backups()
+    make_shop = python("services.admin.own_shop", f"--port={port}", f"--store-port={store_port}")
+    for _ in range(2):
+        refusal = subprocess.run(make_shop, cwd=tmp_path, capture_output=True, text=True, timeout=PATIENCE_S)
+        assert refusal.returncode == 1
+    assert read_backups() == backups
+    assert not (shop_dir / "data/logs/worker.log.1").exists(), "a service was started"
+
+    source, keys = re.findall(r"RESTORE=(\S+) KEYS=(\S+)", refusal.stdout)[0]
+    options = f"--from={source}", f"--keys={keys}", f"--store-port={store_port}"
+    subprocess.run(python(restore.__name__, *options), cwd=tmp_path, check=True)
+    with own_shop(tmp_path, port, store_port):
+        day.check()
+        url = LocalStore(shop_dir / "data", f"127.0.0.1:{store_port + CLIENT_PORT_OFFSET}").url("audit")
+        subprocess.run(python("services", f"--shop={shop_dir}", "audit", f"--endpoints={url}"), check=True)
