@@ -74,7 +74,7 @@ REASONS: Final[dict[RemarkCode, str]] = {
     "no_parent": "The parent product is missing from the file. Export it with its variations.",
     "no_name": "No matching product was found. A new product requires a name.",
     "broken_row": "The row does not match the header. Check for missing quotes or a truncated file.",
-    "invalid_number": "This is not a valid number.",
+    "invalid_number": "This is not a number. If it has become a date, format the column as text and retype it.",
     "invalid_value": "This value is invalid. It may be too long or too large.",
     "unknown_currency": "The currency is unknown or does not match the price. Import with the correct currency.",
     "other_currency": "All variants of a product must use the same currency, shown here.",

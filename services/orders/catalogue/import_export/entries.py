@@ -16,6 +16,7 @@ from services.contracts.catalogue.imports import Remark, RemarkCode
 from services.contracts.catalogue.unit_prices import format_net_quantity
 from services.contracts.currencies import MINOR_DIGITS
 from services.orders.catalogue.import_export.currency_symbols import contradicts_currency
+from services.orders.catalogue.import_export.date_cells import is_date
 from services.orders.catalogue.stock_counts import UNITS_MAX
 
 GRAMS_PER_UNIT: Final = {
@@ -208,7 +209,7 @@ def parse_number(cell: str) -> Decimal:
     """Parse a number such as `1234.5`, `1.234,50` or `€ 3,-`. A lone separator is a decimal mark. Raises `Refused`."""
     text = _ABBREVIATION_DOT.sub("", unicodedata.normalize("NFKC", cell).replace(",-", ""))
     match = _NUMBER.fullmatch(text)
-    if match is None or not (match[2] or match[4]) or _MULTIPLIER.search(text):
+    if match is None or not (match[2] or match[4]) or _MULTIPLIER.search(text) or is_date(text):
         raise Refused("invalid_number", cell)
     return Decimal(f"{match[1]}0{''.join(filter(str.isdecimal, match[2]))}.{match[4] or 0}")
 

@@ -9,6 +9,7 @@ from typing import get_args
 from zipfile import ZIP_BZIP2, ZIP_DEFLATED, ZipFile
 
 import pytest
+from babel.dates import get_month_names
 
 from services.contracts.catalogue.imports import REASONS, FieldChange, RemarkCode
 from services.orders.catalogue.import_export import entries, sheet, woocommerce
@@ -81,6 +82,39 @@ def test_parse_price(cell: str, cents: int | None) -> None:
         assert entries.parse_price(Entry([2]), Row(2, {"price": cell}), "price", "EUR") == cents
     except Refused:
         assert cents is None
+
+
+@pytest.mark.parametrize(
+    "cell",
+    [
+        "Apr 99", "Dez 50", "19. Okt", "Mrz 99", "Apr-99", "févr.-99", "апр.99", "Nis.99", "05/set", "MAY 2026",
+        "เม.ย.-99", "19.10.2026", "19.10.", "4/99", "10月19日",
+    ],
+)  # fmt: skip
+def test_number_that_became_a_date_is_not_imported(cell: str) -> None:
+    header = "Handle,Title,Variant Price,Variant Inventory Qty,Variant Grams"
+    products = read(f"{header}\na,A,{cell},1,1\nb,B,1,{cell},1\nc,C,1,1,{cell}".encode("utf-8-sig"))
+    codes = [remark.code for entry in products for remark in entry.remarks]
+    assert codes == ["invalid_number", "invalid_number", "value_left_out"]
+
+
+@pytest.mark.parametrize(
+    "cell", ["12 SEK", "Php12", "MOP$12", "NIS 12", "TSh 12", "Rs.12", "12 yen", "12 set", "12 m", "ab 12", "12元"]
+)
+def test_currencies_and_units_are_not_mistaken_for_months(cell: str) -> None:
+    assert entries.parse_number(cell) == 12
+
+
+def test_months_of_common_languages_are_not_currency_symbols() -> None:
+    locales = (
+        "af ar az be bg bs ca cs da de de_AT el en es et eu fa fi fr fr_CA gl he hi hr hu hy id is it ka kk lt lv "
+        "mk ms nl no pl pt ro ru sk sl sq sr sr_Latn sv th tr uk uz"
+    )
+    for style in itertools.product(("abbreviated", "wide"), ("format", "stand-alone"), locales.split()):
+        for month in get_month_names(*style).values():
+            for cell in (f"{month}-99", f"19.{month}"):
+                with pytest.raises(Refused):
+                    entries.parse_number(cell)
 
 
 @pytest.mark.parametrize("cell", ["=1+1", " @x", "-5", "+", "'", "'=1", "'12", "'Tis", "\tx"])
