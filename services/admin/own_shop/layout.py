@@ -21,6 +21,8 @@ import sys
 from pathlib import Path
 from typing import BinaryIO, Final
 
+import click
+
 import kvstore
 from services.shared.local_shop import MAIN_STORE, STORE_VARIABLES
 from services.shared.private_files import create_private_file, private_opener, replace_file
@@ -38,6 +40,8 @@ KVSTORE_COMMAND: Final = (sys.executable, "-m", "kvstore.cli.main")
 CLIENT_PORT_OFFSET: Final = 10  # `kvstore dev` listens for clients this far above its base port
 # These override both the settings file and the environment. SHOP_IS_TRIAL disables webhooks (services/shared/events).
 _TRIAL_OVERRIDES: Final = {"MAIL_URL": "", "PAYMENT_PROVIDERS": "", "SHOP_IS_TRIAL": "1"}
+# A comment or a shell word, which may span lines. `shlex` splits the same way, but does not report positions.
+_TOKEN: Final = re.compile(r"""#[^\n]*|(?:[^ \t\n#'"\\]|\\.|'[^']*'|"(?:[^"\\]|\\.)*")+""", re.DOTALL)
 _SETTINGS_TEMPLATE: Final = """\
 # Your shop's settings, explained in docs/shop/start.md. This file will contain passwords, so keep it private.
 # To enable a setting, remove its leading # and keep the quotes. Then restart the shop.
@@ -108,12 +112,28 @@ def read_settings(path: Path) -> dict[str, str]:
     return settings
 
 
+def warn_of_repeated_settings(path: Path) -> None:
+    """Print the line numbers of each repeated setting. Raises the same errors as `read_settings`."""
+    settings = read_settings(path)
+    text = path.read_text(encoding="utf-8-sig")
+    for name in settings:
+        lines = [str(text.count("\n", 0, token.start()) + 1) for token in _find_assignments(text, name)]
+        if len(lines) > 1:
+            location = f"lines {' and '.join(lines)} of {path.absolute()}"
+            click.echo(f"Warning: {name} is set on {location}. The last one applies. Keep only one.", err=True)
+
+
+def _find_assignments(text: str, name: str) -> list[re.Match[str]]:
+    return [token for token in _TOKEN.finditer(text) if token[0].lstrip("'\"").startswith(f"{name}=")]
+
+
 def apply_settings() -> None:
     """Give this process the settings and modules of the shop in the working directory.
 
     Raises the same errors as `read_settings`.
     """
     sys.path.insert(0, os.getcwd())  # import custom providers from here, as the services do
+    warn_of_repeated_settings(SETTINGS)
     os.environ.update(read_settings(SETTINGS) | (_TRIAL_OVERRIDES if TRIAL_MARKER.exists() else {}))
     for name in STORE_VARIABLES:
         os.environ.pop(name, None)
@@ -131,10 +151,19 @@ def enter_shop(shop_dir: Path) -> None:
 
 
 def set_setting(path: Path, name: str, value: str) -> None:
-    """Atomically set a single-line variable in a settings file. Raises the same errors as `read_settings`."""
-    if read_settings(path).get(name) != value:
-        other_lines = re.sub(rf"(?m)^{name}=.*\n?", "", path.read_text(encoding="utf-8-sig"))
-        replace_file(path, f"{other_lines.rstrip()}\n{name}={shlex.quote(value)}\n".encode())
+    """Atomically change a setting in place, or else enable the template's example, or else append it.
+
+    Raises the same errors as `read_settings`.
+    """
+    if read_settings(path).get(name) == value:
+        return
+    text = path.read_text(encoding="utf-8-sig")
+    assignment = f"{name}={shlex.quote(value)}"
+    examples = [token for token in _find_assignments(text, f"#{name}") if token[0] in _SETTINGS_TEMPLATE]
+    places = _find_assignments(text, name) or examples
+    for place in reversed(places):
+        text = text[: place.start()] + (assignment if place is places[0] else "") + text[place.end() :]
+    replace_file(path, (text if places else f"{text.rstrip()}\n{assignment}\n").encode())
 
 
 def local_backups(shop_dir: Path) -> Path:
