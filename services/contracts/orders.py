@@ -787,6 +787,8 @@ class OrderPageBody(OverviewBody, frozen=True):
     - `last_event`: send it as `Last-Event-ID` to stream subsequent changes.
     - `strict_version`: like `version`, but a command also fails if the order has since expired or been handed over.
       Null for customers, and until the upgrade to 3.2.0 is finished.
+
+    For admins, `stuck_refunds` maps each refund that allows `record-outcome` to the provider's id of its payment.
     """
 
     contact: ContactBody | None
@@ -796,6 +798,7 @@ class OrderPageBody(OverviewBody, frozen=True):
     pictures: dict[str, str]
     last_event: int = 0
     strict_version: str | None = None
+    stuck_refunds: dict[int, str] = {}
 
 
 class IntervalStatistics(Struct, frozen=True):

@@ -80,6 +80,7 @@ from services.orders.rules.actions import build_overview
 from services.orders.rules.bodies import build_order_body, contact_body, encode_order_body, event_body, paid_body
 from services.orders.rules.draft import Draft, FullOrder
 from services.orders.rules.payment_rules import dismiss_flags
+from services.orders.rules.refund_rules import stuck_refunds
 from services.orders.staff.notes import forget_notes
 from services.orders.staff.search import AttentionCode, OrderQuery, OrderSearch
 from services.orders.staff.statistics import StatisticsQuery, read_statistics
@@ -369,6 +370,7 @@ class OrderEndpoints:
             pictures={item.sku: item.picture for item in items if item.is_active and item.picture},
             last_event=order.events,  # `events` is read later, and may be ahead of the overview
             strict_version=order.strict_version if has_strict_version else None,
+            stuck_refunds=stuck_refunds(full_order) if call.caller.role is Role.ADMIN else {},
         )
         return json_response(encode(body))
 

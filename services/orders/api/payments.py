@@ -15,7 +15,7 @@ import hmac
 import time
 from collections.abc import Mapping
 from contextlib import suppress
-from typing import Annotated, Any, ClassVar, Final
+from typing import Annotated, Any, ClassVar, Final, Literal
 
 from aiohttp import web
 from msgspec import UNSET, Meta, UnsetType
@@ -48,6 +48,7 @@ from services.orders.providers.provider import AMOUNT_MAX, InvalidWebhook, News,
 from services.orders.records.orders import Grant, Payment, Refund, Reservation, part_key
 from services.orders.records.prices import coupon_key, decode_coupon
 from services.orders.records.products import Currency
+from services.orders.records.releases import RELEASE_3_4
 from services.orders.records.unpaid_counts import ReservationLimitExceeded
 from services.orders.rules import payment_rules, refund_rules
 from services.orders.rules.bodies import part_body, redact_part
@@ -170,6 +171,12 @@ class FailureInput(RequestBody, frozen=True):
     """The reason why the refund failed."""
 
     note: Text
+
+
+class OutcomeInput(RequestBody, frozen=True):
+    """The refund's outcome at the provider. Use `failed` also if the provider never received it."""
+
+    outcome: Literal["succeeded", "failed"]
 
 
 class PaymentEndpoints:
@@ -502,6 +509,30 @@ class PaymentEndpoints:
         The grant is reopened, and the order is flagged for attention.
         """
         return await self._orders.change(call.command, call.caller, id, refund_rules.mark_failed, number, body.note)
+
+    @post(
+        "/v1/orders/{id}/refunds/{number}/record-outcome",
+        {200: RefundBody},
+        access=Access.ADMIN,
+        idempotent=True,
+        condition=Condition.REQUIRED,
+        problems=("order_state", "upgrade_unfinished"),
+    )
+    async def record_refund_outcome(self, call: Call, id: Id, number: Number, body: OutcomeInput) -> Response:
+        """Record the outcome of a refund whose job is parked
+
+        First check the provider account that took the payment, because the refund may have succeeded with a lost reply.
+        This deletes the job and sends no money. After `failed`, the grant stays open until staff pay or withdraw it.
+        """
+        await RELEASE_3_4.require(self._store)
+        return await self._orders.change(
+            call.command,
+            call.caller,
+            id,
+            refund_rules.record_outcome,
+            number,
+            has_succeeded=body.outcome == "succeeded",
+        )
 
     @get("/v1/orders/{id}/refunds", {200: list[RefundBody]}, access=Access.SIGNED_IN)
     async def list_refunds(self, call: Call, id: Id) -> web.Response:

@@ -23,6 +23,7 @@ import kvstore
 from kvstore import Again
 from kvstore.unstable import JobRun
 from services.contracts.email_addresses import base_address
+from services.contracts.states import RefundState
 from services.orders.order.contacts import read_ship_to
 from services.orders.records.orders import (
     DECODERS,
@@ -43,16 +44,27 @@ from services.orders.records.stock import alert_if_reserved
 from services.orders.records.unpaid_counts import ReservationLimitExceeded
 from services.orders.rules import staff_permissions
 from services.orders.rules.bodies import encode_order_body, part_body, redact_part
-from services.orders.rules.draft import Draft, FullOrder, base_reads, build_full_order, extra_part_prefixes, parts_of
+from services.orders.rules.draft import (
+    REFUND_JOB,
+    Draft,
+    FullOrder,
+    base_reads,
+    build_full_order,
+    extra_part_prefixes,
+    job_subject,
+    parts_of,
+)
 from services.shared.api.etags import etag
 from services.shared.auth.tokens import Caller, Scope
 from services.shared.problems import Problem
 from services.shared.store.audit_log import NO_CHANGE, Change, diff_fields
 from services.shared.store.idempotency import Attempt, IdempotentRequest, Response
 from services.shared.store.ids import now_ms
+from services.shared.store.owners import Service
 from services.shared.store.records import encode, read_values
 from services.shared.store.sealing import DataKey
 from services.shared.telemetry import tracing
+from services.shared.work.jobs import queue_of
 
 # Conflicts are limited to concurrent updates of the same order by its customer, staff or a worker.
 ATTEMPTS_MAX: Final = 8
@@ -93,7 +105,18 @@ class OrderStore:
         if prefixes := extra_part_prefixes(order):
             parts.update(zip(prefixes, await self._read_all(list(prefixes.values()), result.revision), strict=True))
         snapshot = build_full_order(order, records[0].mod_revision, parts, address[0].value if address else b"")
+        if order.refunds_pending:
+            snapshot = await self._with_dead_letters(snapshot)
         return await self._with_availability(snapshot) if order.is_waiting_unreserved else snapshot
+
+    async def _with_dead_letters(self, snapshot: FullOrder) -> FullOrder:
+        numbers = {
+            queue_of(Service.ORDERS).parked_key(REFUND_JOB, job_subject(refund.order_id, number)): number
+            for number, refund in snapshot.refunds.items()
+            if refund.state is RefundState.PENDING
+        }
+        records = await self._store.get_many(list(numbers))
+        return replace(snapshot, dead_letters={numbers[record.key]: record for record in records if record})
 
     async def _with_availability(self, snapshot: FullOrder) -> FullOrder:
         order = snapshot.order
@@ -254,6 +277,10 @@ class OrderStore:
         """
         compare = [draft.unchanged]
         operations = draft.operations()
+        for number, record in draft.before.dead_letters.items():
+            if draft.refunds[number].state is not RefundState.PENDING:
+                compare.append(kvstore.unchanged(record.key, record.mod_revision))  # a retry may be sending the refund
+                operations.append(kvstore.Delete(record.key))
         skus = draft.skus_taken_from_stock
         for item in await read_values(self._store, map(item_key, skus), decode_item) if skus else ():
             if item.is_limited_release:

@@ -76,6 +76,7 @@ from services.orders.rules.draft import (
     REFUND_JOB,
     Draft,
     FullOrder,
+    reconcile_soon,
     snapshot_from_job,
 )
 from services.shared.store.ids import now_ms, order_number
@@ -234,7 +235,7 @@ class PaymentJobs:
                 charge = await self._current_charge(payment)
                 failures = await self._late_failures(full_order, payment, charge, refund_number) if charge else {}
             except Again:
-                if not run.job.once or run.job.arguments.get("is_regular"):
+                if not run.job.once or run.job.arguments.get("is_regular") or run.job.arguments.get("is_best_effort"):
                     raise
                 # An acknowledged webhook is not resent, so retry until the provider responds. Periodic polls need no
                 # retry, because they recur anyway.
@@ -419,6 +420,8 @@ class PaymentJobs:
 
         def apply_result(draft: Draft) -> None:
             match result:
+                case _ if draft.refunds[number].state is not RefundState.PENDING:
+                    reconcile_soon(draft, refund.attempt)  # an admin recorded an outcome during the provider call
                 case Succeeded() | Pending() if result.refund_amount not in (None, refund.amount):
                     refund_rules.refund_failed(draft, number, KEY_REUSED)  # reconciliation records the lost refund
                 case Succeeded():

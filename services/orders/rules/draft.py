@@ -147,6 +147,8 @@ class FullOrder(Struct, frozen=True):
 
     - `is_sold_out`: whether its stock or coupon has run out.
     - `coupon_max`: the coupon's current limit.
+
+    `dead_letters` are those of pending refunds, by refund number. They are read after `revision`.
     """
 
     order: Order
@@ -160,6 +162,7 @@ class FullOrder(Struct, frozen=True):
     grants: dict[int, Grant] = {}
     is_sold_out: bool = False
     coupon_max: int | None = None
+    dead_letters: dict[int, kvstore.Record] = {}
 
     @property
     def has_lost_goods(self) -> bool:
@@ -585,6 +588,12 @@ class Draft:
     def schedule(self, kind: str, subject: str, *, at_ms: int = 0, once: bool = False) -> None:
         """Enqueue a durable job, due now or at `at_ms`. With `once`, it is not retried (`jobs.put`)."""
         job = jobs.put(Service.ORDERS, kind, subject, due_ms=max(self.now_ms, at_ms), once=once)
+        self._writes[job.key] = job
+
+    def reconcile_without_retry(self, attempt: int) -> None:
+        """Replace the job from `reconcile_soon` with one that is dropped if the lookup fails."""
+        subject = job_subject(self.order.id, attempt)
+        job = jobs.put(Service.ORDERS, PAYMENT_JOB, subject, due_ms=self.now_ms, once=True, is_best_effort=True)
         self._writes[job.key] = job
 
     def unschedule(self, kind: str, subject: str, due_ms: int) -> None:

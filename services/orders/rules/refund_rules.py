@@ -24,6 +24,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from services.contracts import credit
 from services.contracts.currencies import format_amount
 from services.contracts.orders import (
     LINES_MAX,
@@ -38,7 +39,7 @@ from services.contracts.orders import (
 from services.contracts.states import GRANT, REFUND, GrantEvent, GrantState, OrderState, RefundEvent, RefundState
 from services.orders.providers.provider import DeclineCode, Operation, request_key
 from services.orders.records.orders import Attention, Grant, Order, Refund
-from services.orders.rules.draft import REFUND_JOB, Draft, job_subject, reconcile_soon, settle
+from services.orders.rules.draft import REFUND_JOB, Draft, FullOrder, job_subject, reconcile_soon, settle
 from services.orders.rules.refund_parts import NO_PURPOSE, GrantTotals, Purpose
 from services.shared.problems import Problem, field_problem
 
@@ -472,6 +473,33 @@ def mark_failed(draft: Draft, number: int, note: str) -> Refund:
         raise Problem("order_state", "Only a refund that staff have marked as paid can be marked as failed")
     refund_failed(draft, number, DeclineCode.REFUND_FAILED)
     return draft.put(draft.refunds[number], note=note)
+
+
+def stuck_refunds(snapshot: FullOrder) -> dict[int, str]:
+    """Return `{refund number: charge id}` for the refunds whose outcome an admin may record.
+
+    Store credit is excluded, because its ledger is the shop's own, so a retry can always determine the outcome.
+    """
+    charges = {}
+    for number in snapshot.dead_letters:
+        payout = snapshot.refunds[number]
+        payment = snapshot.payments[payout.attempt]
+        if not payout.to_credit and payment.provider != credit.PROVIDER:
+            charges[number] = payment.charge
+    return charges
+
+
+def record_outcome(draft: Draft, number: int, *, has_succeeded: bool) -> Refund:
+    """Record what an admin saw at the provider. Raises `Problem`: `not_found`, `order_state`."""
+    payout = draft.find(Refund, number)
+    if number not in stuck_refunds(draft.before):
+        raise Problem("order_state", "The refund must be pending at an external provider, and its job must be parked")
+    if has_succeeded:
+        refund_succeeded(draft, number, payout.provider_id)
+    else:
+        refund_failed(draft, number, DeclineCode.REFUND_FAILED)
+    draft.reconcile_without_retry(payout.attempt)  # retries would only end in another dead letter
+    return draft.refunds[number]
 
 
 def hold_if_refunded_twice(draft: Draft) -> None:

@@ -362,6 +362,13 @@ def _note_action(collection: str, verb: str, notice: str, **extra_fields: str) -
     return action
 
 
+async def record_refund_outcome(visit: Visit) -> None:
+    await visit.command(_action_path(visit, "refunds", "record-outcome"), {"outcome": visit.text("outcome")})
+    visit.flash(
+        N_("Refund marked as paid.") if visit.text("outcome") == "succeeded" else N_("Refund marked as failed.")
+    )
+
+
 async def mark_handled(visit: Visit) -> None:
     await visit.command(order_path(visit, f"/attended/{visit.path_segment('code')}"))
     visit.flash(N_("Marked as done."))
@@ -382,6 +389,7 @@ _ACTIONS: Final[dict[str, Action]] = {
     "settle": _note_action("grants", "pay", N_("Refund marked as paid."), via=Payout.OUTSIDE),
     "withdraw": _note_action("grants", "withdraw", N_("Refund withdrawn.")),
     "mark-failed": _note_action("refunds", "mark-failed", N_("Refund marked as failed.")),
+    "record-outcome": record_refund_outcome,
     "hold": hold,
     "release": release,
     "block-email": block_email,

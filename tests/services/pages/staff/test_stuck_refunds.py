@@ -1,0 +1,147 @@
+"""An admin records the outcome of a refund whose job is a dead letter, for example after changing provider accounts."""
+
+from __future__ import annotations
+
+from typing import Any
+from unittest.mock import AsyncMock
+
+import pytest
+from aiohttp import ClientResponse
+
+from services.orders.migrations import MIGRATIONS
+from services.orders.order.order_store import OrderStore
+from services.orders.providers.credit import StoreCredit
+from services.orders.providers.provider import ProviderUnknown
+from services.orders.records.releases import RELEASE_3_3
+from services.shared.auth.tokens import Role
+from services.shared.store import migrations
+from services.shared.store.owners import Service
+from services.shared.store.records import encode
+from services.shared.work import jobs
+from tests.services.pages.conftest import Pages
+from tests.support.shop.job_runs import create_job_run, decode_job
+from tests.support.shop.shop import Person, problem
+
+pytestmark = pytest.mark.integration
+
+QUEUE = jobs.queue_of(Service.ORDERS)
+
+
+class Sale:
+    """A paid order whose jobs run only on demand. Lookups fail until `find` gets another side effect."""
+
+    def __init__(self, pages: Pages, order: dict[str, Any]) -> None:
+        self.shop = pages.paid_shop
+        self.store = pages.store
+        self.path = f"/v1/orders/{order['id']}"
+        self.subject = f"{order['id']}-1"
+        self.find = AsyncMock(side_effect=ProviderUnknown("missing", "no such payment"))
+
+    async def run_jobs(self) -> None:
+        """Run the payment's and the refund's jobs, without backoff, until they finish or are dead-lettered."""
+        while records := [
+            record
+            async for record in self.store.scan(prefix=QUEUE.jobs_prefix)
+            if decode_job(record.value).kind in ("payment", "refund")
+        ]:
+            await self.shop.worker.attempt(create_job_run(self.store, Service.ORDERS, records[0]))
+
+    async def cancel(self) -> None:
+        await self.shop.post_ok(self.shop.buyer, f"{self.path}/cancel", {})
+        await self.run_jobs()
+
+    async def receive_webhook(self) -> None:
+        await self.store.txn(success=[jobs.put(Service.ORDERS, "refund", self.subject, once=True)])
+        await self.run_jobs()
+
+    async def record_failure(self, person: Person | None = None) -> ClientResponse:
+        person = person or await self.shop.shop.admin()
+        return await self.shop.post(person, f"{self.path}/refunds/1/record-outcome", {"outcome": "failed"})
+
+
+@pytest.fixture
+async def sale(pages: Pages, monkeypatch: pytest.MonkeyPatch) -> Sale:
+    sale = Sale(pages, await pages.paid_shop.place_paid_order())
+    await sale.shop.stop_workers()
+    await sale.run_jobs()
+    monkeypatch.setattr(sale.shop.provider, "find", sale.find)
+    return sale
+
+
+@pytest.mark.parametrize("outcome", ["succeeded", "failed"])
+async def test_admin_completes_the_cancellation(pages: Pages, sale: Sale, outcome: str) -> None:
+    if outcome == "succeeded":
+        await send_with_lost_reply(sale)
+    else:
+        await sale.cancel()
+    admin = await (await pages.staff(Role.ADMIN)).open(sale.path.replace("/v1", "/staff"))
+    (charge,) = await sale.shop.charges()
+    assert charge.id in admin.text("#record-outcome-1")
+    await admin.submit("record-outcome-1", {"outcome": outcome})
+    await sale.run_jobs()
+    assert (await sale.shop.get("/v1/parked-jobs", sale.shop.staff))["data"] == []
+
+    sale.find.side_effect = sale.shop.books.find
+    await sale.receive_webhook()
+    assert [refund["state"] for refund in await sale.shop.get(f"{sale.path}/refunds")] == [outcome]
+    assert await sale.shop.charges() == [charge]
+    if outcome == "failed":
+        await admin.submit("settle-1")
+    assert (await sale.shop.get(sale.path))["state"] == "cancelled"
+    await sale.shop.assert_audit_clean()
+
+
+async def send_with_lost_reply(sale: Sale) -> None:
+    async def refund(*arguments: Any, **options: Any) -> None:
+        await sale.shop.books.refund(*arguments, **options)
+        sale.find.side_effect = ProviderUnknown("missing", "no such payment")
+        raise ProviderUnknown("timeout", "no reply")
+
+    sale.find.side_effect = [None]
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(sale.shop.provider, "refund", refund)
+        await sale.cancel()
+
+
+async def test_requires_an_admin_and_a_finished_upgrade(sale: Sale, monkeypatch: pytest.MonkeyPatch) -> None:
+    await sale.cancel()
+    for person in (sale.shop.buyer, sale.shop.staff):
+        await problem(await sale.record_failure(person), 403, "forbidden")
+        assert not (await sale.shop.get(f"{sale.path}/page", person))["stuck_refunds"]
+    monkeypatch.setattr(migrations, "GATE_CACHE_S", 0)
+    await sale.store.put(MIGRATIONS.position_key, encode(migrations.Position(RELEASE_3_3.number)))
+    await problem(await sale.record_failure(), 409, "upgrade_unfinished")
+
+
+async def test_retry_just_before_the_commit_wins(sale: Sale, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def retry(*_: object) -> bool:
+        await sale.shop.post_ok(sale.shop.staff, f"/v1/parked-jobs/refund/{sale.subject}/retry")
+        return False
+
+    await sale.cancel()
+    monkeypatch.setattr(OrderStore, "is_own", retry)  # called between the rule and the commit
+    await problem(await sale.record_failure(), 409, "order_state")
+
+
+async def test_concurrent_webhook_offsets_a_wrongly_recorded_failure(sale: Sale) -> None:
+    async def find(*arguments: Any, **options: Any) -> Any:
+        assert (await sale.record_failure()).ok
+        async for record in sale.store.scan(prefix=QUEUE.jobs_prefix):
+            if decode_job(record.value).kind == "payment":
+                await sale.store.delete(record.key)  # as if the best-effort lookup had failed
+        sale.find.side_effect = sale.shop.books.find
+        return await sale.shop.books.find(*arguments, **options)
+
+    await send_with_lost_reply(sale)
+    sale.find.side_effect = find
+    await sale.receive_webhook()
+    grant = await sale.shop.get(f"{sale.path}/grants/1")
+    assert (grant["state"], grant["set_off"]) == ("settled", grant["amount"])
+
+
+async def test_store_credit_can_only_be_retried(sale: Sale, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(StoreCredit, "grant", AsyncMock(side_effect=ProviderUnknown("timeout", "no reply")))
+    await sale.shop.post_ok(sale.shop.staff, f"{sale.path}/refunds", {"reason": "late", "to_credit": True})
+    await sale.run_jobs()
+    assert await sale.store.get(QUEUE.parked_key("refund", sale.subject))
+    await problem(await sale.record_failure(), 409, "order_state")
