@@ -25,6 +25,7 @@ from kvstore.client.staleness import max_staleness
 from kvstore.client.sync import SyncQueueInTransaction, SyncTransactionCollection
 from kvstore.protocol.model import (
     RESTORED_AHEAD,
+    ROLLBACK_PROBLEM,
     AccessKey,
     AccessSecret,
     BackupResult,
@@ -50,6 +51,7 @@ from kvstore.system.tls.https import TlsProtocolFactory, accept_tls
 __all__ = [
     "EXPIRY_WARNING_S",
     "RESTORED_AHEAD",
+    "ROLLBACK_PROBLEM",
     "AccessKey",
     "AccessSecret",
     "AttemptOutcome",

@@ -4,6 +4,7 @@
       CLUSTER-ID-LOCATION/      a generation. A new one starts after a restore, or a failed check (suffix .1, .2 …)
         store/                  the output of `kvstore backup --follow`
         files-DATE.zip.age      the files outside the store, as of the end of that day
+        files-DATE-lost-MS…     the files that belong to a chain which ended at MS because of a rollback
 
 The `backup-keys` file contains two private keys for the age encryption tool. They never change, because all other
 secrets are inside the backups. The first key encrypts the store, whose manifest reveals the public key. The second
@@ -195,6 +196,10 @@ class Generation(NamedTuple):
     path: Path
     chains: tuple[Chain, ...] = ()
 
+    @property
+    def cluster_id(self) -> str:
+        return self.path.name.rpartition("-")[0]
+
     @classmethod
     def read(cls, path: Path) -> Generation:
         """Parse the manifest (see kvstore/backup/directory.py). Raises OSError or `kvstore.StartupError`."""
@@ -211,17 +216,22 @@ class Generation(NamedTuple):
         raise kvstore.StartupError(f"{manifest} is missing or damaged. {advice}", code="backup_damaged")
 
 
-def newest_signed_chain(generation: Path, keys: Keys, cluster_id: str) -> Chain | None:
-    """Return a cluster's newest restorable chain in a series, ignoring unreadable, damaged and forged manifests."""
-    for path in list_series(generation):
+def newest_signed_chain(generations: list[Path], keys: Keys, cluster_id: str) -> Chain | None:
+    """Return a cluster's newest restorable chain, from the first generation whose manifest is intact and signed."""
+    for generation in generations:
         with suppress(OSError, kvstore.StartupError, msgspec.DecodeError):  # the backup process reports these
-            signatures, _, body = read_untrusted(path / _MANIFEST).partition(b"\n")
+            signatures, _, body = read_untrusted(generation / _MANIFEST).partition(b"\n")
             if unstable.is_signed([keys.write_key], signatures, "manifest", body):
                 manifest = msgspec.json.decode(body, type=_Manifest)
                 chains = [chain for chain in manifest.chains if chain.bases]
                 if chains and manifest.ancestors[0] == cluster_id:
                     return chains[-1]
     return None
+
+
+def is_marked_lost(generation: Path, chain: Chain) -> bool:
+    """Return whether the follower or the backup process has recorded that a rollback ended this chain."""
+    return chain.is_lost or any(generation.glob(f"files-*-lost-{chain.time_ms}.zip.age"))
 
 
 def is_restorable(generation: Path) -> bool:

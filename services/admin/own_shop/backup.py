@@ -24,6 +24,7 @@ import click
 import structlog
 
 import kvstore
+from kvstore import unstable
 from services.admin.own_shop.archive import (
     ERASURES,
     SAVED_AT,
@@ -32,6 +33,7 @@ from services.admin.own_shop.archive import (
     Keys,
     files_to_save,
     generation_number,
+    is_marked_lost,
     is_restorable,
     list_archives,
     list_series,
@@ -118,9 +120,7 @@ class Backup:
         except (OSError, kvstore.StartupError):  # the follower would never accept this manifest
             _start_next_generation(generation)
             raise
-        if lost_chain := await self._find_lost_chain(store, generation):
-            disarm(self._shop_dir)
-            _preserve_archive(generation, lost_chain)
+        await self._record_rollbacks(store, generation)
         options = (generation / "store", "--keep", f"{_RETENTION_S}s", "--recipient", self._keys.recipient, "--labels")
         async with self._spawn_backup("--follow", *options) as follower, asyncio.TaskGroup() as tasks:
             assert follower.stdin is not None
@@ -147,13 +147,26 @@ class Backup:
                 await asyncio.sleep(_POLL_INTERVAL_S)
             raise kvstore.StartupError(f"`kvstore backup --follow` exited with code {follower.returncode}")
 
-    async def _find_lost_chain(self, store: kvstore.Client, generation: Path) -> Chain | None:
+    async def _find_lost_chain(self, store: kvstore.Client, generations: list[Path]) -> Chain | None:
         """Return the newest chain if the store has lost its changes. Raises `KvError`."""
-        chain = newest_signed_chain(generation, self._keys, (await store.status()).cluster_id)
+        chain = newest_signed_chain(generations, self._keys, (await store.status()).cluster_id)
         return chain if chain and await has_lost(store, chain) else None
 
+    async def _record_rollbacks(self, store: kvstore.Client, current: Path) -> None:
+        """Report lost changes in any generation, since the follower sees only its own. Raises OSError or `KvError`."""
+        for generation in current.parent.glob("*/"):
+            chain = await self._find_lost_chain(store, [generation])
+            if chain is None or is_marked_lost(generation, chain):
+                continue
+            disarm(self._shop_dir)
+            await store.note_backup_failure(unstable.ROLLBACK_PROBLEM)
+            # The rolled-back files would replace the newest archive, whose keys and erasures a restore needs.
+            for archive in list_archives(generation)[:1]:
+                name = archive.name.replace(".zip", f"-lost-{chain.time_ms}.zip")  # sorts as older
+                _write(generation / name, read_untrusted(archive))
+
     async def _arm_rollback_check(self, store: kvstore.Client, generation: Path) -> None:
-        while await self._find_lost_chain(store, generation):  # noqa: ASYNC110
+        while await self._find_lost_chain(store, list_series(generation)):  # noqa: ASYNC110
             await asyncio.sleep(_POLL_INTERVAL_S)  # until the follower's new chain has a base
         try:
             arm(self._shop_dir, generation)
@@ -309,17 +322,6 @@ def _write(path: Path, content: bytes) -> None:
         replace_file(Path(path.name), content, generation)
     finally:
         os.close(generation)
-
-
-def _preserve_archive(generation: Path, lost_chain: Chain) -> None:
-    """Copy the newest archive before rolled-back files replace it, because a restore needs its keys and erasures.
-
-    Raises OSError or `kvstore.StartupError`.
-    """
-    for archive in list_archives(generation)[:1]:
-        copy = archive.with_name(archive.name.replace(".zip", f"-lost-{lost_chain.time_ms}.zip"))  # sorts as older
-        if not copy.exists():
-            _write(copy, read_untrusted(archive))
 
 
 def _start_next_generation(generation: Path) -> bool:

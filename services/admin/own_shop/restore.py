@@ -34,6 +34,7 @@ from services.admin.own_shop.archive import (
     Keys,
     format_time,
     generation_number,
+    is_marked_lost,
     is_restorable,
     list_archives,
     list_series,
@@ -211,20 +212,25 @@ def _read_restored_settings(staging: Path, source: Path) -> dict[str, str]:
 
 def _require_one_history(generations: list[Generation], command_for: Callable[[int], str]) -> None:
     """Raise `kvstore.StartupError` if the newest generation's store kept running after a rollback."""
-    series = [generation for generation in generations if generation.path.stem == generations[0].path.stem]
-    chains = [chain for generation in reversed(series) for chain in generation.chains]
-    lost_ends_ms = [chain.time_ms for chain in chains[:-1] if chain.is_lost]
+    chains = [
+        (generation.path, chain)
+        for generation in reversed(generations)
+        for chain in generation.chains
+        if generation.cluster_id == generations[0].cluster_id
+    ]
+    lost_ends_ms = [chain.time_ms for path, chain in chains[:-1] if is_marked_lost(path, chain)]
     if not lost_ends_ms:
         return
     lines = ["the server was rolled back, so the backups contain histories that cannot be merged. Choose one."]
     for end_ms in lost_ends_ms:
         lines.append(f"The shop before the rollback. This loses all orders and changes after {format_time(end_ms)}:")
         lines.append(f"    {command_for(end_ms)}")
-    lines.append(
-        "The shop as it continued. This loses the orders and changes from the time of the image until "
-        f"{format_time(lost_ends_ms[-1])}, and any after {format_time(chains[-1].time_ms)}:"
-    )
-    lines += [f"    {command_for(chains[-1].time_ms)}", "Nothing was changed"]
+    lines += [
+        "The shop as it continued. This loses the orders and changes from the time of the snapshot until "
+        f"{format_time(lost_ends_ms[-1])}, and any that it takes after {format_time(generations[0].last_ms)}:",
+        f"    {command_for(generations[0].last_ms)}",
+        "Neither brings back the changes to settings, secrets and the overlay that the rollback undid, so repeat those",
+    ]
     raise kvstore.StartupError("\n".join(lines), code="backup_time_unclear")
 
 

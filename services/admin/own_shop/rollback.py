@@ -20,14 +20,14 @@ from contextlib import suppress
 from pathlib import Path
 from queue import Empty, SimpleQueue
 from threading import Thread
-from typing import Final
+from typing import Annotated, Final
 
 import click
 import msgspec
 
 import kvstore
 from kvstore import unstable
-from services.admin.own_shop.archive import Chain, Keys, format_time, newest_signed_chain
+from services.admin.own_shop.archive import Chain, Keys, format_time, list_series, newest_signed_chain
 from services.admin.own_shop.layout import ARMED_MARKER, CLOSED_MARKER, KEYS_FILE, SERVER_DIR
 from services.shared.private_files import make_private_directory, replace_file, sync_directory
 from services.shared.untrusted_files import read_inside
@@ -40,7 +40,7 @@ _POLL_INTERVAL_S: Final = 0.2
 class Rollback(msgspec.Struct, frozen=True):
     """The contents of `CLOSED_MARKER`: the backup directory, and the Unix times at which each history ends."""
 
-    backups: str
+    backups: Annotated[str, msgspec.Meta(pattern=r"\A[^\x00-\x1f\x7f-\x9f]+\Z")]  # printed in root's terminal
     database_ms: int
     backups_ms: int
 
@@ -59,11 +59,14 @@ def disarm(shop_dir: Path) -> None:
 
 
 def read_rollback(shop_dir: Path) -> Rollback | None:
-    """Return the rollback that keeps a shop closed, if any. Raises OSError."""
+    """Return the rollback that keeps a shop closed, if any. Raises OSError, and exits if the marker is damaged."""
     marker = shop_dir / CLOSED_MARKER
     if not os.path.exists(marker):
         return None
-    return msgspec.json.decode(read_inside(marker.parent, marker.name), type=Rollback)
+    try:
+        return msgspec.json.decode(read_inside(marker.parent, marker.name), type=Rollback)
+    except msgspec.DecodeError:
+        sys.exit(f"{marker} says that the server was rolled back, but is damaged. Delete it, and restore the shop.")
 
 
 def restore_command(shop_dir: Path, backups: Path, keys_file: Path, at_ms: int = 0, *, is_trial: bool = False) -> str:
@@ -86,11 +89,11 @@ def exit_if_rolled_back(shop_dir: Path) -> None:
     start = "" if is_server else " && make shop"
     sys.exit(
         "The shop stays closed, because its database was rolled back to an earlier copy [rolled_back].\n"
-        f"The database is from about {format_time(rollback.database_ms)}, but the backups continue until "
+        f"That copy was last backed up at {format_time(rollback.database_ms)}, but the backups continue until "
         f"{format_time(rollback.backups_ms)}.\n"
         "To bring back everything that was backed up, run this in your clone:\n"
         f"    {restore_command(*paths)}{start}\n"
-        "If you wanted the earlier state, restore that instead, so that you can review what was lost:\n"
+        "If you wanted an earlier state, give its time instead, so that you can review what was lost:\n"
         f"    {restore_command(*paths, rollback.database_ms)}{start}\n"
         "To open anyway, which loses the later orders and erasures, and repeats invoice numbers:\n"
         f"    {f'sudo {remove} && sudo deploy/server.sh install' if is_server else remove + start}"
@@ -117,7 +120,7 @@ def _wait_for_chain(generation: Path, keys: Keys, cluster_id: str) -> Chain:
 
     def poll() -> None:
         while time.monotonic() < deadline_s:
-            if chain := newest_signed_chain(generation, keys, cluster_id):
+            if chain := newest_signed_chain(list_series(generation), keys, cluster_id):
                 chains.put(chain)
                 return
             time.sleep(_POLL_INTERVAL_S)
@@ -139,7 +142,7 @@ async def _find_rollback(endpoints: str, shop_dir: Path) -> Rollback | None:
         report = await store.report()
     # The follower reports to the store every ten seconds, from its first base onwards.
     age_s = report.statistics.get("backup_follower_age_seconds")
-    database_ms = report.clock_ms - round(age_s * 1000) if age_s else chain.bases[0].time_ms
+    database_ms = report.clock_ms - round(age_s * 1000) if age_s is not None else chain.bases[0].time_ms
     return Rollback(str(generation.parents[1]), database_ms, chain.time_ms)
 
 

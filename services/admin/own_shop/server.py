@@ -174,7 +174,7 @@ def restore(context: click.Context, /, my_shop: Path, **options: Any) -> None:
         _restore_shop_dir(options)
     except (Exception, SystemExit):
         if is_installed:
-            _run("systemctl", "start", *_UNITS)
+            _run("systemctl", "start", "--no-block", *_UNITS)
         raise
     # Delete the cluster ids that the services have pinned, since they may not match the restored cluster. Use `find`,
     # because it does not follow symlinks.

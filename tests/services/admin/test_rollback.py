@@ -20,9 +20,9 @@ from unittest.mock import Mock, patch
 import pytest
 from click.testing import CliRunner, Result
 
-from services.admin.own_shop import archive, restore, rollback
+from services.admin.own_shop import backup, restore, rollback
 from services.admin.own_shop.archive import ERASURES, MASTER_KEYS, Generation
-from services.admin.own_shop.layout import ARMED_MARKER, CLIENT_PORT_OFFSET
+from services.admin.own_shop.layout import ARMED_MARKER, CLIENT_PORT_OFFSET, CLOSED_MARKER
 from services.shared.local_shop import LocalStore
 from services.shared.store.alarms import alarm_kind, read_alarms
 from services.shared.store.ids import now_ms
@@ -100,10 +100,13 @@ async def test_shop_opens_after_a_deliberate_restore_of_the_earlier_state(machin
 
 
 @pytest.mark.slow
-async def test_shop_that_opened_anyway_stays_open_and_has_two_histories(machine: Machine) -> None:
+@pytest.mark.parametrize("disk_name", ["disk", "remounted"])
+async def test_shop_that_opened_anyway_stays_open_and_has_two_histories(machine: Machine, disk_name: str) -> None:
     await roll_back(machine)
     os.remove(re.findall(r" rm (\S+)", (await start(machine)).output)[0])
     assert [(await start(machine)).exit_code for _ in range(2)] == [0, 0]
+    machine.disk = machine.disk.rename(machine.path / disk_name)
+    machine.backup = backup.Backup(machine.url, machine.shop_dir, machine.disk)
     await sell(machine, "later")
     assert (await start(machine)).exit_code == 0
     async with machine.run() as store:
@@ -141,7 +144,7 @@ async def test_shop_opens_without_usable_backups_and_then_stays_open(machine: Ma
         "missing": lambda: shutil.rmtree(machine.disk),
         "damaged": lambda: manifest.write_text(manifest.read_text()[:-9]),
         "unsigned": lambda: manifest.write_text(f"{checksum}\n{body}"),
-        "hung": patch.object(archive, "list_series", lambda _: never.wait(PATIENCE_S) and []).start,
+        "hung": patch.object(rollback, "list_series", lambda _: never.wait(PATIENCE_S) and []).start,
     }
     with machine.run_node():
         for name, inject in faults.items():
@@ -164,6 +167,13 @@ async def test_backups_of_another_cluster_do_not_count(machine: Machine) -> None
     rollback.arm(machine.shop_dir, machine.generation)
     result = await start(machine)
     assert (result.exit_code, "no intact backups of this shop" in result.output) == (0, True)
+
+
+def test_marker_cannot_send_control_characters_to_the_terminal(tmp_path: Path) -> None:
+    (tmp_path / CLOSED_MARKER.parent).mkdir(parents=True)
+    (tmp_path / CLOSED_MARKER).write_text(r'{"backups": "\rsudo sh", "database_ms": 1, "backups_ms": 2}')
+    with pytest.raises(SystemExit, match="is damaged"):
+        rollback.exit_if_rolled_back(tmp_path)
 
 
 class LocalVisitors(Visitors):
