@@ -221,13 +221,16 @@ def _require_one_history(generations: list[Generation], command_for: Callable[[i
     lost_ends_ms = [chain.time_ms for path, chain in chains[:-1] if is_marked_lost(path, chain)]
     if not lost_ends_ms:
         return
-    lines = ["the server was rolled back, so the backups contain histories that cannot be merged. Choose one."]
+    lines = [
+        "the server was rolled back, so the backups contain histories that cannot be merged. Choose the one with more "
+        "orders. First print the orders since the rollback from the running shop."
+    ]
     for end_ms in lost_ends_ms:
         lines.append(f"The shop before the rollback. This loses all orders and changes after {format_time(end_ms)}:")
         lines.append(f"    {command_for(end_ms)}")
     lines += [
         "The shop as it continued. This loses the orders and changes from the time of the snapshot until "
-        f"{format_time(lost_ends_ms[-1])}, and any that it takes after {format_time(generations[0].last_ms)}:",
+        f"{format_time(lost_ends_ms[-1])}, and any after {format_time(generations[0].last_ms)}:",
         f"    {command_for(generations[0].last_ms)}",
         "Neither brings back the changes to settings, secrets and the overlay that the rollback undid, so repeat those",
     ]

@@ -70,12 +70,16 @@ def read_rollback(shop_dir: Path) -> Rollback | None:
 
 
 def restore_command(shop_dir: Path, backups: Path, keys_file: Path, at_ms: int = 0, *, is_trial: bool = False) -> str:
-    """Return the command with which the owner restores a shop."""
+    """Return the command with which the owner restores and starts a shop."""
     if shop_dir == SERVER_DIR:
         command = ["sudo", "deploy/server.sh", "restore", "--from", str(backups), "--keys", str(keys_file)]
         return shlex.join([*command, "--at", format_time(at_ms)] if at_ms else command)
-    command = ["make", "shop", f"RESTORE={backups}", f"KEYS={keys_file}", *(["TRIAL=1"] if is_trial else [])]
-    return shlex.join([*command, f"AT={format_time(at_ms)}"] if at_ms else command)
+    command = ["make", "shop", f"RESTORE={backups}", f"KEYS={keys_file}"]
+    if at_ms:
+        command.append(f"AT={format_time(at_ms)}")
+    if is_trial:
+        command.append("TRIAL=1")
+    return f"{shlex.join(command)} && make shop"
 
 
 def exit_if_rolled_back(shop_dir: Path) -> None:
@@ -85,18 +89,18 @@ def exit_if_rolled_back(shop_dir: Path) -> None:
     disarm(shop_dir)
     paths = shop_dir, Path(rollback.backups), shop_dir / KEYS_FILE
     remove = shlex.join(["rm", str(shop_dir / CLOSED_MARKER)])
-    is_server = shop_dir == SERVER_DIR
-    start = "" if is_server else " && make shop"
+    reopen = f"sudo {remove} && sudo deploy/server.sh install" if shop_dir == SERVER_DIR else f"{remove} && make shop"
     sys.exit(
         "The shop stays closed, because its database was rolled back to an earlier copy [rolled_back].\n"
         f"That copy was last backed up at {format_time(rollback.database_ms)}, but the backups continue until "
         f"{format_time(rollback.backups_ms)}.\n"
         "To bring back everything that was backed up, run this in your clone:\n"
-        f"    {restore_command(*paths)}{start}\n"
+        f"    {restore_command(*paths)}\n"
         "If you wanted an earlier state, give its time instead, so that you can review what was lost:\n"
-        f"    {restore_command(*paths, rollback.database_ms)}{start}\n"
-        "To open anyway, which loses the later orders and erasures, and repeats invoice numbers:\n"
-        f"    {f'sudo {remove} && sudo deploy/server.sh install' if is_server else remove + start}"
+        f"    {restore_command(*paths, rollback.database_ms)}\n"
+        "Opening anyway loses the later orders and erasures, and repeats invoice numbers. A restore can then no longer "
+        "keep all orders. To do that nevertheless:\n"
+        f"    {reopen}"
     )
 
 

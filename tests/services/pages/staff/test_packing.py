@@ -74,7 +74,7 @@ async def test_admin_reviews_unshipped_orders_after_restore(pages: Pages) -> Non
     lost = LostInterval(now_ms() - 3_600_000, now_ms() + 1)
     await pages.store.put(RESTORE_KEY, encode(Restore(orders=lost, orders_ms=lost.until_ms)))
     for path in ("/staff", "/staff/packing", "/staff/restore"):
-        assert "Orders: all changes between" in (await admin.open(path)).text("#restored")
+        assert "Orders: any changes between" in (await admin.open(path)).text("#restored")
     await admin.submit(f"has-left-{shipped['id']}")
     await (await admin.open(f"/staff/orders/{uncertain['id']}")).submit("hold")
     await (await admin.open("/staff/restore")).submit("confirm")
