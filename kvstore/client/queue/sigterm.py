@@ -2,6 +2,9 @@
 
 The handler is installed only while the main thread is running a worker, and only if the program has no SIGTERM handler
 of its own. It stops every worker in the process, then terminates the process as the default action would.
+
+A forked child gets the default action back, or `Pool.terminate` could hang: Python runs no handler while the child is
+in C code, and discards signals that it catches during the fork. SIGTERM is therefore blocked until the child is reset.
 """
 
 from __future__ import annotations
@@ -13,10 +16,11 @@ import threading
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, contextmanager, suppress
 
-# Both track process ids, because a forked child inherits the handler but not the workers.
+# Both track process ids, because a forked child inherits the entries but does not run the workers.
 _workers: dict[asyncio.Task[object], int] = {}
 _terminated_pids: set[int] = set()
 _active_contexts = 0  # open `handling_sigterm` blocks in the main thread
+_forking_thread = threading.local()  # has `mask`, its original signal mask, while it forks with SIGTERM blocked
 
 
 def _own_workers() -> list[asyncio.Task[object]]:
@@ -70,3 +74,28 @@ async def cancelled_by_sigterm() -> AsyncIterator[None]:
                 if not _own_workers():
                     os.kill(os.getpid(), signal.SIGTERM)
                 await asyncio.Event().wait()  # returning could end the program while other workers are still draining
+
+
+def _block_before_fork() -> None:
+    if _own_workers() or signal.getsignal(signal.SIGTERM) is _on_sigterm:
+        # Save the mask first, because the call that changes it may then raise `KeyboardInterrupt`.
+        _forking_thread.mask = signal.pthread_sigmask(signal.SIG_BLOCK, [])
+        signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
+
+
+def _restore_mask() -> None:
+    if (mask := vars(_forking_thread).pop("mask", None)) is not None:
+        signal.pthread_sigmask(signal.SIG_SETMASK, mask)
+
+
+def _reset_in_child() -> None:
+    if signal.getsignal(signal.SIGTERM) is _on_sigterm:
+        signal.signal(signal.SIGTERM, signal.SIG_DFL)
+    if _workers:
+        # Otherwise the child's signals trigger the parent's `loop.add_signal_handler`. asyncio does this from 3.12 on.
+        signal.set_wakeup_fd(-1)
+    _restore_mask()
+
+
+if hasattr(os, "register_at_fork"):  # Windows has no fork
+    os.register_at_fork(before=_block_before_fork, after_in_parent=_restore_mask, after_in_child=_reset_in_child)
