@@ -196,8 +196,7 @@ class JobRun:
                 raise JobLost(f"{self.job.kind} {self.job.subject}")
             call_count += 1
             started_at = time()
-            for key in self._keys_to_delete():
-                txn.delete(key)
+            txn._start_with_deletes(self._keys_to_delete())
             try:
                 await body(txn)
             except KvError as error:

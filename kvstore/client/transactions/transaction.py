@@ -93,6 +93,7 @@ class Transaction(AsyncOnlyContext):
         "_conditions",
         "_find_changed",
         "_has_raced",
+        "_has_written",
         "_pending_reads",
         "_point_reads",
         "_range_records",
@@ -122,6 +123,7 @@ class Transaction(AsyncOnlyContext):
         self._read_errors: list[KvError] = []
         self._pending_reads: list[None] = []  # a counter that threads can change atomically
         self._has_raced = False  # whether a write or the commit overlapped a read
+        self._has_written = False  # excludes the writes of `_start_with_deletes`
         self._commit = commit
         self._timeout = timeout
         self._snapshot: int | None = None
@@ -248,9 +250,9 @@ class Transaction(AsyncOnlyContext):
         operation = Add(key, delta, min, max)
         previous = self._writes.get(key)
         if isinstance(previous, Put):
-            self._writes[key] = Put(key, _encode_sum(operation, previous.value), previous.lease)
+            self._write(Put(key, _encode_sum(operation, previous.value), previous.lease))
         elif isinstance(previous, Delete):
-            self._writes[key] = Put(key, _encode_sum(operation, None))
+            self._write(Put(key, _encode_sum(operation, None)))
         else:
             if isinstance(previous, Add):
                 operation = combine(previous, operation)
@@ -269,6 +271,7 @@ class Transaction(AsyncOnlyContext):
         self._check_can_write()
         self._check_write_limit()
         self._appends.append(Append(prefix, value, resolve_lease(lease, ttl)))
+        self._has_written = True
 
     # --- lifecycle ----------------------------------------------------------------------------------------------------
 
@@ -342,7 +345,7 @@ class Transaction(AsyncOnlyContext):
             yield
         except asyncio.CancelledError:
             # A `TaskGroup` or a timeout may have stopped a helper between two of its writes.
-            self._has_raced |= bool(self._writes or self._appends)
+            self._has_raced |= self._has_written
             raise
         finally:
             self._pending_reads.pop()
@@ -364,6 +367,12 @@ class Transaction(AsyncOnlyContext):
         if key not in self._writes:
             self._check_write_limit()
         self._writes[key] = operation
+        self._has_written = True
+
+    def _start_with_deletes(self, keys: Iterable[bytes]) -> None:
+        """Delete `keys` on commit, without counting as writes that a cancelled read could have left incomplete."""
+        for key in keys:
+            self._writes[key] = Delete(key)
 
     def _check_write_limit(self) -> None:
         if len(self._writes) + len(self._appends) == TXN_OPERATIONS_MAX:

@@ -218,3 +218,27 @@ async def test_failed_transaction_read_does_not_count_as_attempt(
     await queue.put("")
     async with run_typed_worker(queue, lambda txn, job: txn.get("a")):
         await wait_for_counts(queue, 0, 0, 0)
+
+
+@pytest.mark.parametrize("earlier_write", [None, "put", "append", "cancel own job"])
+async def test_read_may_time_out_only_before_the_handler_writes(
+    store: kvstore.Client, earlier_write: str | None
+) -> None:
+    queue = store.queue("jobs", int, attempts_max=1)
+    await queue.put_if_absent("job", 1)
+
+    async def handler(txn: Transaction, job: TypedJob[int]) -> None:
+        if earlier_write == "cancel own job":  # writes only a key that the worker already deletes
+            await queue.within(txn).cancel(job.id)
+        elif earlier_write:
+            getattr(txn, earlier_write)("first", "1")
+        with pytest.raises(TimeoutError):
+            async with asyncio.timeout(0):
+                await txn.get_many(["optional"])
+        txn.put("result", "done")
+
+    async with run_typed_worker(queue, handler):
+        await wait_for_counts(queue, 0, 0, 1 if earlier_write else 0)
+    assert await get_text(store, "result") == (None if earlier_write else "done")
+    async for letter in queue.dead_letters():
+        assert "pending or cancelled" in letter.detail
