@@ -833,9 +833,9 @@ class SyncTypedQueue(Generic[T]):
         """Return the operation that adds a job, for `txn`. See `TypedQueue.put_op`."""
         return self._layout.new_job(value, delay_s)[1]
 
-    put_if_absent = _blocking(TypedQueue.put_if_absent)
-    replace = _blocking(TypedQueue.replace)
-    cancel = _blocking(TypedQueue.cancel)
+    put_if_absent = _blocking(TypedQueue[T].put_if_absent)
+    replace = _blocking(TypedQueue[T].replace)
+    cancel = _blocking(TypedQueue[T].cancel)
 
     def within(self, txn: SyncTransaction) -> SyncQueueInTransaction[T]:
         """Return a view of the queue bound to `txn`: `emails.within(txn).put(Email("ada@example.com"))`."""
@@ -884,7 +884,7 @@ class SyncTypedQueue(Generic[T]):
                 _stop_workers(thread, worker_tasks)
                 raise
 
-    counts = _blocking(TypedQueue.counts)
+    counts = _blocking(TypedQueue[T].counts)
 
     def dead_letters(self) -> Iterator[DeadLetter[T]]:
         """Yield the jobs that have failed permanently. See `TypedQueue.dead_letters`."""
@@ -893,17 +893,17 @@ class SyncTypedQueue(Generic[T]):
         for record in self._kv.scan(prefix=self._layout.queue.parked_prefix):
             yield self._layout.decode_dead_letter(record)
 
-    retry = _blocking(TypedQueue.retry)
-    drop = _blocking(TypedQueue.drop)
+    retry = _blocking(TypedQueue[T].retry)
+    drop = _blocking(TypedQueue[T].drop)
 
 
 class SyncQueueInTransaction(_SyncWrapper[QueueInTransaction[T]]):
     """A blocking `QueueInTransaction`."""
 
-    put = _delegate(QueueInTransaction.put)
-    put_if_absent = _blocking(QueueInTransaction.put_if_absent)
-    replace = _blocking(QueueInTransaction.replace)
-    cancel = _blocking(QueueInTransaction.cancel)
+    put = _delegate(QueueInTransaction[T].put)
+    put_if_absent = _blocking(QueueInTransaction[T].put_if_absent)
+    replace = _blocking(QueueInTransaction[T].replace)
+    cancel = _blocking(QueueInTransaction[T].cancel)
 
 
 class SyncCollection(BaseCollection[T]):
@@ -917,13 +917,13 @@ class SyncCollection(BaseCollection[T]):
         thread, client = self._client._unwrap()
         return thread, Collection(client, self._layout)
 
-    put = _blocking(Collection.put)
-    append = _blocking(Collection.append)
-    add = _blocking(Collection.add)
-    delete = _blocking(Collection.delete)
-    get_item = _blocking(Collection.get_item)
-    get_many = _blocking(Collection.get_many)
-    page = _blocking(Collection.page)
+    put = _blocking(Collection[T].put)
+    append = _blocking(Collection[T].append)
+    add = _blocking(Collection[int].add)
+    delete = _blocking(Collection[T].delete)
+    get_item = _blocking(Collection[T].get_item)
+    get_many = _blocking(Collection[T].get_many)
+    page = _blocking(Collection[T].page)
 
     if TYPE_CHECKING:
 
@@ -948,7 +948,7 @@ class SyncCollection(BaseCollection[T]):
             timeout: float | None = ...,
         ) -> T | Default: ...
     else:
-        get = _blocking(Collection.get)
+        get = _blocking(Collection[T].get)
 
     def scan(
         self,
@@ -994,12 +994,12 @@ class SyncCollection(BaseCollection[T]):
 class SyncTransactionCollection(_SyncWrapper[TransactionCollection[T]]):
     """A blocking `TransactionCollection`."""
 
-    put = _delegate(TransactionCollection.put)
-    append = _delegate(TransactionCollection.append)
-    add = _delegate(TransactionCollection.add)
-    delete = _delegate(TransactionCollection.delete)
-    get_many = _blocking_read(TransactionCollection.get_many)
-    range = _blocking_read(TransactionCollection.range)
+    put = _delegate(TransactionCollection[T].put)
+    append = _delegate(TransactionCollection[T].append)
+    add = _delegate(TransactionCollection[int].add)
+    delete = _delegate(TransactionCollection[T].delete)
+    get_many = _blocking_read(TransactionCollection[T].get_many)
+    range = _blocking_read(TransactionCollection[T].range)
 
     if TYPE_CHECKING:
 
@@ -1008,7 +1008,7 @@ class SyncTransactionCollection(_SyncWrapper[TransactionCollection[T]]):
         @overload
         def get(self, key: ItemKey, default: Default) -> T | Default: ...
     else:
-        get = _blocking_read(TransactionCollection.get)
+        get = _blocking_read(TransactionCollection[T].get)
 
 
 class SyncCollectionWatch(Generic[T]):

@@ -75,3 +75,5 @@ def check_sync_types(kv: kvstore.SyncClient, txn: kvstore.SyncTransaction, async
     orders.within(txn).put(1, "text")  # type: ignore[arg-type]
     orders.within(txn).add(1, 1)  # type: ignore[misc]
     orders.within(async_txn)  # type: ignore[arg-type]
+    kv.queue("jobs", Order).replace("id", "text")  # type: ignore[arg-type]
+    kv.queue("jobs", Order).within(txn).put("text")  # type: ignore[arg-type]
