@@ -7,7 +7,7 @@
 | `id/{kind}/{subject}` | the due time of an indexed job, from which its key can be derived |
 | `begun/{partition}` | the number of owners since the last clean release. More than 1 suggests a crash |
 | `begun/{partition}/{hash of a job's key}` | a mark showing that the job was started after a crash (`suspects.py`) |
-| `worker/member/{lease}` | empty, or `away` if the worker takes no partitions. Attached to the worker's lease |
+| `worker/member/{lease}` | `away` if the worker takes no partitions, or else any failing dependencies. Leased |
 | `worker/owner/{partition}` | empty. Attached to the lease of the worker that owns the partition |
 
 The subject determines the partition. The part of a job's key after the partition is its *position*.

@@ -8,6 +8,10 @@ A worker above its share releases partitions once they are idle (`Dispatcher.she
 
 A member is *unavailable*, with a share of 0, while it is stopping, unhealthy, or blocked by a long-running suspect (see
 `suspects.py`). If it cannot even release its partitions, it revokes its lease.
+
+A member that cannot use a dependency of its jobs may also *step aside*. It is then unavailable, but only while it has a
+*substitute*: an available member whose record does not list that dependency as failing. In an outage that affects all
+members, each therefore ends up listing the dependency and keeping its share.
 """
 
 from __future__ import annotations
@@ -29,6 +33,9 @@ from kvstore.system.timing.backoff import backoff_s
 
 _AWAY: Final = b"away"
 _LONG_JOB_THRESHOLD_S: Final = 600.0  # a job that runs this long is probably stuck, and is logged once
+# How long a failed dependency stays listed. This exceeds the timeouts of calls, so that a busy member lists it
+# throughout an outage. It must expire, because an idle member never learns that the outage has ended.
+_FAILURE_TTL_S: Final = 60.0
 
 
 class Member:
@@ -54,6 +61,9 @@ class Member:
         self._retry_at = 0.0  # on the loop's clock
         self._lease = self._share = 0
         self._all_unavailable = False
+        self._peer_states: list[bytes] = []  # the membership records of the other available members
+        self._failed_at: dict[bytes, float] = {}  # by dependency, on the loop's clock
+        self._aside_until: dict[bytes, float] = {}  # likewise; empty unless the member has stepped aside
         self._published_state = b""  # the value of the membership record
         self._last_fences: dict[int, Compare] = {}  # by partition, so that no fence is reused
         self._unbalanced_since_ms: int | None = None
@@ -82,6 +92,36 @@ class Member:
         self._is_stopping = True
         self._dispatcher.shed(0, is_leaving=True)
         self._wakeup.set()
+
+    def step_aside(self, dependency: str, duration_s: float) -> bool:
+        """List `dependency` as failing, and leave all jobs to the other members. Returns False without a substitute.
+
+        Running jobs are cancelled, because a backlog of calls can take minutes to time out.
+        """
+        name = dependency.encode()
+        now_s = asyncio.get_running_loop().time()
+        self._failed_at[name] = now_s
+        self._wakeup.set()
+        if not self._has_substitute(name):
+            return False
+        if name not in self._aside_until:
+            self._log(logging.WARNING, "worker is stepping aside", dependency=dependency, seconds=round(duration_s))
+            self._aside_until[name] = now_s + duration_s
+        return True
+
+    def _has_substitute(self, dependency: bytes) -> bool:
+        return any(dependency not in state.splitlines() for state in self._peer_states)
+
+    def _return_if_due(self) -> None:
+        for dependency, until_s in tuple(self._aside_until.items()):
+            if asyncio.get_running_loop().time() >= until_s or not self._has_substitute(dependency):
+                self._log(logging.INFO, "worker is returning", dependency=dependency.decode())
+                del self._aside_until[dependency]
+
+    def _available_state(self) -> bytes:
+        """Return the membership record of an available member, which has a line for each failing dependency."""
+        since_s = asyncio.get_running_loop().time() - _FAILURE_TTL_S
+        return b"".join(dependency + b"\n" for dependency, at_s in self._failed_at.items() if at_s > since_s)
 
     def retire_partitions(self) -> None:
         """Mark all partitions for release. Call `release` once their cancelled jobs have exited."""
@@ -138,6 +178,7 @@ class Member:
             return False
         available_members = [member for member, value in members.items() if value != _AWAY]
         self._all_unavailable = not available_members
+        self._peer_states = [members[member] for member in available_members if member != lease]
         self._share = 0
         if lease in available_members:  # the oldest members take the remainder
             share, remainder = divmod(len(keys), len(available_members))
@@ -192,18 +233,25 @@ class Member:
             self._wakeup.clear()
             if not self._is_stopping:
                 await self._check_health()
+            if not dispatcher.partitions:  # always complete a handover, because only a new owner finds abandoned jobs
+                self._return_if_due()
             gate = dispatcher.gate
             is_unavailable = (
-                self._is_stopping or self.unhealthy_since_ms is not None or gate.isolated_for_s > self._lease_s
+                self._is_stopping
+                or bool(self._aside_until)
+                or self.unhealthy_since_ms is not None
+                or gate.isolated_for_s > self._lease_s
             )
             share = 0 if is_unavailable else self._share
-            if idle_partitions := dispatcher.shed(share, is_leaving=is_unavailable):
-                self._pending_releases.append(dispatcher.partitions[idle_partitions[0]].marks)
-                await dispatcher.close(idle_partitions[0])
-                continue  # `close` yields to other tasks, so the rest of `idle_partitions` may be stale
+            idle_partitions = dispatcher.shed(share, is_leaving=is_unavailable)
+            to_close = list(dispatcher.partitions) if self._aside_until else idle_partitions
+            if to_close:
+                self._pending_releases.append(dispatcher.partitions[to_close[0]].marks)
+                await dispatcher.close(to_close[0])
+                continue  # `close` yields to other tasks, so the rest of `to_close` may be stale
             if self._is_stopping and not dispatcher.partitions:
                 return
-            is_published = await self._publish(_AWAY if is_unavailable else b"")
+            is_published = await self._publish(_AWAY if is_unavailable else self._available_state())
             is_stuck = not is_published or self._exceeds_lease_ttl(self._unbalanced_since_ms)
             if is_stuck and self.unhealthy_since_ms is not None and not dispatcher.partitions:
                 return

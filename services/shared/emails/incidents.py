@@ -18,7 +18,7 @@ from services.shared.incidents.tracker import incident_tracker
 async def send_tracked(
     store: kvstore.Client, mailer: Mailer, message: EmailMessage, *, is_for_owner: bool = False
 ) -> None:
-    """Send an email, and record whether the mail server works. Raises `NotSent` or OSError.
+    """Send an email, and record whether the mail server works. Raises `NotSent`, OSError, or in a job `JobLost`.
 
     Some servers report a blocked account or an exhausted quota only after they have seen the recipient. A visitor could
     provoke a similar response with an odd address, so it counts only if the email `is_for_owner`.
@@ -28,9 +28,9 @@ async def send_tracked(
         await mailer.send(message)
     except MailServerFailed as error:
         if error.is_login_rejected:
-            tracker.record_failure(IncidentKind.EMAIL_LOGIN_REJECTED, detail=error.summary)
+            tracker.record_call_failure(IncidentKind.EMAIL_LOGIN_REJECTED, detail=error.summary)
         else:
-            tracker.record_failure(IncidentKind.EMAIL_SERVER_FAILING, detail=error.summary, may_be_transient=True)
+            tracker.record_call_failure(IncidentKind.EMAIL_SERVER_FAILING, detail=error.summary, may_be_transient=True)
         raise
     except NotSent as error:
         if is_for_owner and not isinstance(error, UnknownRecipient):
@@ -40,7 +40,7 @@ async def send_tracked(
             )
         raise
     except OSError:
-        tracker.record_failure(IncidentKind.EMAIL_SERVER_FAILING, may_be_transient=True)
+        tracker.record_call_failure(IncidentKind.EMAIL_SERVER_FAILING, may_be_transient=True)
         raise
     tracker.record_success(IncidentKind.EMAIL_LOGIN_REJECTED)
     tracker.record_success(IncidentKind.EMAIL_SERVER_FAILING)

@@ -13,6 +13,7 @@ class IncidentKind(StrEnum):
     PROVIDER_EVENTS_UNREADABLE = "provider_events_unreadable"
     PROVIDER_FAILING = "provider_failing"
     WORKER_STALLED = "worker_stalled"
+    MACHINE_FAILING = "machine_failing"
     EMAIL_LOGIN_REJECTED = "email_login_rejected"
     EMAIL_SERVER_FAILING = "email_server_failing"
     INVOICES_DATED_AHEAD = "invoices_dated_ahead"
@@ -57,6 +58,10 @@ INCIDENT_ADVICE: Final[dict[str, str]] = {
     IncidentKind.WORKER_STALLED: (
         "Payments, refunds and invoices are waiting, because the worker has stopped or hangs. Restart the shop. If "
         "this alert stays, read the worker’s log."
+    ),
+    IncidentKind.MACHINE_FAILING: (
+        "A machine cannot use the payment provider or the mail server, so some payments or emails are delayed. Check "
+        "its network connection, API key and MAIL_URL, or stop the shop’s processes on it."
     ),
     IncidentKind.EMAIL_LOGIN_REJECTED: (
         "Emails are not being sent, because the mail server rejects the user name or password. Correct MAIL_URL in "

@@ -16,6 +16,7 @@ from services.shared.store.owners import Service
 
 _INCIDENTS_MAX: Final = 1000  # per read; there are a few per provider and per machine
 INCIDENT_TTL_S: Final = 15 * 60  # three polls of an event feed, and longer than the owner's digest can be delayed
+_MACHINE_TTL_S: Final = 120  # its process renews it with every check, so four missed checks mean that it is gone
 # These are seen only when there is a payment or an email to send, so they must outlast a quiet weekend.
 _SPORADIC_TTL_S: Final = 3 * 24 * 3600
 _SPORADIC_KINDS: Final = (
@@ -42,6 +43,8 @@ def incident_key(service: Service, kind: str, subject: str) -> bytes:
 
 def put_incident(service: Service, incident: Incident) -> kvstore.Put:
     ttl_s = _SPORADIC_TTL_S if incident.kind in _SPORADIC_KINDS else INCIDENT_TTL_S
+    if incident.kind == IncidentKind.MACHINE_FAILING:
+        ttl_s = _MACHINE_TTL_S
     key = incident_key(service, incident.kind, incident.subject)
     return kvstore.Put(key, incident.detail.encode(), lease=kvstore.lease_for(ttl_s))
 

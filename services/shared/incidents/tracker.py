@@ -8,13 +8,19 @@ Both calls only change memory, so they can neither slow down nor fail a payment.
 observations, where the overview, the owner's digest and `/uptime` read them. Any process can close an incident, and a
 restart alone closes none.
 
+A failed call to a provider or the mail server may be the fault of this machine alone, so `record_call_failure` first
+lets another worker try. While one can, the only incident is `machine_failing`, which lasts until this process succeeds
+or exits.
+
 Never record a failure that a visitor can cause, and never pass on text from another server.
 """
 
 from __future__ import annotations
 
 import asyncio
+import socket
 from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
 from functools import partial
 from time import monotonic
 from typing import Final
@@ -23,40 +29,89 @@ from weakref import WeakKeyDictionary
 import structlog
 
 import kvstore
+from kvstore.unstable import JobLost
 from services.shared.incidents.kinds import IncidentKind
 from services.shared.incidents.records import Incident, incident_key, put_incident, read_incidents
 from services.shared.store.owners import Service, use_reserve
+from services.shared.work.worker import step_aside
 
 CHECK_INTERVAL_S: Final = 30.0  # also bounds the writes, however many requests fail
 # Longer than a restart. Retry delays double, so a lasting failure is still reported within five minutes.
 TRANSIENT_GRACE_S: Final = 90.0
 # Longer than any retry delay. Failures further apart are unrelated, because another process may have succeeded between.
 _FAILURE_GAP_MAX_S: Final = 3600.0
+# Calls that fail together, as when a connection drops, are no reason to step aside. This allows for a few retries.
+STEP_ASIDE_GRACE_S: Final = 5.0
+# An absence lasts this long plus the age of the failure, so it doubles each time. It exceeds `TRANSIENT_GRACE_S`, so
+# that a worker that still fails on its first return is reported.
+ABSENCE_MIN_S: Final = 120.0
+_ABSENCE_MAX_S: Final = 600.0  # each return delays a few jobs, but only a return can reveal a repair
 
 _Topic = tuple[str, str]  # an incident's kind and subject
 
 log = structlog.get_logger("services")
 
 
+@dataclass
+class _Streak:
+    """Consecutive failures of one topic in this process."""
+
+    first_s: float
+    last_s: float
+    has_stepped_aside: bool = False
+    machine_incident: Incident | None = None
+
+    @property
+    def duration_s(self) -> float:
+        return self.last_s - self.first_s
+
+
 class IncidentTracker:
     def __init__(self) -> None:
-        self._failure_times_s: dict[_Topic, tuple[float, float]] = {}  # the first and last of consecutive failures
+        self._streaks: dict[_Topic, _Streak] = {}
         self._unsaved: dict[_Topic, Incident | None] = {}  # None closes the incident
 
     def record_failure(
         self, kind: IncidentKind, subject: str = "", detail: str = "", *, may_be_transient: bool = False
     ) -> None:
         """Open an incident. If `may_be_transient`, wait until there have been only failures for `TRANSIENT_GRACE_S`."""
-        now_s = monotonic()
-        first_s, last_s = self._failure_times_s.get((kind, subject), (now_s, now_s))
-        if now_s - last_s > _FAILURE_GAP_MAX_S:
-            first_s = now_s
-        self._failure_times_s[kind, subject] = (first_s, now_s)
-        if not may_be_transient or now_s - first_s >= TRANSIENT_GRACE_S:
+        streak = self._extend_streak((kind, subject))
+        if not may_be_transient or streak.duration_s >= TRANSIENT_GRACE_S:
             self._unsaved[kind, subject] = Incident(kind.value, subject, detail)
 
+    def record_call_failure(
+        self, kind: IncidentKind, provider: str = "", detail: str = "", *, may_be_transient: bool = False
+    ) -> None:
+        """Record a failed call to `provider`, or by default to the mail server, which another machine might complete.
+
+        Raises `JobLost` if the worker steps aside, so that the next one runs the job without a retry delay. Otherwise
+        this acts like `record_failure`, unless `kind` is `MACHINE_FAILING`, which says nothing about the whole shop.
+        """
+        streak = self._extend_streak((kind, provider))
+        dependency = provider or "mail"
+        is_persistent = not may_be_transient or streak.duration_s >= STEP_ASIDE_GRACE_S
+        if is_persistent and step_aside(dependency, min(ABSENCE_MIN_S + streak.duration_s, _ABSENCE_MAX_S)):
+            streak.has_stepped_aside = True
+            if not may_be_transient or streak.duration_s >= TRANSIENT_GRACE_S:
+                subject = f"{dependency}@{socket.gethostname()}"
+                streak.machine_incident = Incident(IncidentKind.MACHINE_FAILING.value, subject, detail or kind.value)
+            raise JobLost(f"this worker cannot use {dependency}")
+        if kind is not IncidentKind.MACHINE_FAILING:
+            self.record_failure(kind, provider, detail, may_be_transient=may_be_transient)
+
+    def _extend_streak(self, topic: _Topic) -> _Streak:
+        now_s = monotonic()
+        streak = self._streaks.get(topic)
+        # A worker that has stepped aside gets no retries, so in a quiet shop its failures are far apart.
+        if streak is None or (now_s - streak.last_s > _FAILURE_GAP_MAX_S and not streak.has_stepped_aside):
+            streak = self._streaks[topic] = _Streak(now_s, now_s)
+        streak.last_s = now_s
+        return streak
+
     def record_success(self, kind: IncidentKind, subject: str = "") -> None:
-        self._failure_times_s.pop((kind, subject), None)
+        streak = self._streaks.pop((kind, subject), None)
+        if streak is not None and streak.machine_incident is not None:
+            self._unsaved[IncidentKind.MACHINE_FAILING, streak.machine_incident.subject] = None
         self._unsaved[kind, subject] = None
 
     async def run(self, store: kvstore.Client, service: Service, *checks: Callable[[], Awaitable[None]]) -> None:
@@ -75,6 +130,9 @@ class IncidentTracker:
     async def save(self, store: kvstore.Client, service: Service) -> None:
         """Store the observations since the last call. Raises `KvError`, and then keeps them for the next call."""
         open_topics = {(incident.kind, incident.subject) for incident in await read_incidents(store, service)}
+        for streak in self._streaks.values():
+            if streak.machine_incident is not None:
+                self._unsaved[IncidentKind.MACHINE_FAILING, streak.machine_incident.subject] = streak.machine_incident
         for topic, incident in list(self._unsaved.items()):
             if incident is not None:
                 if topic not in open_topics:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping
+from contextvars import ContextVar
 from typing import Any, Final
 
 import structlog
@@ -24,6 +25,17 @@ RESTART_DELAY_S: Final = 1.0  # after an error in background work
 
 Handler = Callable[[JobRun], Awaitable[None]]
 log = structlog.get_logger("services.work")
+
+_current_worker: Final[ContextVar[Worker | None]] = ContextVar("current_worker", default=None)
+
+
+def step_aside(dependency: str, duration_s: float) -> bool:
+    """Leave the current job's queue to the other workers for a while, because this one cannot use `dependency`.
+
+    Returns False outside a job, or if no other worker can take over. See `kvstore/client/queue/sharing.py`.
+    """
+    worker = _current_worker.get()
+    return worker is not None and worker._member is not None and worker._member.step_aside(dependency, duration_s)
 
 
 class Worker(unstable.Worker):
@@ -58,6 +70,7 @@ class Worker(unstable.Worker):
     async def attempt(self, run: JobRun) -> tuple[AttemptOutcome, str]:
         job = run.job
         tracing.resume(job.traceparent)  # safe, because concurrent jobs run in separate tasks
+        _current_worker.set(self)
         with tracing.work_span(f"job {job.kind}", "CONSUMER", job.traceparent, {"job.attempt": job.attempt}):
             self._metrics.record_start(job.kind)
             try:
