@@ -33,6 +33,7 @@ from services.contracts.orders import HoldReason, PaymentFlow
 from services.orders.providers.provider import (
     LIST_MAX,
     Ability,
+    AccountFault,
     Authorise,
     Capture,
     Charge,
@@ -69,6 +70,7 @@ RESPONSE_BYTES_MAX: Final = 256 * 1024  # a full page of results is about 40 KiB
 _AMBIGUOUS_STATUS: Final = 408  # "request timeout" may come from a proxy
 # 429 is rate limiting. After 401 or 403, the same request succeeds once the operator fixes the API key.
 _RETRYABLE_STATUSES: Final = (401, 403, 429)
+_ACCOUNT_FAULTS: Final = {401: AccountFault.KEY_REJECTED}
 # Events that resolve a pending charge or refund.
 _RESULT_EVENTS: Final = ("charge.authorised", "charge.captured", "charge.declined", "refund.succeeded", "refund.failed")
 
@@ -219,7 +221,9 @@ class SandboxProvider:
         if status == 404 and _decode_error(raw) is not None:
             return None
         if status != 200:
-            raise ProviderUnknown("lookup_failed", f"the lookup failed with status {status}")
+            raise ProviderUnknown(
+                "lookup_failed", f"the lookup failed with status {status}", account_fault=_ACCOUNT_FAULTS.get(status)
+            )
         operation = _decode(raw, _Operation)
         if operation.http_status >= 400:
             return None
@@ -261,7 +265,12 @@ class SandboxProvider:
             return _to_result(_decode(raw, _Operation))
         error = _decode_error(raw)
         if 400 <= status < 500 and status != _AMBIGUOUS_STATUS and error is not None:
-            raise ProviderRefused(error.code, error.message, is_retryable=status in _RETRYABLE_STATUSES)
+            raise ProviderRefused(
+                error.code,
+                error.message,
+                is_retryable=status in _RETRYABLE_STATUSES,
+                account_fault=_ACCOUNT_FAULTS.get(status),
+            )
         raise ProviderUnknown("provider_failed", f"the provider responded with {status}")
 
     async def _list(self, path: str, after: str, body_type: type[T]) -> T:

@@ -362,7 +362,11 @@ class AccountFault(StrEnum):
 
 
 class ProviderUnknown(Exception):
-    """There was no usable response, so the request may or may not take effect. `code` is a stable error code."""
+    """There was no usable response, so the request may or may not take effect.
+
+    `code` is a stable error code. Use `timeout` or `connection_lost` if there was no response at all, so that a worker
+    that is cut off leaves its jobs to the others.
+    """
 
     def __init__(self, code: str, detail: str, *, account_fault: AccountFault | None = None) -> None:
         super().__init__(f"{detail} [{code}]")
