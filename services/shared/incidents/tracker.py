@@ -20,6 +20,7 @@ from __future__ import annotations
 import asyncio
 import socket
 from collections.abc import Awaitable, Callable
+from contextvars import ContextVar
 from dataclasses import dataclass
 from functools import partial
 from time import monotonic
@@ -33,7 +34,6 @@ from kvstore.unstable import JobLost
 from services.shared.incidents.kinds import IncidentKind
 from services.shared.incidents.records import Incident, incident_key, put_incident, read_incidents
 from services.shared.store.owners import Service, use_reserve
-from services.shared.work.worker import step_aside
 
 CHECK_INTERVAL_S: Final = 30.0  # also bounds the writes, however many requests fail
 # Longer than a restart. Retry delays double, so a lasting failure is still reported within five minutes.
@@ -46,6 +46,9 @@ STEP_ASIDE_GRACE_S: Final = 5.0
 # that a worker that still fails on its first return is reported.
 ABSENCE_MIN_S: Final = 120.0
 _ABSENCE_MAX_S: Final = 600.0  # each return delays a few jobs, but only a return can reveal a repair
+
+# Within a job, `Member.step_aside` for the job's queue (`kvstore/client/queue/sharing.py`).
+STEP_ASIDE: Final[ContextVar[Callable[[str, float], bool] | None]] = ContextVar("step_aside", default=None)
 
 _Topic = tuple[str, str]  # an incident's kind and subject
 
@@ -90,7 +93,9 @@ class IncidentTracker:
         streak = self._extend_streak((kind, provider))
         dependency = provider or "mail"
         is_persistent = not may_be_transient or streak.duration_s >= STEP_ASIDE_GRACE_S
-        if is_persistent and step_aside(dependency, min(ABSENCE_MIN_S + streak.duration_s, _ABSENCE_MAX_S)):
+        absence_s = min(ABSENCE_MIN_S + streak.duration_s, _ABSENCE_MAX_S)
+        step_aside = STEP_ASIDE.get()
+        if is_persistent and step_aside is not None and step_aside(dependency, absence_s):
             streak.has_stepped_aside = True
             if not may_be_transient or streak.duration_s >= TRANSIENT_GRACE_S:
                 subject = f"{dependency}@{socket.gethostname()}"

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping
-from contextvars import ContextVar
 from typing import Any, Final
 
 import structlog
@@ -17,6 +16,7 @@ from prometheus_client import CollectorRegistry
 import kvstore
 from kvstore import unstable
 from kvstore.unstable import AttemptOutcome, JobRun
+from services.shared.incidents.tracker import STEP_ASIDE
 from services.shared.serving.runner import SHUTDOWN_GRACE_S
 from services.shared.telemetry import tracing
 from services.shared.work.metrics import WorkMetrics
@@ -25,17 +25,6 @@ RESTART_DELAY_S: Final = 1.0  # after an error in background work
 
 Handler = Callable[[JobRun], Awaitable[None]]
 log = structlog.get_logger("services.work")
-
-_current_worker: Final[ContextVar[Worker | None]] = ContextVar("current_worker", default=None)
-
-
-def step_aside(dependency: str, duration_s: float) -> bool:
-    """Leave the current job's queue to the other workers for a while, because this one cannot use `dependency`.
-
-    Returns False outside a job, or if no other worker can take over. See `kvstore/client/queue/sharing.py`.
-    """
-    worker = _current_worker.get()
-    return worker is not None and worker._member is not None and worker._member.step_aside(dependency, duration_s)
 
 
 class Worker(unstable.Worker):
@@ -70,7 +59,8 @@ class Worker(unstable.Worker):
     async def attempt(self, run: JobRun) -> tuple[AttemptOutcome, str]:
         job = run.job
         tracing.resume(job.traceparent)  # safe, because concurrent jobs run in separate tasks
-        _current_worker.set(self)
+        if self._member is not None:
+            STEP_ASIDE.set(self._member.step_aside)
         with tracing.work_span(f"job {job.kind}", "CONSUMER", job.traceparent, {"job.attempt": job.attempt}):
             self._metrics.record_start(job.kind)
             try:

@@ -187,7 +187,8 @@ async def test_alert_expires_unless_its_process_renews_it(
 
 def test_absences_double_up_to_a_cap(monkeypatch: pytest.MonkeyPatch) -> None:
     absences_s: list[float] = []
-    monkeypatch.setattr(tracker, "step_aside", step_aside := Mock(return_value=True))
+    step_aside = Mock(return_value=True)
+    monkeypatch.setattr(tracker, "STEP_ASIDE", Mock(get=lambda: step_aside))
     monkeypatch.setattr(tracker, "monotonic", lambda: sum(absences_s))
     client = Mock()
     for _ in range(5):
