@@ -40,6 +40,7 @@ from services.orders.payments.inbox import Inbox
 from services.orders.payments.incidents import record_accepted_write, track_provider
 from services.orders.payments.lost_webhooks import CHANGES_JOB, read_changes
 from services.orders.payments.reconciliation_rounds import RECONCILE_JOB, reconcile_page
+from services.orders.payments.refusals import RefusalCounter
 from services.orders.payments.unknown_payments import UNKNOWN_PAYMENT_JOB, UnknownPayments
 from services.orders.providers.credit import StoreCredit
 from services.orders.providers.loading import by_name
@@ -118,6 +119,7 @@ class PaymentJobs:
         self._store = store
         self._orders = OrderStore(store)
         self._providers = by_name(providers)
+        self._refusals = RefusalCounter(store)
         self._limiters = {
             name: RateLimiter(provider.method.calls_per_s, share) for name, provider in self._providers.items()
         }
@@ -477,6 +479,8 @@ class PaymentJobs:
                 return existing
         await self._limiters[payment.provider].acquire()
         result = await self._send(payment.provider, payment, send, request)
+        if isinstance(request, Authorise):
+            self._refusals.record(payment.provider, payment.order_id, result)
         # For a rejected capture or void, the caller inspects the whole charge instead.
         if isinstance(result, ProviderRefused) and isinstance(request, Authorise | Refund):
             return await self._find(payment, lookup) or result

@@ -380,15 +380,25 @@ class ProviderRefused(Exception):
 
     If `is_retryable` is true, the provider is overloaded or does not accept the shop's API key, and the same request
     may succeed later. Otherwise the rejection is final.
+
+    Set `is_unexpected` on a final rejection that neither the customer's input nor an `account_fault` explains. The
+    owner is alerted if the payments of several orders in a row cannot be created for such a reason.
     """
 
     def __init__(
-        self, code: str, detail: str, *, is_retryable: bool = False, account_fault: AccountFault | None = None
+        self,
+        code: str,
+        detail: str,
+        *,
+        is_retryable: bool = False,
+        account_fault: AccountFault | None = None,
+        is_unexpected: bool = False,
     ) -> None:
         super().__init__(f"{detail} [{code}]")
         self.code = code
         self.detail = detail
         self.is_retryable = is_retryable
+        self.is_unexpected = is_unexpected
         self.account_fault = account_fault
 
 

@@ -151,6 +151,9 @@ _REFUND_STATES: Final = {
     "canceled": "failed",
 }
 _ACCOUNT_FAULTS: Final = {401: AccountFault.KEY_REJECTED, 403: AccountFault.PERMISSION_MISSING}
+# A visitor chooses a payment's amount, email address and return URL.
+_INPUT_ERROR_CODES: Final = ("amount_too_small", "amount_too_large", "email_invalid", "url_invalid")
+_INPUT_PARAMETERS: Final = ("line_items[0][price_data][unit_amount]", "customer_email", "success_url", "cancel_url")
 _OPEN_DISPUTE_STATES: Final = ("needs_response", "under_review")
 _DEBITED_DISPUTE_STATES: Final = (*_OPEN_DISPUTE_STATES, "lost")
 _UNDEBITED_DISPUTE_STATES: Final = ("won", "warning_needs_response", "warning_under_review", "warning_closed")
@@ -348,6 +351,13 @@ class _Error(Struct, frozen=True):
             return self.code in ("account_invalid", "testmode_charges_only")
         return "account" in (word.rstrip(".,") for word in (self.message or "").lower().split())
 
+    @property
+    def is_about_input(self) -> bool:
+        """Whether Stripe rejects a value that a visitor chose."""
+        if self.code == "parameter_unknown":  # the adapter chooses the names
+            return False
+        return self.code in _INPUT_ERROR_CODES or self.param in _INPUT_PARAMETERS
+
 
 class _ErrorBody(Struct, frozen=True):
     error: _Error
@@ -398,7 +408,10 @@ async def _write(request: Awaitable[stripe.StripeObject], kind: type[T]) -> T:
             is_inactive = not is_retryable and failure.error.is_about_account
             fault = AccountFault.NOT_ACTIVATED if is_inactive else failure.account_fault
             code = failure.error.code or "refused"
-            raise ProviderRefused(code, failure.detail, is_retryable=is_retryable, account_fault=fault) from None
+            is_unexpected = not (is_retryable or is_inactive or failure.error.is_about_input)
+            raise ProviderRefused(
+                code, failure.detail, is_retryable=is_retryable, account_fault=fault, is_unexpected=is_unexpected
+            ) from None
         raise
 
 

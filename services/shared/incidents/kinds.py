@@ -8,6 +8,7 @@ from typing import Final
 
 class IncidentKind(StrEnum):
     PAYMENTS_REFUSED = "payments_refused"
+    PAYMENT_REQUESTS_REJECTED = "payment_requests_rejected"
     PROVIDER_KEY_REJECTED = "provider_key_rejected"
     PROVIDER_PERMISSION_MISSING = "provider_permission_missing"
     PROVIDER_EVENTS_UNREADABLE = "provider_events_unreadable"
@@ -38,6 +39,10 @@ INCIDENT_ADVICE: Final[dict[str, str]] = {
     IncidentKind.PAYMENTS_REFUSED: (
         "Customers cannot pay, because the payment provider refuses new payments. In its dashboard, check that your "
         "account is activated and that the API key may create payments. Then start a payment to clear this alert."
+    ),
+    IncidentKind.PAYMENT_REQUESTS_REJECTED: (
+        "Customers may be unable to pay, because the payment provider has rejected several orders in a row. The "
+        "worker’s log has the reason. The next payment that starts successfully clears this alert."
     ),
     IncidentKind.PROVIDER_KEY_REJECTED: (
         "Payments and refunds have stopped, because the payment provider rejects the API key. Create a new key in its "

@@ -21,6 +21,7 @@ _MACHINE_TTL_S: Final = 120  # its process renews it with every check, so four m
 _SPORADIC_TTL_S: Final = 3 * 24 * 3600
 _SPORADIC_KINDS: Final = (
     IncidentKind.PAYMENTS_REFUSED,
+    IncidentKind.PAYMENT_REQUESTS_REJECTED,
     IncidentKind.PROVIDER_PERMISSION_MISSING,
     IncidentKind.PROVIDER_FAILING,
     IncidentKind.EMAIL_LOGIN_REJECTED,

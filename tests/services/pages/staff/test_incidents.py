@@ -126,6 +126,14 @@ async def test_account_without_payment_methods_is_reported(owner: Owner) -> None
     await owner.expect_alert("orders:payments_refused", "account is activated", 503)
 
 
+async def test_unknown_refusals_are_reported_without_failing_uptime(owner: Owner) -> None:
+    error = {"type": "invalid_request_error", "code": "parameter_unknown", "message": _PRIVATE}
+    owner.stripe.errors["POST"] = 400, {"error": error}
+    for _ in range(3):
+        await owner.shop.wait_for_payment(await owner.start_payment(), "failed")
+    await owner.expect_alert("orders:payment_requests_rejected", "several orders in a row", 200)
+
+
 async def test_errors_about_one_payment_are_not_reported(owner: Owner, store: kvstore.Client) -> None:
     worker_store = client_for(store, "worker")
     for error in (
