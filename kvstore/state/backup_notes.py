@@ -75,6 +75,8 @@ class BackupNotes(Struct, array_like=True, frozen=True):
             metrics.update(backup_age_seconds=max(0, now_ms - self.saved_ms) / 1000, backup_revision=self.revision)
         if self.followed_ms:
             metrics.update(backup_follower_age_seconds=max(0, now_ms - self.followed_ms) / 1000)
+        if self.failed_ms:
+            metrics.update(backup_failure_age_seconds=max(0, now_ms - self.failed_ms) / 1000)
         if ROLLBACK_PROBLEM in self.problem:
             metrics.update(rollback_timestamp_seconds=self.failed_ms / 1000)
         return metrics

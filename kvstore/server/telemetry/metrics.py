@@ -70,6 +70,7 @@ STATISTICS = {
     "snapshot_received_bytes": "Bytes of the incoming snapshot received so far.",
     "snapshot_receiving_bytes": "Total size of the incoming snapshot.",
     "backup_age_seconds": "Age of the data in the newest backup. Absent if there is no backup.",
+    "backup_failure_age_seconds": "Time since a backup last failed. Absent if none has.",
     "backup_follower_age_seconds": "Lag of the continuous backup (`kvstore backup --follow`). Absent if none has run.",
     "backup_revision": "Revision of the newest backup.",
     "rollback_timestamp_seconds": "When the backup noticed a rollback. Absent unless that was its last failure.",

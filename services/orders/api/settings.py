@@ -43,8 +43,7 @@ from services.orders.checkout.unpaid_budget import BUDGET_KEY, StoredBudget, bud
 from services.orders.emails.template_values import TEST_EMAIL
 from services.orders.prices.unsellable import ShopSurvey
 from services.orders.providers.methods import PaymentMethods
-from services.orders.records.alerts import recent_alerts
-from services.orders.records.backups import read_backup
+from services.orders.records.backups import read_backup, unresolved_alerts
 from services.orders.records.invoices import SETTINGS_KEY, decode_settings
 from services.orders.records.prices import TABLES_KEY, StoredTables, decode_tables
 from services.orders.records.settings import (
@@ -355,8 +354,8 @@ class ShopApi:
 
     @get("/v1/shop/alarms", {200: list[AlarmBody]}, access=Access.STAFF)
     async def list_alarms(self, call: Call) -> web.Response:
-        """List alerts from the last three days"""
-        alerts = await recent_alerts(self._store)
+        """List alerts from the last three days, except for repaired backups and disks"""
+        alerts = await unresolved_alerts(self._store)
         return json_response(encode([AlarmBody(alarm, timestamp(at_ms)) for alarm, at_ms in alerts.items()]))
 
     @get("/v1/shop/backup", {200: BackupBody}, access=Access.STAFF)

@@ -2,7 +2,7 @@
 
     await raise_alert(store, Alarm.UNPAID_ORDERS)
 
-The back office shows an alert for `ALERT_VISIBLE_MS`, and the owner is emailed at most once a day per kind
+The back office shows an alert for up to `ALERT_VISIBLE_MS`, and the owner is emailed at most once a day per kind
 (`emails/owner.py`). Unlike `put_alert`, `raise_alert` also logs it.
 
 A new kind needs a message in `ALERTS` (`services/pages/presentation/wording.py`). The email uses a generic sentence

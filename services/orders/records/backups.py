@@ -17,13 +17,15 @@ from msgspec import Struct
 
 import kvstore
 from services.contracts.shop import Alarm, BackupBody
-from services.orders.records.alerts import raise_alert
+from services.orders.records.alerts import raise_alert, recent_alerts
 from services.orders.records.damage import decode_intact
-from services.shared.store.alarms import BACKUP_ALARMS, with_rollback
+from services.shared.store.alarms import BACKUP_ALARMS, with_rollback, without_repaired_backup
+from services.shared.store.ids import now_ms
 
 BACKUP_KEY: Final = b"orders/shop/backup"
 _BACKUP_AGE_MAX_S: Final = 120  # as for the store's `backup_late` alarm, which needs a first report to fire
 _CHECK_INTERVAL_S: Final = 60.0  # a problem must persist for two checks, so restarts do not alert
+_DISK_ALERT_VISIBLE_MS: Final = 5 * 60_000  # several checks, each of which renews the alert
 
 log = structlog.get_logger("services.orders")
 
@@ -53,6 +55,7 @@ async def read_backup(store: kvstore.Client) -> tuple[BackupBody, set[Alarm]]:
     record = await store.get(BACKUP_KEY)
     stats = (await store.report()).statistics
     alarms = with_rollback(set((await store.status()).alarms), stats)
+    alarms = without_repaired_backup(alarms, stats)
     (stored,) = await decode_intact(store, [record] if record else [], decode_backup) or [StoredBackup()]
     is_late = record is not None and stats.get("backup_follower_age_seconds", math.inf) > _BACKUP_AGE_MAX_S
     is_full = is_nearly_full(stats.get("disk_free_bytes", 0), stats.get("disk_total_bytes", 0))
@@ -65,6 +68,19 @@ async def read_backup(store: kvstore.Client) -> tuple[BackupBody, set[Alarm]]:
     age_s = stats.get("backup_age_seconds" if record is None else "backup_follower_age_seconds")
     body = BackupBody(age_s, problems[Alarm.BACKUP_FAILED], stored.is_on_same_disk)
     return body, {alarm for alarm, is_active in problems.items() if is_active}
+
+
+async def unresolved_alerts(store: kvstore.Client) -> dict[Alarm, int]:
+    """Return `recent_alerts` without those about a backup or a disk that has been repaired. Raises `KvError`.
+
+    Their records are kept, because the owner's email may not have been sent yet.
+    """
+    alerts = await recent_alerts(store)
+    _, problems = await read_backup(store)
+    repaired = {Alarm.BACKUP_FAILED, Alarm.BACKUP_ON_SAME_DISK, Alarm.DISK_FULL} - problems
+    if abs(now_ms() - alerts.get(Alarm.DISK_FULL, 0)) < _DISK_ALERT_VISIBLE_MS:
+        repaired.discard(Alarm.DISK_FULL)  # another process may see the disk of a different node
+    return {alarm: at_ms for alarm, at_ms in alerts.items() if alarm not in repaired}
 
 
 async def watch_backups(store: kvstore.Client) -> None:

@@ -41,6 +41,7 @@ KNOWN_KINDS: Final = BACKUP_ALARMS | {
 
 _QUOTA_WARNING_RATIO: Final = 0.75  # as for `KvstoreQuotaSoon` in deploy/prometheus/alerts.yaml
 _ROLLBACK_VISIBLE_S: Final = 3 * 24 * 3600  # long enough to span a weekend
+_BACKUP_FAILURE_VISIBLE_S: Final = 600  # a backup that alternately fails and succeeds is not repaired
 _NODE_TIMEOUT_S: Final = 1.0  # the overview waits two seconds, and a node that is down must not hide the others' alarms
 _CHECK_INTERVAL_S: Final = 30.0  # an alarm must persist for two checks, so that restarting a node sends no email
 REPEAT_INTERVAL_S: Final = 3600.0  # enough for a daily reminder, while using little of a full store's reserve
@@ -52,7 +53,7 @@ def alarm_kind(alarm: str) -> str:
     return alarm.partition(":")[0]
 
 
-async def read_alarms(store: kvstore.Client) -> set[str]:
+async def read_alarms(store: kvstore.Client, *, include_repaired: bool = False) -> set[str]:
     """Return the alarms of all reachable nodes. This needs no leader. Raises `KvError` if no node responds."""
     status = await store.status()
     statistics = (await store.report()).statistics
@@ -68,6 +69,8 @@ async def read_alarms(store: kvstore.Client) -> set[str]:
         ),
     )
     alarms = with_rollback(alarms, statistics)
+    if not include_repaired:
+        alarms = without_repaired_backup(alarms, statistics)
     return alarms - {QUOTA_NEARLY_USED} if QUOTA in alarms else alarms
 
 
@@ -79,6 +82,13 @@ def with_rollback(alarms: set[str], statistics: dict[str, float]) -> set[str]:
     return (alarms - {"backup_failed"}) | {time.strftime(f"{ROLLED_BACK}:%FT%TZ", time.gmtime(noticed_at_s))}
 
 
+def without_repaired_backup(alarms: set[str], statistics: dict[str, float]) -> set[str]:
+    """Return `alarms` without `backup_failed` if backups work again, because the store keeps that alarm for an hour."""
+    failure_age_s = statistics.get("backup_failure_age_seconds", 0)  # nodes of 3.3.0 do not report it
+    has_newer_backup = statistics.get("backup_age_seconds", math.inf) < failure_age_s
+    return alarms - {"backup_failed"} if has_newer_backup and failure_age_s > _BACKUP_FAILURE_VISIBLE_S else alarms
+
+
 async def watch_alarms(store: kvstore.Client, service: Service, alert: Callable[[str], kvstore.Operation]) -> None:
     """Commit `alert(kind)` for each kind of alarm that persists, and repeat it hourly. Runs until cancelled."""
     previous_kinds: set[str] = set()
@@ -86,7 +96,8 @@ async def watch_alarms(store: kvstore.Client, service: Service, alert: Callable[
     while True:
         await asyncio.sleep(_CHECK_INTERVAL_S)
         try:
-            kinds = set(map(alarm_kind, await read_alarms(store)))
+            # A repaired backup may have a gap, so the owner is emailed even if the shop was down when it failed.
+            kinds = set(map(alarm_kind, await read_alarms(store, include_repaired=True)))
             for kind in sorted(kinds & previous_kinds):
                 if time.monotonic() >= repeat_at.get(kind, -math.inf):
                     log.error("store alarm", alarm=kind)

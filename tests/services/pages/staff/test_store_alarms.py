@@ -15,9 +15,15 @@ import pytest
 import kvstore
 from kvstore.backup.follow import _ROLLBACK_MESSAGE
 from kvstore.raft.node import RaftNode
+from kvstore.state.backup_notes import BackupNotes
 from services.contracts.shop import Alarm
-from services.orders.records.alerts import raise_alert
+from services.orders.records.alerts import put_store_alert, raise_alert, recent_alerts
+from services.orders.records.backups import BACKUP_KEY, StoredBackup
+from services.orders.records.settings import StoredAlert, alert_key
 from services.shared.auth.tokens import Role
+from services.shared.store.alarms import read_alarms
+from services.shared.store.ids import now_ms
+from services.shared.store.records import encode
 from tests.services.pages.conftest import Pages
 from tests.services.shared.store.test_full_store import JUNK_PREFIX, QUOTA_BYTES, fill_store, free_space
 from tests.support.shop.programs import service_clients
@@ -95,6 +101,45 @@ async def test_rollback_is_named_instead_of_a_failed_backup(pages: Pages) -> Non
     assert staff.text("#attention").count("The server was rolled back") == 1
     assert staff.text("#attention time")
     assert "Check the backup disk" not in staff.text()
+
+
+async def test_repaired_backup_and_disk_leave_the_overview(pages: Pages, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("services.orders.records.backups.is_nearly_full", lambda free, total: False)
+    alarms = {Alarm.BACKUP_FAILED, Alarm.BACKUP_ON_SAME_DISK, Alarm.DISK_FULL}
+    for alarm in alarms:
+        await pages.store.put(alert_key(alarm), encode(StoredAlert(now_ms() - 14 * 60_000)))
+    await pages.store.note_backup(1, following=True)
+    broken = StoredBackup(has_failed=True, is_on_same_disk=True, has_directory=True, is_disk_full=True)
+    await pages.store.put(BACKUP_KEY, encode(broken))
+    staff = await pages.staff()
+    assert "Free up some space" in staff.text("#attention")
+    assert "Check the backup disk" in staff.text("#attention")
+
+    await pages.store.put(BACKUP_KEY, encode(StoredBackup()))
+    assert "No problems" in (await staff.open("/staff")).text("#attention")
+    assert set(await recent_alerts(pages.store)) == alarms, "the owner's email needs them"
+
+
+async def test_stores_backup_alarm_is_shown_until_backups_work(pages: Pages, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def overview(failed_minutes_ago: int, saved_minutes_ago: int, problem: str = "the disk is full") -> str:
+        notes = BackupNotes(
+            saved_ms=now_ms() - saved_minutes_ago * 60_000,
+            failed_ms=now_ms() - failed_minutes_ago * 60_000,
+            problem=problem,
+        )
+        monkeypatch.setattr(BackupNotes, "with_note", lambda *_: notes)
+        await pages.store.note_backup(1)
+        return (await staff.open("/staff")).text()
+
+    staff = await pages.staff()
+    await pages.store.txn(success=[put_store_alert("backup_failed")])
+    assert "Check the backup disk" in await overview(failed_minutes_ago=1, saved_minutes_ago=0)
+    assert "Check the backup disk" in await overview(failed_minutes_ago=14, saved_minutes_ago=15)
+    assert "Check the backup disk" not in await overview(failed_minutes_ago=14, saved_minutes_ago=0)
+    assert "backup_failed" in await read_alarms(pages.store, include_repaired=True)
+    assert "was rolled back" in await overview(
+        failed_minutes_ago=71 * 60, saved_minutes_ago=0, problem=_ROLLBACK_MESSAGE
+    )
 
 
 async def test_full_store_records_the_shops_own_alerts(pages: Pages) -> None:
