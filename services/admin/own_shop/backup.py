@@ -15,10 +15,10 @@ import shutil
 import signal
 import time
 from asyncio.subprocess import PIPE, Process
-from collections.abc import AsyncIterator, Callable, Iterator
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import asynccontextmanager, suppress
 from pathlib import Path
-from typing import Final
+from typing import Final, TypeVar
 
 import click
 import structlog
@@ -42,7 +42,7 @@ from services.admin.own_shop.archive import (
 )
 from services.admin.own_shop.layout import KEYS_FILE, KVSTORE_COMMAND, SETTINGS, local_backups
 from services.admin.own_shop.rollback import arm, disarm, has_lost
-from services.orders.records.backups import BACKUP_KEY, StoredBackup, is_nearly_full
+from services.orders.records.backups import BACKUP_KEY, StoredBackup, decode_backup, is_nearly_full
 from services.shared.command_line import Command
 from services.shared.private_files import SECRETS, make_private_directory, replace_file
 from services.shared.store.connecting import connect_service
@@ -50,6 +50,7 @@ from services.shared.store.ids import now_ms
 from services.shared.store.master_keys import KEY_SERVICE, MASTER_KEY
 from services.shared.store.owners import Service
 from services.shared.store.records import encode
+from services.shared.store.sealing import DECODE_ERRORS
 from services.shared.telemetry.logs import configure_logs
 from services.shared.untrusted_files import open_inside, read_inside
 
@@ -64,6 +65,8 @@ _DAMAGE_REPORT_DURATION_S: Final = 180.0
 _REPAIR_MARKER: Final = "repair"  # a file in the new generation, so that damage is still reported after a restart
 _GENERATION_PATTERN: Final = re.compile(r".+-[0-9a-f]{8}(\.[0-9]+)?")
 _FSTAB: Final = Path("/etc/fstab")
+
+T = TypeVar("T")
 
 log = structlog.get_logger("services.backup")
 
@@ -86,16 +89,18 @@ class Backup:
         task = asyncio.current_task()
         assert task is not None
         async with connect_service(self._endpoints, "backup") as store:
+            self._has_check_failed = await _has_last_check_failed(store)
             while True:
                 retry_at_s = time.monotonic() + _RETRY_INTERVAL_S
                 has_failed = False
                 try:
-                    await self._follow(store, self.generation(await _wait_for_cluster_id(store)))
+                    cluster_id = await _wait_for_store(lambda: _read_cluster_id(store))
+                    await self._follow(store, self.generation(cluster_id))
                 except* (OSError, kvstore.KvError) as errors:
                     log.error("backup failed, retrying", error=str(errors.exceptions[0]))
                     has_failed = True
                 if has_failed:  # inside `except*`, Python 3.11.2 would wrap a cancellation in an exception group
-                    await _report_status(store, StoredBackup(has_failed=True))
+                    await _report_status(store, StoredBackup(has_failed=True, has_check_failed=self._has_check_failed))
                 if task.cancelling():  # a task group swallows a cancellation that coincides with a failure
                     raise asyncio.CancelledError
                 await asyncio.sleep(retry_at_s - time.monotonic())
@@ -142,6 +147,7 @@ class Backup:
                     is_on_same_disk=self._target.stat().st_dev == (self._shop_dir / "data").stat().st_dev,
                     has_directory=self._target != self._default_target,
                     is_disk_full=is_nearly_full(disk.free, disk.total),
+                    has_check_failed=self._has_check_failed,
                 )
                 await _report_status(store, status)
                 await asyncio.sleep(_POLL_INTERVAL_S)
@@ -361,11 +367,24 @@ def _read_lines(path: Path) -> list[str]:
     return os.fsdecode(path.read_bytes()).splitlines() if os.access(path, os.R_OK) else []
 
 
-async def _wait_for_cluster_id(store: kvstore.Client) -> str:
+async def _has_last_check_failed(store: kvstore.Client) -> bool:
+    record = await _wait_for_store(lambda: store.get(BACKUP_KEY))
+    try:
+        return record is not None and decode_backup(record.value).has_check_failed
+    except DECODE_ERRORS as error:  # must not stop the backups
+        log.error("the stored backup status is damaged", error=str(error))
+        return True
+
+
+async def _read_cluster_id(store: kvstore.Client) -> str:
+    await store.get(BACKUP_KEY)  # unlike the status, this needs a leader
+    return (await store.status()).cluster_id
+
+
+async def _wait_for_store(read: Callable[[], Awaitable[T]]) -> T:
     while True:  # on the first run, the access key does not exist yet
         try:
-            await store.get(BACKUP_KEY)
-            return (await store.status()).cluster_id
+            return await read()
         except kvstore.KvError as error:
             log.warning("waiting for the store", error=str(error))
             await asyncio.sleep(_POLL_INTERVAL_S)

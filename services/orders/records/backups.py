@@ -34,12 +34,14 @@ class StoredBackup(Struct, frozen=True, tag_field="v", tag=1):
     """Status reported by the backup process.
 
     `has_directory` is true if BACKUP_DIRECTORY is set. `is_disk_full` refers to the backup disk.
+    `has_check_failed` implies `has_failed`, and lets the backup process remember a failed daily check after a restart.
     """
 
     has_failed: bool = False
     is_on_same_disk: bool = False
     has_directory: bool = False
     is_disk_full: bool = False
+    has_check_failed: bool = False
 
 
 decode_backup: Final = msgspec.json.Decoder(StoredBackup).decode

@@ -319,6 +319,29 @@ async def test_failed_verification_is_still_reported_after_restart(
                 pass
 
 
+@pytest.mark.slow
+async def test_failed_check_survives_a_restart_without_room_for_a_new_generation(
+    machine: Machine, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    statuses: list[StoredBackup] = []
+    report_status = backup._report_status
+
+    async def record_status(store: kvstore.Client, status: StoredBackup) -> None:
+        await report_status(store, status)
+        statuses.append(status)
+
+    monkeypatch.setattr(backup, "_report_status", record_status)
+    monkeypatch.setattr(backup, "_GENERATIONS_MAX", 1)
+    monkeypatch.setattr(machine.backup, "check", AsyncMock(side_effect=OSError))
+    async with machine.run():
+        await until(lambda: any(status.has_failed for status in statuses))
+    statuses.clear()
+    machine.backup = backup.Backup(machine.url, machine.shop_dir, machine.disk)
+    async with machine.run():
+        await until(lambda: any(not status.has_failed for status in statuses))
+    assert statuses[0].has_failed
+
+
 def write_manifest(generation: Path, days_ago: float) -> None:
     time_ms = now_ms() - int(days_ago * 86_400_000)
     with closing(DirectoryWriter(str(generation / "store"), [])) as writer:
