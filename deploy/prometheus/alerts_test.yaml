@@ -461,3 +461,18 @@ tests:
           - exp_labels: {severity: ticket, kind: pay, code: provider_unknown}
             exp_annotations:
               summary: "A job (pay) was dead-lettered and needs attention: provider_unknown"
+  - name: ShopIncident
+    interval: 15s
+    input_series:
+      - series: 'incidents_open{instance="10.0.0.1:7442", job="shop", service="orders", kind="provider_failing"}'
+        values: 0x8 1x80
+      - series: 'incidents_open{instance="10.0.0.2:7442", job="shop", service="orders", kind="provider_failing"}'
+        values: 0x9 1x79
+    alert_rule_test:
+      - {alertname: ShopIncident, eval_time: 2m}
+      - alertname: ShopIncident
+        eval_time: 5m
+        exp_alerts:
+          - exp_labels: {severity: ticket, service: orders, kind: provider_failing}
+            exp_annotations:
+              summary: "orders reports provider_failing. See the overview in the back office"

@@ -92,6 +92,7 @@ from services.shared.http.in_flight import STATE
 from services.shared.http.limits import Allowance, Limit
 from services.shared.http.streams import Streams
 from services.shared.incidents.certificates import CERTIFICATES, OwnCertificates
+from services.shared.incidents.metrics import IncidentGauge
 from services.shared.incidents.tracker import incident_tracker
 from services.shared.queue.member import QUEUE, QueueMember
 from services.shared.serving.app import METRICS, create_api_app
@@ -238,6 +239,7 @@ def create_app(
         delivery.check_given_up,
         WorkerWatchdog(store).check,
         partial(check_invoice_dates, store),
+        partial(IncidentGauge(app[METRICS].registry).update, store, Service.ORDERS),
     )
     app.cleanup_ctx.append(background_task(partial(incident_tracker(store).run, store, Service.ORDERS, *checks)))
     app.cleanup_ctx.append(background_task(partial(watch_alarms, store, Service.ORDERS, put_store_alert)))

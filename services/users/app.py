@@ -24,6 +24,7 @@ from services.shared.http.cors import allow_origins
 from services.shared.http.limits import Limit
 from services.shared.http.streams import Streams
 from services.shared.incidents.certificates import CERTIFICATES, OwnCertificates
+from services.shared.incidents.metrics import IncidentGauge
 from services.shared.incidents.tracker import incident_tracker
 from services.shared.serving.app import METRICS, create_api_app
 from services.shared.serving.background import background_task, migration_context
@@ -92,7 +93,12 @@ def create_app(
         # Starts immediately, because after a restore it unlocks the customer keys that migrations may need.
         app.cleanup_ctx.append(background_task(service.erased_list.run, start_immediately=True))
     app.cleanup_ctx.append(passwords_context)
-    checks = (app[CERTIFICATES].check, service.delivery.check_given_up, IncidentRelay(store).publish)
+    checks = (
+        app[CERTIFICATES].check,
+        service.delivery.check_given_up,
+        IncidentRelay(store).publish,
+        partial(IncidentGauge(app[METRICS].registry).update, store, Service.USERS),
+    )
     app.cleanup_ctx.append(background_task(partial(incident_tracker(store).run, store, Service.USERS, *checks)))
     app.cleanup_ctx.append(background_task(partial(watch_alarms, store, Service.USERS, store_alarm_event)))
     app.cleanup_ctx.append(background_task(service.worker.keep_running, drains_with=app))

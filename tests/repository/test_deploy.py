@@ -32,6 +32,7 @@ from services.contracts.credit import REQUESTS_PATH
 from services.contracts.events import INBOX_PATH
 from services.contracts.users import ERASED_CONTACTS_PATH
 from services.shared.events.delivery import delivery_metrics
+from services.shared.incidents.metrics import IncidentGauge
 from services.shared.serving.runner import SHUTDOWN_GRACE_S
 from services.shared.telemetry.metrics import Metrics
 from services.shared.work.metrics import WorkMetrics
@@ -364,6 +365,7 @@ def known_metrics() -> dict[str, set[str]]:
     deliveries, lag = delivery_metrics(shop)
     deliveries.labels("orders", "delivered")
     lag.labels("orders")
+    IncidentGauge(shop)
     shop.register(rejection_metric())
     metrics: dict[str, set[str]] = {"up": set()}
     for registry in (create_registry(cast(Any, FakeNode()), LoopPauses(VirtualTime(), VirtualTime())), shop):

@@ -23,9 +23,9 @@ from services.shared.emails.smtp import SmtpMailer
 from services.shared.incidents import tracker
 from services.shared.incidents.certificates import CERTIFICATES, OwnCertificates
 from services.shared.incidents.kinds import INCIDENT_ADVICE, IncidentKind
-from services.shared.incidents.records import Incident, put_incident, read_incidents
+from services.shared.incidents.records import Incident, incident_key, put_incident, read_incidents
 from services.shared.incidents.tracker import IncidentTracker, incident_tracker
-from services.shared.serving.app import create_public_app
+from services.shared.serving.app import METRICS, create_public_app
 from services.shared.serving.runner import ServiceRunner
 from services.shared.serving.serve import ServeOptions, listening
 from services.shared.serving.uptime import add_uptime_route
@@ -39,6 +39,7 @@ from tests.services.test_between_services import post_event
 from tests.support.fakes.mail_server import PASSWORD, EmailServer
 from tests.support.fakes.pki import Pki
 from tests.support.imports import ROOT
+from tests.support.patience import until
 from tests.support.shop.shop import Shop
 
 _KIND = IncidentKind.PROVIDER_FAILING
@@ -202,6 +203,20 @@ async def test_user_service_cannot_choose_the_text_of_an_email(store: kvstore.Cl
     async with Shop(store, with_users=False) as shop:
         assert (await post_event(shop, 1, SERVICE_INCIDENT, {"kind": "Sign in at https://evil.example"})).ok
     assert await incident_alerts(store) == ["incident:users:other"]
+
+
+async def test_each_service_exports_its_incidents(store: kvstore.Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    def counts() -> list[float | None]:
+        registries = (client.app[METRICS].registry for client in (shop.orders, shop.users))
+        return [registry.get_sample_value("incidents_open", {"kind": _KIND}) for registry in registries]
+
+    monkeypatch.setattr(tracker, "CHECK_INTERVAL_S", 0.02)
+    async with Shop(store) as shop:
+        assert counts() == [0, 0]
+        await store.txn(success=[put_incident(service, Incident(_KIND)) for service in Service])
+        await until(lambda: counts() == [1, 1])
+        await store.delete(incident_key(Service.ORDERS, _KIND, ""))
+        await until(lambda: counts() == [0, 1])
 
 
 async def test_uptime_requests_share_one_check(monkeypatch: pytest.MonkeyPatch) -> None:
