@@ -11,4 +11,11 @@ from services.shared.store.migrations import Release
 GATED: Final[dict[str, Release]] = {"job.payment.is_best_effort": RELEASE_3_4}
 
 # Written immediately. Say what the last release does with each, and why that does no harm.
-HARMLESS: Final[dict[str, str]] = {}
+HARMLESS: Final[dict[str, str]] = {
+    "orders.records.backups.StoredBackup.has_check_failed": (
+        "3.3.0 reads `has_failed`, which is set too. Its backup process drops the field, and repeats the check."
+    ),
+    "shared.incidents.kinds.IncidentKind.payment_requests_rejected": (
+        "3.3.0 reads kinds as strings, and reports this one without advice. After a rollback, it expires in three days."
+    ),
+}
