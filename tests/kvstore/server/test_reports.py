@@ -69,7 +69,8 @@ async def test_backup_notes_survive_restart_and_do_not_advance_revision(tmp_path
         assert report.backup_problem == "it has a gap"
         assert 0 < report.statistics["disk_free_bytes"] <= report.statistics["disk_total_bytes"]
         assert report.statistics["rocksdb_files_bytes"] > 0
-        assert set(STATISTICS) - set(report.statistics) <= {"memory_bytes"}  # available only on Linux
+        absent = set(STATISTICS) - set(report.statistics) - {"memory_bytes"}  # available only on Linux
+        assert absent == {"rollback_timestamp_seconds"}
         text = generate_latest(create_registry(node, LoopPauses(VirtualTime(), VirtualTime()))).decode()
         assert 'kvstore_alarm{alarm="backup_late"} 1.0' in text
         assert "\nkvstore_snapshots_sent_total 0.0" in text
