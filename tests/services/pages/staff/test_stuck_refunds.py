@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+from collections.abc import AsyncIterator, Iterator
+from contextlib import contextmanager
+from pathlib import Path
 from typing import Any
 from unittest.mock import AsyncMock
 
 import pytest
 from aiohttp import ClientResponse
 
+import kvstore
 from services.orders.migrations import MIGRATIONS
 from services.orders.order.order_store import OrderStore
 from services.orders.providers.credit import StoreCredit
@@ -19,7 +23,9 @@ from services.shared.store.owners import Service
 from services.shared.store.records import encode
 from services.shared.work import jobs
 from tests.services.pages.conftest import Pages
+from tests.support.fakes.fake_stripe import RETURN_URL, FakeStripe, fake_stripe
 from tests.support.shop.job_runs import create_job_run, decode_job
+from tests.support.shop.paid_shop import PaidShop
 from tests.support.shop.shop import Person, problem
 
 pytestmark = pytest.mark.integration
@@ -30,9 +36,9 @@ QUEUE = jobs.queue_of(Service.ORDERS)
 class Sale:
     """A paid order whose jobs run only on demand. Lookups fail until `find` gets another side effect."""
 
-    def __init__(self, pages: Pages, order: dict[str, Any]) -> None:
-        self.shop = pages.paid_shop
-        self.store = pages.store
+    def __init__(self, shop: PaidShop, store: kvstore.Client, order: dict[str, Any]) -> None:
+        self.shop = shop
+        self.store = store
         self.path = f"/v1/orders/{order['id']}"
         self.subject = f"{order['id']}-1"
         self.find = AsyncMock(side_effect=ProviderUnknown("missing", "no such payment"))
@@ -61,7 +67,7 @@ class Sale:
 
 @pytest.fixture
 async def sale(pages: Pages, monkeypatch: pytest.MonkeyPatch) -> Sale:
-    sale = Sale(pages, await pages.paid_shop.place_paid_order())
+    sale = Sale(pages.paid_shop, pages.store, await pages.paid_shop.place_paid_order())
     await sale.shop.stop_workers()
     await sale.run_jobs()
     monkeypatch.setattr(sale.shop.provider, "find", sale.find)
@@ -145,3 +151,53 @@ async def test_store_credit_can_only_be_retried(sale: Sale, monkeypatch: pytest.
     await sale.run_jobs()
     assert await sale.store.get(QUEUE.parked_key("refund", sale.subject))
     await problem(await sale.record_failure(), 409, "order_state")
+
+
+@pytest.fixture
+async def stripe() -> AsyncIterator[FakeStripe]:
+    async with fake_stripe() as fake:
+        yield fake
+
+
+@pytest.fixture
+async def stripe_sale(store: kvstore.Client, tmp_path: Path, stripe: FakeStripe) -> AsyncIterator[Sale]:
+    async with PaidShop(store, tmp_path, extra_providers=[stripe.provider]) as shop:
+        await shop.shop.stock(shop.staff, "cup", 10, price=1000)
+        order = await shop.place_order()
+        sale = Sale(shop, store, order)
+        await shop.post_ok(shop.buyer, f"{sale.path}/payments", {"provider": "stripe", "return_url": RETURN_URL})
+        await stripe.pay((await shop.wait_for_payment(order, "requires_action"))["action_url"])
+        await shop.post_ok(shop.buyer, f"{sale.path}/payments/1/complete")
+        await shop.wait_for_order(order, payment_status="paid")
+        await shop.stop_workers()
+        await sale.run_jobs()
+        yield sale
+
+
+@contextmanager
+def another_account(stripe: FakeStripe) -> Iterator[None]:
+    missing = {"error": {"type": "invalid_request_error", "code": "resource_missing", "message": "No such object"}}
+    stripe.errors[""] = 404, missing
+    yield
+    stripe.errors.clear()
+
+
+@pytest.mark.parametrize(("outcome", "state"), [("succeeded", "cancelled"), ("failed", "cancelling")])
+async def test_changed_stripe_account(stripe: FakeStripe, stripe_sale: Sale, outcome: str, state: str) -> None:
+    sale = stripe_sale
+    admin = await sale.shop.shop.admin()
+    (intent,) = stripe.ledger.objects["payment_intents"].values()
+    with another_account(stripe):
+        await sale.cancel()
+        assert (await sale.shop.get(f"{sale.path}/page", admin))["stuck_refunds"] == {"1": intent["id"]}
+        if outcome == "succeeded":
+            stripe.ledger.refund({"payment_intent": intent["id"], "amount": intent["amount"]})
+        await sale.shop.post_ok(admin, f"{sale.path}/refunds/1/record-outcome", {"outcome": outcome})
+        await sale.run_jobs()
+        assert (await sale.shop.get("/v1/parked-jobs", admin))["data"] == []
+
+    await sale.store.txn(success=[jobs.put(Service.ORDERS, "payment", sale.subject, once=True)])
+    await sale.receive_webhook()
+    assert (await sale.shop.get(sale.path))["state"] == state
+    assert [refund["state"] for refund in await sale.shop.get(f"{sale.path}/refunds")] == [outcome]
+    assert ("POST", "/v1/refunds") not in [(exchange.method, exchange.path) for exchange in stripe.exchanges]
