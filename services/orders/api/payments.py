@@ -506,7 +506,7 @@ class PaymentEndpoints:
         """Mark a manual refund as failed
 
         Call this if a refund sent outside the provider bounces, for example because the customer's account is closed.
-        The grant is reopened, and the order is flagged for attention.
+        It also undoes a success from `record-outcome`. The grant is reopened, and the order is flagged for attention.
         """
         return await self._orders.change(call.command, call.caller, id, refund_rules.mark_failed, number, body.note)
 

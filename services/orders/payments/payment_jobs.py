@@ -9,6 +9,8 @@ They follow the rules for callers in `services/orders/providers/provider.py`:
 - A rejected request has no effect, but an earlier attempt with the same key may have had one. For example, a charge
   succeeds, its response is lost, and the retry is rejected. A payment therefore fails only if the provider has no
   result for the key.
+- A delayed or repeated refund fails unsent if the charge has a refund that the shop has not recorded, because that may
+  be the same money. Reconciliation then offsets it against the grant.
 
 A typical payment takes one provider request, one transaction and no reads, because the job carries a copy of the order
 (`draft.py`). The transaction commits only if the order is unchanged.
@@ -32,7 +34,7 @@ import kvstore
 from kvstore import Again, Park
 from kvstore.unstable import Job, JobRun
 from services.contracts import credit
-from services.contracts.orders import CaptureMode
+from services.contracts.orders import CaptureMode, HoldReason
 from services.contracts.states import CAPTURED_STATES, OrderState, PaymentState, RefundState
 from services.orders.order.contacts import read_contacts
 from services.orders.order.order_store import OrderStore
@@ -410,8 +412,11 @@ class PaymentJobs:
         payment = full_order.payments[refund.attempt]
         request = Refund(key=refund.request_key, amount=refund.amount, currency=refund.currency, charge=payment.charge)
         lookup = Lookup(refund.request_key, refund.created_ms, payment.charge, refund.provider_id)
+        result: Result | ProviderRefused | None
         if refund.to_credit:
             result = await self._refund_to_credit(payment, request)
+        elif _may_be_paid_already(run.job, full_order, number):
+            result = await self._find(payment, lookup) or await self._refund_unless_paid(run, payment, request, lookup)
         else:
             # After a restore, even a new refund may have been sent before, and the provider may have forgotten its key.
             result = await self._find_or_send(
@@ -424,6 +429,8 @@ class PaymentJobs:
             match result:
                 case _ if draft.refunds[number].state is not RefundState.PENDING:
                     reconcile_soon(draft, refund.attempt)  # an admin recorded an outcome during the provider call
+                case None:
+                    refund_rules.refund_failed(draft, number, HoldReason.REFUNDED_AT_PROVIDER.value)
                 case Succeeded() | Pending() if result.refund_amount not in (None, refund.amount):
                     refund_rules.refund_failed(draft, number, KEY_REUSED)  # reconciliation records the lost refund
                 case Succeeded():
@@ -438,6 +445,35 @@ class PaymentJobs:
                     raise Again(PROVIDER_PENDING)
 
         await self._orders.finish(run, order_id, apply_result, full_order)
+
+    async def _refund_unless_paid(
+        self, run: JobRun, payment: Payment, request: Refund, lookup: Lookup
+    ) -> Result | ProviderRefused | None:
+        """Send a refund, or return None if the charge has an unrecorded one. Raises `Again`."""
+        if await self._has_unrecorded_refund(payment):
+            return await self._find(payment, lookup)  # an earlier attempt may have just arrived
+        return await self._find_or_send(run, payment, self._provider(payment).refund, request, lookup)
+
+    async def _has_unrecorded_refund(self, payment: Payment) -> bool:
+        """Return whether the provider has refunded more than the order's refunds explain. Raises `Again`."""
+        charge = await self._current_charge(payment)
+        if charge is None:
+            raise Again(PROVIDER_UNKNOWN)
+        if not charge.refunded:
+            return False
+        full_order = await self._orders.read(payment.order_id)  # read after the charge, to include all that we sent
+        assert full_order is not None  # orders are never deleted
+        recorded = 0
+        for refund in reconciliation_rules.charge_refunds(full_order.refunds.values(), payment.attempt):
+            if refund.state is RefundState.SUCCEEDED:
+                recorded += refund.amount
+            elif refund.state is RefundState.PENDING:  # if it is unsent, counting it would mask an external refund
+                result = await self._find(payment, Lookup(refund.request_key, refund.created_ms, payment.charge))
+                if isinstance(result, Succeeded | Pending):
+                    recorded += refund.amount
+        if await self._current_charge(payment) != charge:
+            raise Again(PAYMENT_MOVED, 0.0)
+        return charge.refunded > recorded
 
     async def _refund_to_credit(self, payment: Payment, request: Refund) -> Result | ProviderRefused:
         """Pay a refund as store credit. Raises `Again`.
@@ -537,6 +573,16 @@ def _may_change_at_provider(payment: Payment) -> bool:
     if payment.state in (PaymentState.VOIDED, PaymentState.FAILED):
         return payment.flow.may_arrive_late and bool(payment.charge)
     return payment.state in (PaymentState.AUTHORISED, *CAPTURED_STATES)
+
+
+def _may_be_paid_already(job: Job, full_order: FullOrder, number: int) -> bool:
+    """Return whether a refund is delayed or repeated, so that its money may have been sent under another key."""
+    refund = full_order.refunds[number]
+    if full_order.payments[refund.attempt].provider == credit.PROVIDER:  # only the shop can refund store credit
+        return False
+    is_retry = bool(job.code)  # unlike `attempt`, it is kept when staff retry a dead letter
+    is_delayed = abs(now_ms() - refund.created_ms) >= _NEW_REQUEST_AGE_MAX_MS
+    return is_retry or is_delayed or any(other.state is RefundState.FAILED for other in full_order.refunds.values())
 
 
 def _lookup(payment: Payment) -> Lookup:

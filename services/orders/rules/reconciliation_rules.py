@@ -42,7 +42,7 @@ def reconcile(draft: Draft, attempt: int, charge: Charge) -> None:
         draft.transition_part(payment, PaymentEvent.CAPTURE, capture_amount=charge.captured - payment.captured)
         payment_rules.on_captured(draft, attempt, charge)
     shop_refunds = [
-        refund for refund in _charge_refunds(draft.refunds.values(), attempt) if refund.origin is RefundOrigin.SHOP
+        refund for refund in charge_refunds(draft.refunds.values(), attempt) if refund.origin is RefundOrigin.SHOP
     ]
     succeeded_amount = sum(refund.amount for refund in shop_refunds if refund.state is RefundState.SUCCEEDED)
     pending_amount = sum(refund.amount for refund in shop_refunds if refund.state is RefundState.PENDING)
@@ -64,7 +64,7 @@ def refunds_to_recheck(refunds: Iterable[Refund], attempt: int, charge: Charge, 
     This means all of them if the charge's refund total differs from ours, and otherwise only refund `number`. Check
     them with the provider before calling `reconcile`, which would mistake the difference for an external change.
     """
-    succeeded = [refund for refund in _charge_refunds(refunds, attempt) if refund.state is RefundState.SUCCEEDED]
+    succeeded = [refund for refund in charge_refunds(refunds, attempt) if refund.state is RefundState.SUCCEEDED]
     totals_differ = charge.refunded != sum(refund.amount for refund in succeeded)
     return [
         refund
@@ -73,7 +73,7 @@ def refunds_to_recheck(refunds: Iterable[Refund], attempt: int, charge: Charge, 
     ]
 
 
-def _charge_refunds(refunds: Iterable[Refund], attempt: int) -> list[Refund]:
+def charge_refunds(refunds: Iterable[Refund], attempt: int) -> list[Refund]:
     """Return a payment's refunds, excluding store credit, which does not involve the provider."""
     return [refund for refund in refunds if refund.attempt == attempt and not refund.to_credit]
 
@@ -130,7 +130,7 @@ def _record_double_refund(draft: Draft, attempt: int, charge: Charge) -> None:
     """Record the amount refunded both by the shop and externally. Notify staff only when it changes."""
     payment = draft.payments[attempt]
     succeeded = (
-        refund for refund in _charge_refunds(draft.refunds.values(), attempt) if refund.state is RefundState.SUCCEEDED
+        refund for refund in charge_refunds(draft.refunds.values(), attempt) if refund.state is RefundState.SUCCEEDED
     )
     excess = max(0, charge.refunded - sum(refund.amount for refund in succeeded))
     if excess > payment.given_twice:

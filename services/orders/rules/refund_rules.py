@@ -42,6 +42,8 @@ from services.orders.records.orders import Attention, Grant, Order, Refund
 from services.orders.rules.draft import REFUND_JOB, Draft, FullOrder, job_subject, reconcile_soon, settle
 from services.orders.rules.refund_parts import NO_PURPOSE, GrantTotals, Purpose
 from services.shared.problems import Problem, field_problem
+from services.shared.store.owners import Service
+from services.shared.work.jobs import queue_of
 
 # Bounded because an order is always read with all its parts. Grants for cancellations may exceed the limit.
 GRANTS_MAX: Final = 50
@@ -465,13 +467,18 @@ def refund_failed(draft: Draft, number: int, code: str) -> None:
 
 
 def mark_failed(draft: Draft, number: int, note: str) -> Refund:
-    """Record that a manual refund bounced. Raises `Problem`: `not_found`, `order_state`."""
+    """Record that a refund marked as paid did not arrive. Raises `Problem`: `not_found`, `order_state`."""
     payout = draft.find(Refund, number)
     # Up to 2.0.0, manual refunds were stored in the `succeeded` state.
     is_manual = draft.payments[payout.attempt].flow.is_manual and not payout.to_credit
-    if not (payout.state is RefundState.SETTLED_OUTSIDE or (payout.state is RefundState.SUCCEEDED and is_manual)):
+    # Only `record_outcome` lets a refund succeed without an id from the provider.
+    is_unconfirmed = payout.origin is RefundOrigin.SHOP and not (payout.provider_id or payout.to_credit)
+    is_marked_succeeded = payout.state is RefundState.SUCCEEDED and (is_manual or is_unconfirmed)
+    if not (payout.state is RefundState.SETTLED_OUTSIDE or is_marked_succeeded):
         raise Problem("order_state", "Only a refund that staff have marked as paid can be marked as failed")
     refund_failed(draft, number, DeclineCode.REFUND_FAILED)
+    if is_marked_succeeded and not is_manual:
+        draft.reconcile_without_retry(payout.attempt)  # as in `record_outcome`
     return draft.put(draft.refunds[number], note=note)
 
 
@@ -499,6 +506,11 @@ def record_outcome(draft: Draft, number: int, *, has_succeeded: bool) -> Refund:
     else:
         refund_failed(draft, number, DeclineCode.REFUND_FAILED)
     draft.reconcile_without_retry(payout.attempt)  # retries would only end in another dead letter
+    queue = queue_of(Service.ORDERS)
+    codes = {parked: queue.read_parked(record).code for parked, record in draft.before.dead_letters.items()}
+    code = codes.pop(number)
+    if code not in codes.values():
+        draft.clear_flags(code)
     return draft.refunds[number]
 
 

@@ -208,5 +208,7 @@ class OrderPass:
         providers = {payment.attempt: payment.provider for payment in case.payments}
         for refund in case.refunds:
             provider = credit.PROVIDER if refund.to_credit else providers.get(refund.attempt, "")
-            if refund.state == "succeeded" and refund.origin == "shop" and provider in self.expected_refunds:
+            # A success that an admin recorded has no id, and may lack our key on the books. `charge_amounts` covers it.
+            has_our_key = refund.origin == "shop" and (refund.provider_id or provider == credit.PROVIDER)
+            if refund.state == "succeeded" and has_our_key and provider in self.expected_refunds:
                 self.expected_refunds[provider].add(f"{case.order.id}:{refund.number}")

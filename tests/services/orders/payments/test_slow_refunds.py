@@ -90,7 +90,10 @@ async def test_refund_is_polled_daily_and_flagged_only_while_overdue(refund: Slo
     await refund.paid_shop.assert_audit_clean()
 
     # Without a result, the refund is sent to the sandbox, where it succeeds.
-    refund.find.return_value = None if succeeds else Declined(DeclineCode.REFUND_FAILED, "no funds", "ch")
+    if succeeds:
+        refund.find.side_effect = refund.paid_shop.books.find
+    else:
+        refund.find.return_value = Declined(DeclineCode.REFUND_FAILED, "no funds", "ch")
     await refund.advance(days=1)
     assert await refund.problems() == ([] if succeeds else ["refund_failed"], 0)
     assert await refund.queued_jobs() == []
@@ -108,7 +111,7 @@ async def test_finishing_the_upgrade_removes_old_dead_letters_and_flags(
     await refund.advance(days=11)
     assert await refund.problems() == (["provider_pending"], 1)
     if has_succeeded:
-        refund.find.return_value = None
+        refund.find.side_effect = refund.paid_shop.books.find
         await refund.receive_webhook()
 
     monkeypatch.setattr(migrations, "POLL_INTERVAL_S", 0.01)

@@ -15,7 +15,7 @@ import kvstore
 from services.orders.migrations import MIGRATIONS
 from services.orders.order.order_store import OrderStore
 from services.orders.providers.credit import StoreCredit
-from services.orders.providers.provider import ProviderUnknown
+from services.orders.providers.provider import ProviderUnknown, Refund
 from services.orders.records.releases import RELEASE_3_3
 from services.shared.auth.tokens import Role
 from services.shared.store import migrations
@@ -25,7 +25,7 @@ from services.shared.work import jobs
 from tests.services.pages.conftest import Pages
 from tests.support.fakes.fake_stripe import RETURN_URL, FakeStripe, fake_stripe
 from tests.support.shop.job_runs import create_job_run, decode_job
-from tests.support.shop.paid_shop import PaidShop
+from tests.support.shop.paid_shop import PaidShop, audit
 from tests.support.shop.shop import Person, problem
 
 pytestmark = pytest.mark.integration
@@ -39,6 +39,7 @@ class Sale:
     def __init__(self, shop: PaidShop, store: kvstore.Client, order: dict[str, Any]) -> None:
         self.shop = shop
         self.store = store
+        self.order = order
         self.path = f"/v1/orders/{order['id']}"
         self.subject = f"{order['id']}-1"
         self.find = AsyncMock(side_effect=ProviderUnknown("missing", "no such payment"))
@@ -54,6 +55,14 @@ class Sale:
 
     async def cancel(self) -> None:
         await self.shop.post_ok(self.shop.buyer, f"{self.path}/cancel", {})
+        await self.run_jobs()
+
+    async def post_as_admin(self, action: str, **body: Any) -> None:
+        await self.shop.post_ok(await self.shop.shop.admin(), f"{self.path}/{action}", body)
+        await self.run_jobs()
+
+    async def retry_job(self, number: int) -> None:
+        await self.shop.post_ok(self.shop.staff, f"/v1/parked-jobs/refund/{self.order['id']}-{number}/retry")
         await self.run_jobs()
 
     async def receive_webhook(self) -> None:
@@ -201,3 +210,78 @@ async def test_changed_stripe_account(stripe: FakeStripe, stripe_sale: Sale, out
     assert (await sale.shop.get(sale.path))["state"] == state
     assert [refund["state"] for refund in await sale.shop.get(f"{sale.path}/refunds")] == [outcome]
     assert ("POST", "/v1/refunds") not in [(exchange.method, exchange.path) for exchange in stripe.exchanges]
+
+
+async def park_refunds(stripe: FakeStripe, sale: Sale, count: int = 1) -> str:
+    """Dead-letter `count` refunds of 300 each, and return the id of the charge."""
+    with another_account(stripe):
+        for _ in range(count):
+            await sale.post_as_admin("refunds", amount=300, reason="late")
+    (charge,) = stripe.ledger.objects["payment_intents"]
+    return charge
+
+
+def refunded_amounts(stripe: FakeStripe) -> list[int]:
+    return [refund["amount"] for refund in stripe.ledger.objects["refunds"].values()]
+
+
+@pytest.mark.parametrize(("count", "by_hand"), [(1, 300), (1, 100), (2, 300)])
+async def test_retry_offsets_a_dashboard_refund(
+    stripe: FakeStripe, stripe_sale: Sale, count: int, by_hand: int
+) -> None:
+    charge = await park_refunds(stripe, stripe_sale, count)
+    stripe.ledger.refund({"payment_intent": charge, "amount": by_hand})
+    for number in range(1, count + 1):
+        await stripe_sale.retry_job(number)
+    assert refunded_amounts(stripe) == [by_hand]
+
+    if remainder := count * 300 - by_hand:
+        await stripe_sale.post_as_admin(f"grants/{count}/pay", via="provider")
+        assert refunded_amounts(stripe) == [by_hand, remainder]
+    assert (await stripe_sale.shop.get(f"{stripe_sale.path}/grants/{count}"))["state"] == "settled"
+    assert not (await audit(stripe_sale.store, stripe.provider())).violations
+
+
+@pytest.mark.parametrize("is_same_grant", [True, False])
+async def test_lost_reply_stops_only_a_duplicate(stripe: FakeStripe, stripe_sale: Sale, is_same_grant: bool) -> None:
+    sale = stripe_sale
+    count = 1 if is_same_grant else 2
+    charge = await park_refunds(stripe, sale, count)
+    await stripe.provider().refund(
+        Refund(key=f"{sale.order['id']}:1:refund", amount=300, currency="EUR", charge=charge)
+    )
+    if is_same_grant:
+        with another_account(stripe):
+            await sale.post_as_admin("refunds/1/record-outcome", outcome="failed")
+        await sale.post_as_admin("grants/1/pay", via="provider")
+    else:
+        await sale.retry_job(2)
+    assert refunded_amounts(stripe) == [300] * count
+    assert (await sale.shop.get(f"{sale.path}/grants/{count}"))["state"] == "settled"
+
+
+@pytest.mark.parametrize("was_refunded", [True, False])
+async def test_recorded_success_is_audited_and_undone(
+    stripe: FakeStripe, stripe_sale: Sale, was_refunded: bool
+) -> None:
+    sale = stripe_sale
+    charge = await park_refunds(stripe, sale)
+    if was_refunded:
+        stripe.ledger.refund({"payment_intent": charge, "amount": 300})
+    await sale.post_as_admin("refunds/1/record-outcome", outcome="succeeded")
+    assert bool((await audit(sale.store, stripe.provider())).violations) != was_refunded
+
+    with another_account(stripe):
+        await sale.post_as_admin("refunds/1/mark-failed", note="wrong payment")
+    assert (await sale.shop.get("/v1/parked-jobs", sale.shop.staff))["data"] == []
+    await sale.post_as_admin("grants/1/pay", via="provider")
+    assert refunded_amounts(stripe) == [300]
+    assert not (await audit(sale.store, stripe.provider())).violations
+
+
+async def test_flag_is_cleared_with_the_last_dead_letter(stripe: FakeStripe, stripe_sale: Sale) -> None:
+    await park_refunds(stripe, stripe_sale, 2)
+    for number in (1, 2):
+        assert "provider_unknown" in await stripe_sale.shop.attention_codes(stripe_sale.order)
+        await stripe_sale.post_as_admin(f"refunds/{number}/record-outcome", outcome="succeeded")
+    assert not await stripe_sale.shop.attention_codes(stripe_sale.order)
