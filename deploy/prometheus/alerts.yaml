@@ -208,7 +208,7 @@ groups:
         labels: {severity: ticket}
         annotations:
           summary: "A job ({{ $labels.kind }}) was dead-lettered and needs attention: {{ $labels.code }}"
-      # Not a page, because some incidents can wait. Those that stop payments or emails also fail /uptime.
+      # Not a page, because some incidents can wait. Confirmed outages of payments or emails also fail /uptime.
       - alert: ShopIncident
         expr: max by (service, kind) (incidents_open) > 0
         labels: {severity: ticket}

@@ -354,7 +354,7 @@ class _Error(Struct, frozen=True):
     @property
     def is_about_input(self) -> bool:
         """Whether Stripe rejects a value that a visitor chose."""
-        if self.code == "parameter_unknown":  # the adapter chooses the names
+        if self.code in ("parameter_unknown", "parameter_missing"):  # the adapter chooses the names
             return False
         return self.code in _INPUT_ERROR_CODES or self.param in _INPUT_PARAMETERS
 

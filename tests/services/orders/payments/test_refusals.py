@@ -38,6 +38,7 @@ async def test_alert_needs_several_orders_without_a_success(store: kvstore.Clien
     [
         ({"code": "parameter_unknown", "param": "managed_payments"}, True),
         ({"code": "parameter_unknown", "param": "cancel_url"}, True),
+        ({"code": "parameter_missing", "param": "success_url"}, True),
         ({"message": "email_invalid: customer_email"}, True),
         ({"code": "amount_too_small"}, False),
         ({"param": "customer_email", "message": "parameter_unknown"}, False),
