@@ -11,6 +11,7 @@ import uuid
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import Annotated, Any, NamedTuple
 
@@ -35,6 +36,7 @@ from services.shared.work import jobs
 from services.users.authentication.credentials import read_user, write_user
 from tests.campaigns.chaos.cluster import ProxiedCluster
 from tests.campaigns.chaos_shop import books, stripe_adapter
+from tests.campaigns.chaos_shop.cut_off import CutOff, cut_off_machine, has_away_worker
 from tests.campaigns.chaos_shop.departing_users import DepartingUsers
 from tests.campaigns.chaos_shop.emails import lost_emails
 from tests.campaigns.chaos_shop.kills import SERVICE_ROUND, STORE_ROUND, Kill, KillContext, kill_schedule
@@ -87,6 +89,8 @@ _OVERTIME_FACTOR = 1.5
 _EMAIL_FAILURE_RATE = 0.1  # the fraction of emails that get a temporary SMTP error
 _MAIL_DOWNTIME_FRACTION = 0.05  # of the campaign's duration
 _SLOW_LINK_INTERVAL_S = 100  # in ten minutes, each kind occurs once in each cluster
+_STEP_ASIDE_TIMEOUT_S = 60.0  # several provider timeouts, and an election
+_AWAY_S = 15.0  # longer than a provider timeout, so that the other worker inherits the unanswered payments
 _EXAMPLES_MAX = 20
 # The default budget suits a small shop. It would suppress most emails about unpaid orders, making them look lost.
 _EMAIL_BUDGET = msgspec.to_builtins(Budget(emails_per_hour=100_000))
@@ -162,6 +166,7 @@ class ShopChaos(Campaign[Options]):
         self._orders_min = int(ORDERS_PER_MINUTE * options.minutes)
         self._kill_schedule_locks = (asyncio.Lock(), asyncio.Lock())  # an outage holds both
         self._slow_link_counts = dict.fromkeys(SLOW_LINKS, 0) if options.has_slow_links else {}
+        self._cut_off_counts: dict[str, int] = {}
 
     @property
     def processes_killed(self) -> int:
@@ -268,6 +273,7 @@ class ShopChaos(Campaign[Options]):
             faults.append(
                 self._run_outages(shop, lambda: _count_sales(simulation) + departing_users.counts, duration_s)
             )
+            faults.append(self._run_cut_offs(shop, world.store, duration_s))
 
         async def close_after_faults() -> None:
             """Stop the shoppers only after the last fault, which may be late on a busy machine."""
@@ -347,6 +353,21 @@ class ShopChaos(Campaign[Options]):
                         await asyncio.sleep(SLOW_LINK_DURATION_S)
                     await cluster.wait_until_healthy()
             self._slow_link_counts[fault] += 1
+
+    async def _run_cut_offs(self, shop: Shop, store: kvstore.Client, duration_s: float) -> None:
+        """Cut one machine off in each way. No service is killed meanwhile, because it would forget its failures."""
+        service_lock, _ = self._kill_schedule_locks
+        is_away = partial(has_away_worker, store, jobs.queue_of(Service.ORDERS))
+        for number, fault in enumerate(CutOff):
+            await asyncio.sleep((number + 0.75) * duration_s / len(OUTAGES) - self.now())  # between two outages
+            async with service_lock:
+                self.log(f"a machine is cut off by {fault}")
+                with checking(f"a machine that was cut off did not restart or step aside ({fault})"):
+                    async with cut_off_machine(shop, fault):
+                        await until(is_away, _STEP_ASIDE_TIMEOUT_S, "its worker to step aside", poll_s=0.25)
+                        self.log("its worker has stepped aside")
+                        await asyncio.sleep(_AWAY_S)
+            self._cut_off_counts[f"a worker steps aside after {fault}"] = 1
 
     async def _run_outages(self, shop: Shop, count_work: Callable[[], Counter[str]], duration_s: float) -> None:
         for outage, start_s, down_s in schedule(self.options.seed, duration_s):
@@ -451,6 +472,7 @@ class ShopChaos(Campaign[Options]):
                 "a customer waits for a limited release": self.stats.shoppers.problems.get("release_waiting", 0),
                 **restore_counts,
                 **self._slow_link_counts,
+                **self._cut_off_counts,
                 "a late payment causes a double charge": len(late_events.refunded_duplicates),
                 **{failure: stripe.counts[failure] for failure in STRIPE_RATES},
                 "an email arrives": len(mail_server.mails),

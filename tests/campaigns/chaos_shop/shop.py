@@ -1,4 +1,4 @@
-"""The shop under test: one cluster per service, the user service, two order services and two workers."""
+"""The shop under test: one cluster per service, the user service, and an order service and a worker per machine."""
 
 from __future__ import annotations
 
@@ -25,6 +25,7 @@ async def open_shop(
     seed: int,
     rates: dict[str, float],
     shares_cluster: bool = False,
+    machines: int = 2,
     cluster_type: type[Cluster] = Cluster,
     node_main: Main = CLI_MODULE,
     email_url: str = "",
@@ -40,7 +41,7 @@ async def open_shop(
         clusters[Service.USERS] = clusters[Service.ORDERS]
     async with AsyncExitStack() as stack:
         await run_concurrently(*map(stack.enter_async_context, set(clusters.values())))
-        users_port, orders_port, other_port, psp_port = free_ports(4)
+        users_port, orders_port, psp_port, *other_ports = free_ports(2 + machines)
         failures = [f"--failure={kind}={rate}" for kind, rate in rates.items()]
         psp = SandboxProcess(path, f"--seed={seed}", *failures, orders_port=orders_port, port=psp_port)
         # The shoppers share a few accounts, and would exhaust their daily allowance.
@@ -67,7 +68,7 @@ async def open_shop(
         shop = Shop(clusters, {**variables, "MAIL_URL": email_url, "SHOP_URL": SHOP_URL, **(environment or {})})
         shop.add("psp", psp)
         shop.add("users", users)
-        for number, port in ((1, orders_port), (2, other_port)):
+        for number, port in enumerate((orders_port, *other_ports), start=1):
             shop.add(f"orders {number}", ServiceProcess("orders", *orders_args, *options, port=port))
             shop.add(f"worker {number}", WorkerProcess(*orders_args, *providers, name=f"worker-{number}"))
         yield await stack.enter_async_context(shop)
