@@ -20,7 +20,7 @@ import asyncio
 import logging
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Final
+from typing import Final, NamedTuple
 
 from kvstore.client.queue.attempts import affects_all_workers
 from kvstore.client.queue.dispatch import RETRY_DELAY_MAX_S, RETRY_DELAY_S, Dispatcher
@@ -36,6 +36,11 @@ _LONG_JOB_THRESHOLD_S: Final = 600.0  # a job that runs this long is probably st
 # How long a failed dependency stays listed. This exceeds the timeouts of calls, so that a busy member lists it
 # throughout an outage. It must expire, because an idle member never learns that the outage has ended.
 _FAILURE_TTL_S: Final = 60.0
+
+
+class _Absence(NamedTuple):
+    until_s: float  # on the loop's clock
+    on_total_outage: Callable[[], None]
 
 
 class Member:
@@ -63,7 +68,7 @@ class Member:
         self._all_unavailable = False
         self._peer_states: list[bytes] = []  # the membership records of the other available members
         self._failed_at: dict[bytes, float] = {}  # by dependency, on the loop's clock
-        self._aside_until: dict[bytes, float] = {}  # likewise; empty unless the member has stepped aside
+        self._absences: dict[bytes, _Absence] = {}  # by dependency; empty unless the member has stepped aside
         self._published_state = b""  # the value of the membership record
         self._last_fences: dict[int, Compare] = {}  # by partition, so that no fence is reused
         self._unbalanced_since_ms: int | None = None
@@ -93,10 +98,11 @@ class Member:
         self._dispatcher.shed(0, is_leaving=True)
         self._wakeup.set()
 
-    def step_aside(self, dependency: str, duration_s: float) -> bool:
+    def step_aside(self, dependency: str, duration_s: float, on_total_outage: Callable[[], None]) -> bool:
         """List `dependency` as failing, and leave all jobs to the other members. Returns False without a substitute.
 
-        Running jobs are cancelled, because a backlog of calls can take minutes to time out.
+        Running jobs are cancelled, because a backlog of calls can take minutes to time out. `on_total_outage` is called
+        if the member returns early because its substitutes fail too.
         """
         name = dependency.encode()
         now_s = asyncio.get_running_loop().time()
@@ -104,19 +110,24 @@ class Member:
         self._wakeup.set()
         if not self._has_substitute(name):
             return False
-        if name not in self._aside_until:
+        if name not in self._absences:
             self._log(logging.WARNING, "worker is stepping aside", dependency=dependency, seconds=round(duration_s))
-            self._aside_until[name] = now_s + duration_s
+            self._absences[name] = _Absence(now_s + duration_s, on_total_outage)
         return True
 
     def _has_substitute(self, dependency: bytes) -> bool:
         return any(dependency not in state.splitlines() for state in self._peer_states)
 
     def _return_if_due(self) -> None:
-        for dependency, until_s in tuple(self._aside_until.items()):
-            if asyncio.get_running_loop().time() >= until_s or not self._has_substitute(dependency):
+        now_s = asyncio.get_running_loop().time()
+        for dependency, absence in tuple(self._absences.items()):
+            has_substitute = self._has_substitute(dependency)
+            if self._peer_states and not has_substitute:
+                self._failed_at[dependency] = now_s  # or the others would mistake this member for a substitute
+                absence.on_total_outage()
+            if now_s >= absence.until_s or not has_substitute:
                 self._log(logging.INFO, "worker is returning", dependency=dependency.decode())
-                del self._aside_until[dependency]
+                del self._absences[dependency]
 
     def _available_state(self) -> bytes:
         """Return the membership record of an available member, which has a line for each failing dependency."""
@@ -238,13 +249,13 @@ class Member:
             gate = dispatcher.gate
             is_unavailable = (
                 self._is_stopping
-                or bool(self._aside_until)
+                or bool(self._absences)
                 or self.unhealthy_since_ms is not None
                 or gate.isolated_for_s > self._lease_s
             )
             share = 0 if is_unavailable else self._share
             idle_partitions = dispatcher.shed(share, is_leaving=is_unavailable)
-            to_close = list(dispatcher.partitions) if self._aside_until else idle_partitions
+            to_close = list(dispatcher.partitions) if self._absences else idle_partitions
             if to_close:
                 self._pending_releases.append(dispatcher.partitions[to_close[0]].marks)
                 await dispatcher.close(to_close[0])

@@ -5,8 +5,8 @@ payments. A batch is sent concurrently and finished in one transaction, which cr
 or deferred email. Those jobs are retried for about three days. After that, or on a permanent rejection, they become
 dead letters that staff can retry or discard. If the mailbox does not exist, the order is flagged instead.
 
-If a process is killed, its unfinished work is repeated. This resends at most `DUPLICATES_MAX` emails, each with its
-original Message-ID.
+If a process is killed or steps aside, its unfinished work is repeated. This resends at most `DUPLICATES_MAX` emails,
+each with its original Message-ID.
 
 An email that exceeds the rate limit is deferred. `budget.py` decides for how long, and when it is dropped instead.
 """

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import Final
+
 import kvstore
 from services.shared.emails.mailers import (
     EMAIL_REFUSED,
@@ -12,7 +14,9 @@ from services.shared.emails.mailers import (
     UnknownRecipient,
 )
 from services.shared.incidents.kinds import IncidentKind
-from services.shared.incidents.tracker import incident_tracker
+from services.shared.incidents.tracker import STEP_ASIDE, incident_tracker
+
+_DEPENDENCY: Final = "mail"
 
 
 async def send_tracked(
@@ -27,10 +31,14 @@ async def send_tracked(
     try:
         await mailer.send(message)
     except MailServerFailed as error:
+        if STEP_ASIDE.get() is None and tracker.has_stepped_aside(_DEPENDENCY):
+            raise  # a test email from a broken machine says nothing about the whole shop
+        if not error.is_busy:  # visitors can exhaust a rate limit
+            tracker.record_unusable(_DEPENDENCY, error.summary, may_be_transient=not error.is_login_rejected)
         if error.is_login_rejected:
-            tracker.record_call_failure(IncidentKind.EMAIL_LOGIN_REJECTED, detail=error.summary)
+            tracker.record_failure(IncidentKind.EMAIL_LOGIN_REJECTED, detail=error.summary)
         else:
-            tracker.record_call_failure(IncidentKind.EMAIL_SERVER_FAILING, detail=error.summary, may_be_transient=True)
+            tracker.record_failure(IncidentKind.EMAIL_SERVER_FAILING, detail=error.summary, may_be_transient=True)
         raise
     except NotSent as error:
         if is_for_owner and not isinstance(error, UnknownRecipient):
@@ -39,8 +47,10 @@ async def send_tracked(
                 IncidentKind.EMAIL_SERVER_FAILING, detail="owner_email_rejected", may_be_transient=is_retried
             )
         raise
-    except OSError:
-        tracker.record_call_failure(IncidentKind.EMAIL_SERVER_FAILING, may_be_transient=True)
+    except OSError as error:
+        tracker.record_unusable(_DEPENDENCY, type(error).__name__, may_be_transient=True)
+        tracker.record_failure(IncidentKind.EMAIL_SERVER_FAILING, may_be_transient=True)
         raise
+    tracker.record_success(IncidentKind.MACHINE_FAILING, _DEPENDENCY)
     tracker.record_success(IncidentKind.EMAIL_LOGIN_REJECTED)
     tracker.record_success(IncidentKind.EMAIL_SERVER_FAILING)

@@ -78,10 +78,11 @@ class MailServerFailed(NotSent):
     Unlike the message, `summary` quotes nothing from the server except its status code.
     """
 
-    def __init__(self, message: str, summary: str, *, is_login_rejected: bool) -> None:
+    def __init__(self, message: str, summary: str, *, is_login_rejected: bool, is_busy: bool = False) -> None:
         super().__init__(MAILER_FAILED, message)
         self.summary = summary
         self.is_login_rejected = is_login_rejected
+        self.is_busy = is_busy  # the server asked us to try again later
 
 
 def job_failure(error: NotSent | OSError) -> Again | Park:

@@ -249,7 +249,8 @@ def _server_error(error: Exception) -> MailServerFailed:
     name = type(error).__name__
     summary = f"{name} {error.code}" if isinstance(error, aiosmtplib.SMTPResponseException) else name
     is_login_rejected = isinstance(error, aiosmtplib.SMTPAuthenticationError) and error.code >= 500
-    return MailServerFailed(f"{name}: {error}", summary, is_login_rejected=is_login_rejected)
+    is_busy = isinstance(error, aiosmtplib.SMTPResponseException) and 400 <= error.code < 500
+    return MailServerFailed(f"{name}: {error}", summary, is_login_rejected=is_login_rejected, is_busy=is_busy)
 
 
 def _bad_url(reason: str) -> CannotServe:

@@ -8,9 +8,9 @@ Both calls only change memory, so they can neither slow down nor fail a payment.
 observations, where the overview, the owner's digest and `/uptime` read them. Any process can close an incident, and a
 restart alone closes none.
 
-A failed call to a provider or the mail server may be the fault of this machine alone, so `record_call_failure` first
+A failed call to a provider or the mail server may be the fault of this machine alone, so `record_unusable` first
 lets another worker try. While one can, the only incident is `machine_failing`, which lasts until this process succeeds
-or exits.
+or exits, or until the others fail too.
 
 Never record a failure that a visitor can cause, and never pass on text from another server.
 """
@@ -42,13 +42,13 @@ TRANSIENT_GRACE_S: Final = 90.0
 _FAILURE_GAP_MAX_S: Final = 3600.0
 # Calls that fail together, as when a connection drops, are no reason to step aside. This allows for a few retries.
 STEP_ASIDE_GRACE_S: Final = 5.0
-# An absence lasts this long plus the age of the failure, so it doubles each time. It exceeds `TRANSIENT_GRACE_S`, so
-# that a worker that still fails on its first return is reported.
+# An absence lasts this long plus the age of the failure, so it doubles each time. Brief outages end within the first.
 ABSENCE_MIN_S: Final = 120.0
 _ABSENCE_MAX_S: Final = 600.0  # each return delays a few jobs, but only a return can reveal a repair
 
+_StepAside = Callable[[str, float, Callable[[], None]], bool]
 # Within a job, `Member.step_aside` for the job's queue (`kvstore/client/queue/sharing.py`).
-STEP_ASIDE: Final[ContextVar[Callable[[str, float], bool] | None]] = ContextVar("step_aside", default=None)
+STEP_ASIDE: Final[ContextVar[_StepAside | None]] = ContextVar("step_aside", default=None)
 
 _Topic = tuple[str, str]  # an incident's kind and subject
 
@@ -61,7 +61,7 @@ class _Streak:
 
     first_s: float
     last_s: float
-    has_stepped_aside: bool = False
+    stepped_aside_s: float | None = None  # the first time
     machine_incident: Incident | None = None
 
     @property
@@ -82,41 +82,50 @@ class IncidentTracker:
         if not may_be_transient or streak.duration_s >= TRANSIENT_GRACE_S:
             self._unsaved[kind, subject] = Incident(kind.value, subject, detail)
 
-    def record_call_failure(
-        self, kind: IncidentKind, provider: str = "", detail: str = "", *, may_be_transient: bool = False
-    ) -> None:
-        """Record a failed call to `provider`, or by default to the mail server, which another machine might complete.
+    def record_unusable(self, dependency: str, detail: str, *, may_be_transient: bool) -> None:
+        """Record that `dependency` did not respond to this machine, or denied it access.
 
-        Raises `JobLost` if the worker steps aside, so that the next one runs the job without a retry delay. Otherwise
-        this acts like `record_failure`, unless `kind` is `MACHINE_FAILING`, which says nothing about the whole shop.
+        Raises `JobLost` if the worker steps aside, so that the next one runs the job without a retry delay.
         """
-        streak = self._extend_streak((kind, provider))
-        dependency = provider or "mail"
-        is_persistent = not may_be_transient or streak.duration_s >= STEP_ASIDE_GRACE_S
-        absence_s = min(ABSENCE_MIN_S + streak.duration_s, _ABSENCE_MAX_S)
+        streak = self._extend_streak((IncidentKind.MACHINE_FAILING, dependency))
         step_aside = STEP_ASIDE.get()
-        if is_persistent and step_aside is not None and step_aside(dependency, absence_s):
-            streak.has_stepped_aside = True
-            if not may_be_transient or streak.duration_s >= TRANSIENT_GRACE_S:
-                subject = f"{dependency}@{socket.gethostname()}"
-                streak.machine_incident = Incident(IncidentKind.MACHINE_FAILING.value, subject, detail or kind.value)
-            raise JobLost(f"this worker cannot use {dependency}")
-        if kind is not IncidentKind.MACHINE_FAILING:
-            self.record_failure(kind, provider, detail, may_be_transient=may_be_transient)
+        if step_aside is None or (may_be_transient and streak.duration_s < STEP_ASIDE_GRACE_S):
+            return
+        absence_s = min(ABSENCE_MIN_S + streak.duration_s, _ABSENCE_MAX_S)
+        if not step_aside(dependency, absence_s, partial(self._clear_machine_fault, streak)):
+            return
+        if streak.stepped_aside_s is None:
+            streak.stepped_aside_s = streak.last_s
+        has_returned = streak.last_s - streak.stepped_aside_s >= ABSENCE_MIN_S
+        if has_returned or not may_be_transient:
+            subject = f"{dependency}@{socket.gethostname()}"
+            streak.machine_incident = Incident(IncidentKind.MACHINE_FAILING.value, subject, detail)
+        raise JobLost(f"this worker cannot use {dependency}")
+
+    def has_stepped_aside(self, dependency: str) -> bool:
+        """Return whether `dependency` appears to fail for this machine alone."""
+        streak = self._streaks.get((IncidentKind.MACHINE_FAILING, dependency))
+        return streak is not None and streak.stepped_aside_s is not None
+
+    def _clear_machine_fault(self, streak: _Streak) -> None:
+        if streak.machine_incident is not None:
+            self._unsaved[IncidentKind.MACHINE_FAILING, streak.machine_incident.subject] = None
+        streak.machine_incident = None
+        streak.stepped_aside_s = None
 
     def _extend_streak(self, topic: _Topic) -> _Streak:
         now_s = monotonic()
         streak = self._streaks.get(topic)
         # A worker that has stepped aside gets no retries, so in a quiet shop its failures are far apart.
-        if streak is None or (now_s - streak.last_s > _FAILURE_GAP_MAX_S and not streak.has_stepped_aside):
+        if streak is None or (now_s - streak.last_s > _FAILURE_GAP_MAX_S and streak.stepped_aside_s is None):
             streak = self._streaks[topic] = _Streak(now_s, now_s)
         streak.last_s = now_s
         return streak
 
     def record_success(self, kind: IncidentKind, subject: str = "") -> None:
         streak = self._streaks.pop((kind, subject), None)
-        if streak is not None and streak.machine_incident is not None:
-            self._unsaved[IncidentKind.MACHINE_FAILING, streak.machine_incident.subject] = None
+        if streak is not None:
+            self._clear_machine_fault(streak)
         self._unsaved[kind, subject] = None
 
     async def run(self, store: kvstore.Client, service: Service, *checks: Callable[[], Awaitable[None]]) -> None:

@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import AsyncIterator
 from unittest.mock import AsyncMock, Mock
 
+import aiosmtplib
 import pytest
 
 import kvstore
@@ -14,6 +15,7 @@ from services.orders.payments.incidents import track_provider
 from services.orders.providers.provider import AccountFault, ProviderRefused, ProviderUnknown
 from services.shared.emails.incidents import send_tracked
 from services.shared.emails.mailers import MAILER_FAILED, MailServerFailed, NotSent
+from services.shared.emails.smtp import _server_error
 from services.shared.incidents import records, tracker
 from services.shared.incidents.kinds import OUTAGES
 from services.shared.store.owners import Service
@@ -36,7 +38,7 @@ class Machine:
         self.call_count = 0
         self._client = Mock()  # only selects the tracker
         self.tracker = tracker.incident_tracker(self._client)
-        handlers = dict.fromkeys(("authorise", "capture", "email"), self._handle)
+        handlers = dict.fromkeys(("authorise", "capture", "changes", "email"), self._handle)
         self.worker = Worker(store, _QUEUE, handlers, stop_s=0, lease_s=PATIENCE_S)
         self.task = asyncio.create_task(self.worker.run())
 
@@ -99,7 +101,12 @@ async def pair(store: kvstore.Client, monkeypatch: pytest.MonkeyPatch) -> AsyncI
 
 @pytest.mark.parametrize(
     ("kind", "error"),
-    [("authorise", _TIMEOUT), ("capture", _TIMEOUT), ("email", MailServerFailed("", "", is_login_rejected=False))],
+    [
+        ("authorise", _TIMEOUT),
+        ("capture", _TIMEOUT),
+        ("changes", _TIMEOUT),
+        ("email", MailServerFailed("", "", is_login_rejected=False)),
+    ],
 )
 async def test_substitute_works_until_it_stops(pair: Pair, kind: str, error: Exception) -> None:
     pair.first.errors[kind] = error
@@ -127,14 +134,21 @@ async def test_handover_awaits_no_calls_and_costs_no_attempt(
     ("kind", "error"),
     [
         ("authorise", ProviderRefused("amount_too_small", "")),
+        ("authorise", ProviderRefused("rate_limit", "", is_retryable=True)),
+        ("authorise", ProviderUnknown("provider_failed", "")),
+        ("authorise", ProviderUnknown("no_answer", "")),
         ("capture", ProviderUnknown("answer_invalid", "")),
+        ("email", _server_error(aiosmtplib.SMTPConnectResponseError(421, "too many connections"))),
         ("email", NotSent(MAILER_FAILED, "the server rejected the recipient")),
     ],
 )
-async def test_failure_of_one_request_is_no_reason(pair: Pair, kind: str, error: Exception) -> None:
+async def test_failure_that_a_visitor_might_cause_is_no_reason(
+    pair: Pair, kind: str, error: Exception, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(tracker, "STEP_ASIDE_GRACE_S", 0)
     pair.first.errors[kind] = error
     await pair.add_jobs(kind)
-    await wait_until(lambda: pair.first.call_count > 2 * _JOB_COUNT, "retries")
+    await wait_until(lambda: pair.first.call_count > 2 * _JOB_COUNT or not pair.first.worker.share, "retries")
     assert pair.first.worker.share == 0.5
 
 
@@ -150,6 +164,46 @@ async def test_total_outage_settles_and_hides_no_other_fault(pair: Pair, store: 
     assert ("provider_key_rejected", "stripe") in await pair.incidents()
     pair.first.errors["email"] = MailServerFailed("", "", is_login_rejected=True)
     await pair.complete_jobs("email", remaining=_JOB_COUNT)
+
+
+async def test_total_outage_in_a_quiet_shop_blames_no_machine(pair: Pair, store: kvstore.Client) -> None:
+    pair.first.errors["authorise"] = _REVOKED
+    await pair.complete_jobs("authorise")
+    pair.second.errors["authorise"] = _REVOKED
+    await store.txn(success=[_QUEUE.put("authorise", "1")])
+    await pair.wait_for_equal_shares()
+    assert await pair.incidents() == {("provider_key_rejected", "stripe")}
+
+
+async def test_email_outside_a_job_on_the_broken_machine_is_no_outage(pair: Pair) -> None:
+    error = MailServerFailed("", "", is_login_rejected=True)
+    pair.first.errors["email"] = error
+    await pair.complete_jobs("email")
+    await pair.incidents()
+    with pytest.raises(MailServerFailed):
+        await send_tracked(pair.first._client, Mock(send=AsyncMock(side_effect=error)), Mock())
+    assert await pair.incidents() == {("machine_failing", "mail@host")}
+
+
+async def test_timeouts_are_reported_after_the_first_return(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(tracker, "ABSENCE_MIN_S", 0.2)
+    pair.first.errors["authorise"] = _TIMEOUT
+    for _ in range(2):
+        await pair.complete_jobs("authorise")
+        await pair.wait_for_equal_shares()
+    assert await pair.incidents() == {("machine_failing", "stripe@host")}
+
+
+def test_payment_that_times_out_while_its_lookups_work_is_no_reason(monkeypatch: pytest.MonkeyPatch) -> None:
+    clock = Mock(return_value=0)
+    monkeypatch.setattr(tracker, "STEP_ASIDE", Mock())
+    monkeypatch.setattr(tracker, "monotonic", clock)
+    client = Mock()
+    for _ in range(2):
+        with pytest.raises(ProviderUnknown), track_provider(client, "stripe", "authorise", is_new_payment=True):
+            raise _TIMEOUT
+        with track_provider(client, "stripe", "find", is_new_payment=True):
+            clock.return_value += tracker.STEP_ASIDE_GRACE_S
 
 
 async def test_machine_that_stays_broken_after_a_total_outage(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
