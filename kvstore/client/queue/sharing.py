@@ -115,6 +115,11 @@ class Member:
             self._absences[name] = _Absence(now_s + duration_s, on_total_outage)
         return True
 
+    def clear_failure(self, dependency: str) -> None:
+        """Stop listing `dependency` as failing."""
+        if self._failed_at.pop(dependency.encode(), None) is not None:
+            self._wakeup.set()
+
     def _has_substitute(self, dependency: bytes) -> bool:
         return any(dependency not in state.splitlines() for state in self._peer_states)
 

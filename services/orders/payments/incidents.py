@@ -45,7 +45,7 @@ def track_provider(store: kvstore.Client, provider: str, call: str, *, is_new_pa
         elif is_new_payment and (isinstance(error, ProviderUnknown) or error.is_retryable):
             tracker.record_failure(IncidentKind.PROVIDER_FAILING, provider, may_be_transient=True)
         raise
-    tracker.record_success(IncidentKind.MACHINE_FAILING, provider)
+    tracker.record_usable(provider)
     tracker.record_success(IncidentKind.PROVIDER_KEY_REJECTED, provider)
     tracker.record_success(call_kind, call_subject)
     if call not in _READ_CALLS:

@@ -14,7 +14,7 @@ from services.shared.emails.mailers import (
     UnknownRecipient,
 )
 from services.shared.incidents.kinds import IncidentKind
-from services.shared.incidents.tracker import STEP_ASIDE, incident_tracker
+from services.shared.incidents.tracker import CURRENT_MEMBER, incident_tracker
 
 _DEPENDENCY: Final = "mail"
 
@@ -31,7 +31,7 @@ async def send_tracked(
     try:
         await mailer.send(message)
     except MailServerFailed as error:
-        if STEP_ASIDE.get() is None and tracker.has_stepped_aside(_DEPENDENCY):
+        if CURRENT_MEMBER.get() is None and tracker.has_stepped_aside(_DEPENDENCY):
             raise  # a test email from a broken machine says nothing about the whole shop
         if not error.is_busy:  # visitors can exhaust a rate limit
             tracker.record_unusable(_DEPENDENCY, error.summary, may_be_transient=not error.is_login_rejected)
@@ -51,6 +51,6 @@ async def send_tracked(
         tracker.record_unusable(_DEPENDENCY, type(error).__name__, may_be_transient=True)
         tracker.record_failure(IncidentKind.EMAIL_SERVER_FAILING, may_be_transient=True)
         raise
-    tracker.record_success(IncidentKind.MACHINE_FAILING, _DEPENDENCY)
+    tracker.record_usable(_DEPENDENCY)
     tracker.record_success(IncidentKind.EMAIL_LOGIN_REJECTED)
     tracker.record_success(IncidentKind.EMAIL_SERVER_FAILING)

@@ -24,7 +24,7 @@ from contextvars import ContextVar
 from dataclasses import dataclass
 from functools import partial
 from time import monotonic
-from typing import Final
+from typing import Final, Protocol
 from weakref import WeakKeyDictionary
 
 import structlog
@@ -46,9 +46,15 @@ STEP_ASIDE_GRACE_S: Final = 5.0
 ABSENCE_MIN_S: Final = 120.0
 _ABSENCE_MAX_S: Final = 600.0  # each return delays a few jobs, but only a return can reveal a repair
 
-_StepAside = Callable[[str, float, Callable[[], None]], bool]
-# Within a job, `Member.step_aside` for the job's queue (`kvstore/client/queue/sharing.py`).
-STEP_ASIDE: Final[ContextVar[_StepAside | None]] = ContextVar("step_aside", default=None)
+
+class _Member(Protocol):
+    """A worker's membership of a queue (`kvstore/client/queue/sharing.py`)."""
+
+    def step_aside(self, dependency: str, duration_s: float, on_total_outage: Callable[[], None]) -> bool: ...
+    def clear_failure(self, dependency: str) -> None: ...
+
+
+CURRENT_MEMBER: Final[ContextVar[_Member | None]] = ContextVar("member", default=None)  # set within a job
 
 _Topic = tuple[str, str]  # an incident's kind and subject
 
@@ -88,11 +94,11 @@ class IncidentTracker:
         Raises `JobLost` if the worker steps aside, so that the next one runs the job without a retry delay.
         """
         streak = self._extend_streak((IncidentKind.MACHINE_FAILING, dependency))
-        step_aside = STEP_ASIDE.get()
-        if step_aside is None or (may_be_transient and streak.duration_s < STEP_ASIDE_GRACE_S):
+        member = CURRENT_MEMBER.get()
+        if member is None or (may_be_transient and streak.duration_s < STEP_ASIDE_GRACE_S):
             return
         absence_s = min(ABSENCE_MIN_S + streak.duration_s, _ABSENCE_MAX_S)
-        if not step_aside(dependency, absence_s, partial(self._clear_machine_fault, streak)):
+        if not member.step_aside(dependency, absence_s, partial(self._clear_machine_fault, streak)):
             return
         if streak.stepped_aside_s is None:
             streak.stepped_aside_s = streak.last_s
@@ -101,6 +107,12 @@ class IncidentTracker:
             subject = f"{dependency}@{socket.gethostname()}"
             streak.machine_incident = Incident(IncidentKind.MACHINE_FAILING.value, subject, detail)
         raise JobLost(f"this worker cannot use {dependency}")
+
+    def record_usable(self, dependency: str) -> None:
+        """Record a successful call to `dependency`, so that this worker can substitute for others again."""
+        self.record_success(IncidentKind.MACHINE_FAILING, dependency)
+        if (member := CURRENT_MEMBER.get()) is not None:
+            member.clear_failure(dependency)
 
     def has_stepped_aside(self, dependency: str) -> bool:
         """Return whether `dependency` appears to fail for this machine alone."""

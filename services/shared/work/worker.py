@@ -16,7 +16,7 @@ from prometheus_client import CollectorRegistry
 import kvstore
 from kvstore import unstable
 from kvstore.unstable import AttemptOutcome, JobRun
-from services.shared.incidents.tracker import STEP_ASIDE
+from services.shared.incidents.tracker import CURRENT_MEMBER
 from services.shared.serving.runner import SHUTDOWN_GRACE_S
 from services.shared.telemetry import tracing
 from services.shared.work.metrics import WorkMetrics
@@ -59,8 +59,7 @@ class Worker(unstable.Worker):
     async def attempt(self, run: JobRun) -> tuple[AttemptOutcome, str]:
         job = run.job
         tracing.resume(job.traceparent)  # safe, because concurrent jobs run in separate tasks
-        if self._member is not None:
-            STEP_ASIDE.set(self._member.step_aside)
+        CURRENT_MEMBER.set(self._member)
         with tracing.work_span(f"job {job.kind}", "CONSUMER", job.traceparent, {"job.attempt": job.attempt}):
             self._metrics.record_start(job.kind)
             try:

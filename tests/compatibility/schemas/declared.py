@@ -15,6 +15,7 @@ HARMLESS: Final[dict[str, str]] = {
     "orders.records.backups.StoredBackup.has_check_failed": (
         "3.3.0 reads `has_failed`, which is set too. Its backup process drops the field, and repeats the check."
     ),
+    "shared.incidents.kinds.IncidentKind.machine_failing": "3.3.0 reads kinds as strings, and shows no advice for it.",
     "shared.incidents.kinds.IncidentKind.payment_requests_rejected": (
         "3.3.0 reads kinds as strings, and reports this one without advice. After a rollback, it expires in three days."
     ),

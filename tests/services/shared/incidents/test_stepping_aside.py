@@ -196,7 +196,7 @@ async def test_timeouts_are_reported_after_the_first_return(pair: Pair, monkeypa
 
 def test_payment_that_times_out_while_its_lookups_work_is_no_reason(monkeypatch: pytest.MonkeyPatch) -> None:
     clock = Mock(return_value=0)
-    monkeypatch.setattr(tracker, "STEP_ASIDE", Mock())
+    monkeypatch.setattr(tracker, "CURRENT_MEMBER", Mock())
     monkeypatch.setattr(tracker, "monotonic", clock)
     client = Mock()
     for _ in range(2):
@@ -212,7 +212,7 @@ async def test_machine_that_stays_broken_after_a_total_outage(pair: Pair, monkey
     await pair.add_jobs("authorise")
     await pair.wait_for_retries()
     pair.second.errors.clear()
-    monkeypatch.setattr("kvstore.client.queue.sharing._FAILURE_TTL_S", 0.1)
+    monkeypatch.setattr("kvstore.client.queue.sharing._FAILURE_TTL_S", 10 * PATIENCE_S)  # a success must suffice
     await pair.complete_jobs("authorise")
 
 
@@ -241,12 +241,12 @@ async def test_alert_expires_unless_its_process_renews_it(
 
 def test_absences_double_up_to_a_cap(monkeypatch: pytest.MonkeyPatch) -> None:
     absences_s: list[float] = []
-    step_aside = Mock(return_value=True)
-    monkeypatch.setattr(tracker, "STEP_ASIDE", Mock(get=lambda: step_aside))
+    member = Mock()
+    monkeypatch.setattr(tracker, "CURRENT_MEMBER", Mock(get=lambda: member))
     monkeypatch.setattr(tracker, "monotonic", lambda: sum(absences_s))
     client = Mock()
     for _ in range(5):
         with pytest.raises(unstable.JobLost), track_provider(client, "stripe", "authorise"):
             raise _REVOKED
-        absences_s.append(step_aside.call_args.args[1])
+        absences_s.append(member.step_aside.call_args.args[1])
     assert absences_s == [120, 240, 480, 600, 600]
