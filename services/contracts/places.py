@@ -26,6 +26,7 @@ class PlaceBody(Struct, frozen=True):
     """A place, which lapses at `expires_at`. `number` gives the order of arrival for its variant.
 
     `position` is 1 for the first customer on the waitlist, and may be outdated. It is 0 once units are set aside.
+    `pay_within_s` is the number of seconds allowed for payment once the order is placed.
     """
 
     sku: str
@@ -34,3 +35,4 @@ class PlaceBody(Struct, frozen=True):
     number: int
     position: int
     expires_at: Timestamp
+    pay_within_s: int | None = None  # version 3.3.0 omits it

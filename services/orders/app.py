@@ -190,7 +190,7 @@ def create_app(
     api.add(ImportExportApi(store), tag="Import and export")
     api.add(PriceApi(store, pricing, methods), tag="Tax, shipping and coupons")
     api.add(CartApi(store, carts, catalogue, Quotes(store, pricing, settings.limits)), tag="Carts")
-    api.add(PlaceApi(catalogue, releases), tag="Carts")
+    api.add(PlaceApi(catalogue, releases, pay_within_ms), tag="Carts")
     audit = AuditLog(store, Service.ORDERS)
     index = OrderIndex(store)
     feed = EventFeed(store, tokens, streams)

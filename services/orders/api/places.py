@@ -7,7 +7,12 @@ from aiohttp import web
 from services.contracts.order_inputs import LineItemInput
 from services.contracts.places import PLACES_PATH, PlaceBody
 from services.orders.catalogue.catalogue import Catalogue
-from services.orders.checkout.limited_releases import PLACE_PROBLEMS, LimitedReleases, limited_release_of
+from services.orders.checkout.limited_releases import (
+    PLACE_PROBLEMS,
+    LimitedReleases,
+    limited_release_of,
+    release_pay_within_ms,
+)
 from services.shared.api.endpoints import Access, Call, get, post
 from services.shared.http.responses import json_response
 from services.shared.problems import Problem
@@ -16,9 +21,10 @@ from services.shared.store.records import body_of, encode
 
 
 class PlaceApi:
-    def __init__(self, catalogue: Catalogue, releases: LimitedReleases) -> None:
+    def __init__(self, catalogue: Catalogue, releases: LimitedReleases, pay_within_ms: int) -> None:
         self._catalogue = catalogue
         self._releases = releases
+        self._pay_within_s = release_pay_within_ms(pay_within_ms) // 1000
 
     @post(
         PLACES_PATH,
@@ -39,7 +45,7 @@ class PlaceApi:
         if release is None:
             raise Problem("not_found", f"{body.sku} is not on sale as a limited release, so it has no places")
         place = await self._releases.take_place(call.caller, release, body.quantity)
-        return json_response(encode(body_of(PlaceBody, place)))
+        return json_response(encode(body_of(PlaceBody, place, pay_within_s=self._pay_within_s)))
 
     @get(PLACES_PATH + "/{product_id}", {200: PlaceBody}, access=Access.SIGNED_IN)
     async def read_place(self, call: Call, product_id: Id) -> web.Response:
@@ -47,4 +53,4 @@ class PlaceApi:
         place = await self._releases.read_place(call.caller.user_id, product_id)
         if place is None:
             raise Problem("not_found", "You have no place for this product, or it has lapsed")
-        return json_response(encode(body_of(PlaceBody, place)))
+        return json_response(encode(body_of(PlaceBody, place, pay_within_s=self._pay_within_s)))

@@ -21,6 +21,7 @@ from services.shared.store.records import encode
 
 PLACE_PROBLEMS: Final = ("release_needs_verified_email", "release_limit", "release_full")
 _FULL_RETRY_S: Final = 120  # as on the page of a closed queue
+_PAY_WITHIN_MAX_MS: Final = 600_000  # enough for a bank's confirmation and a second card, while others wait
 
 
 def limited_release_of(items: Sequence[Item]) -> LimitedRelease | None:
@@ -30,6 +31,11 @@ def limited_release_of(items: Sequence[Item]) -> LimitedRelease | None:
         detail = f"{limited[0].sku} and {limited[1].sku} are limited releases: order them separately"
         raise Problem("too_many_releases", detail)
     return LimitedRelease(limited[0].product_id, limited[0].sku, limited[0].customer_limit) if limited else None
+
+
+def release_pay_within_ms(usual_ms: int) -> int:
+    """Return the time allowed for paying an order with a limited release, given that for other orders."""
+    return min(usual_ms, _PAY_WITHIN_MAX_MS)
 
 
 def limit_exceeded(release: LimitedRelease) -> Problem:

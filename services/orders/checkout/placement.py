@@ -63,7 +63,12 @@ from services.orders.checkout.carts import (
 )
 from services.orders.checkout.customer_limit import CustomerLimits
 from services.orders.checkout.guest_carts import GuestCart
-from services.orders.checkout.limited_releases import LimitedReleases, limit_exceeded, limited_release_of
+from services.orders.checkout.limited_releases import (
+    LimitedReleases,
+    limit_exceeded,
+    limited_release_of,
+    release_pay_within_ms,
+)
 from services.orders.checkout.unpaid_budget import reservation_for, reservation_limits
 from services.orders.fulfilment.blocked_customers import block_keys
 from services.orders.order.contacts import uses_verified_email
@@ -475,6 +480,7 @@ class OrderPlacement:
         trace = tracing.sampled_traceparent()
         if trace:
             tracing.set_attribute("order.id", order_id)
+        release = limited_release_of([product for product, _ in goods])
         return Order(
             id=order_id,
             number=order_number(order_id),
@@ -484,7 +490,7 @@ class OrderPlacement:
             lines=tuple(lines),
             total=total,
             created_ms=now,
-            expires_ms=now + self._pay_within_ms,
+            expires_ms=now + (release_pay_within_ms(self._pay_within_ms) if release else self._pay_within_ms),
             updated_ms=now,
             stock=StockHeld.RESERVED if total else StockHeld.ALLOCATED,
             events=PLACED_SEQ,
@@ -496,7 +502,7 @@ class OrderPlacement:
             is_invoiced=terms.tables.is_invoicing,
             is_mailed=self._has_emails and body.contact is not UNSET,
             is_proved=request.is_proved,
-            limited_release=limited_release_of([product for product, _ in goods]),
+            limited_release=release,
         )
 
     # --- 3. check -----------------------------------------------------------------------------------------------------

@@ -25,6 +25,7 @@ from services.orders.records.places import (
     read_demand,
     user_places_prefix,
 )
+from services.orders.records.stock import read_unsold
 from services.shared.problems import Problem
 from services.shared.queue.messages import SKUS_MAX, QueueStatus
 from services.shared.store.ids import now_ms
@@ -34,7 +35,8 @@ _PENDING_MAX: Final = 1000  # per variant; a few seconds of rounds
 _ATTEMPTS_MAX: Final = 16  # each conflict means that another process has made progress
 _PAUSE_MAX_S: Final = 0.25  # a longer round was delayed by an election, not by load
 _TICK_S: Final = 1.0  # the proxies cache the status for as long
-_WAITLISTS_MAX: Final = 1000  # read per tick. Unpublished waitlists still move, because their customers ask directly
+# Read per tick, at two operations each. Unpublished waitlists still move, because their customers ask directly.
+_WAITLISTS_MAX: Final = 500
 
 log = structlog.get_logger("services.orders")
 
@@ -53,6 +55,7 @@ class Waitlists:
         self._pending: dict[str, list[_Request]] = {}
         self._tasks: dict[str, asyncio.Task[None]] = {}
         self._published: dict[str, Round] = {}
+        self._unsold: dict[str, int] = {}  # as of the last tick, for the variants that people wait for
         self._is_needed = asyncio.Event()
 
     async def ask(self, wanted: Place) -> Place | None:
@@ -84,11 +87,11 @@ class Waitlists:
     def add_to(self, status: QueueStatus) -> QueueStatus:
         """Return the status of the buyers' queue, extended by the waitlists."""
         rounds = self._published.items()
-        closed = {sku for sku, latest in rounds if latest.waitlist.is_closed and latest.demand.on_hand}
+        closed = {sku for sku, latest in rounds if latest.waitlist.is_closed and self._unsold[sku]}
         return replace(
             status,
             waitlists={sku: latest.called_number for sku, latest in rounds},
-            stock={sku: latest.demand.on_hand for sku, latest in rounds} | status.stock,
+            stock=status.stock | {sku: self._unsold[sku] for sku in self._published},
             closed=sorted(closed.union(status.closed)),
         )
 
@@ -120,6 +123,7 @@ class Waitlists:
             latest, _ = await self._commit_round(sku, ())
             if latest.demand.is_on_sale:
                 published[sku] = latest
+        self._unsold = await read_unsold(self._store, skus)
         self._published = published
 
     async def _serve(self, sku: str) -> None:
@@ -144,7 +148,9 @@ class Waitlists:
             demand, own_places = await read_demand(self._store, sku, _ROUND_SIZE, [place.key for place in wanted])
             current = Round(demand, own_places, now_ms())
             current.call_waiters()
-            results = [current.ask(place) for place in wanted]
+            # Once everything is paid for, waiting customers are turned away too, and their places lapse.
+            is_sold_out = not demand.on_hand and self._unsold.get(sku) == 0
+            results = [None if is_sold_out else current.ask(place) for place in wanted]
             compare, writes = current.transaction()
             if not writes or (await self._store.txn(compare, writes)).succeeded:
                 return current, results

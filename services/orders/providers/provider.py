@@ -81,7 +81,8 @@ class Method(Struct, frozen=True, kw_only=True):
     - `needs_return_url`: whether `Authorise.return_url` is required.
     - `wants_email`: whether to fill in `Authorise.email`, which costs a read. Only for the `redirect` flow.
     - `keys_kept_ms`: the minimum time for which the provider retains idempotency keys, or 0 if it has none.
-    - `pay_within_ms`: the minimum time allowed for payment, counted from when the order is placed.
+    - `pay_within_ms`: the minimum time allowed for payment, counted from when the order is placed. The shop voids
+      the payment of a limited release earlier.
     - `calls_per_s`: the rate limit on adapter calls across all workers, or 0 for no limit.
     - `same_books`: the names of all providers that share this account, if there are several. Used by the auditor.
     - `is_test`: true if no real money moves, in which case the back office shows a warning.

@@ -63,6 +63,22 @@ async def read_in_flight(store: kvstore.Client, revision: int) -> Counter[str]:
     return units
 
 
+async def read_unsold(store: kvstore.Client, skus: Sequence[str]) -> dict[str, int]:
+    """Return each SKU's units that are on hand or in unpaid orders, all at one revision. Raises `KvError`.
+
+    Units in flight need a scan, so they are included only if a SKU would otherwise appear to be sold out.
+    """
+    if not skus:
+        return {}
+    reads = [kvstore.Range(build_key(sku)) for sku in skus for build_key in (on_hand_key, reserved_key)]
+    result = await store.txn(success=reads)
+    counters = {record.key: int(record.value) for page in result.ranges for record in page.records}
+    unsold = Counter({sku: counters.get(on_hand_key(sku), 0) + counters.get(reserved_key(sku), 0) for sku in skus})
+    if min(unsold.values()) <= 0:
+        unsold.update(await read_in_flight(store, result.revision))
+    return {sku: max(unsold[sku], 0) for sku in skus}
+
+
 async def read_stock_counters(
     store: kvstore.Client, skus: Sequence[str], *key_builders: Callable[[str], bytes]
 ) -> dict[str, list[int]]:

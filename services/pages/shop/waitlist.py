@@ -89,7 +89,7 @@ def _queue_response(visit: Visit, line: CartLineBody, place: PlaceBody | None) -
     if place is not None:
         shown = replace(
             shown,
-            state=PlaceState.WAITING if line.available else PlaceState.SOLD_OUT,
+            state=PlaceState.WAITING,
             url=visit.link(),
             delay=PLACE_POLL_S,
             number=place.number,

@@ -41,7 +41,7 @@ class QueueStatus(Struct, frozen=True, kw_only=True):
     - `issued`, `serving`, `expired`: the highest numbers that have been issued, have been called, and have expired.
     - `ordering`: the highest number whose holder has had time for the checkout. API orders wait for this one.
     - `speed`: an upper estimate of the numbers called per second.
-    - `stock`: the available units of the SKUs that people are waiting for.
+    - `stock`: the available units of the SKUs that people are waiting for. For a waitlist, this includes unpaid orders.
     - `closed`: the SKUs for which no more tickets are issued.
     - `closed_pages`: for each product that has no open variant left, its handle and a closed SKU.
     - `waitlists`: for each SKU of a limited release that people wait for, the highest place that has been called.
