@@ -414,7 +414,7 @@ REFUSALS: Final = {
     ),
     "too_many_releases": N_("Limited items must be ordered separately. Please keep only one of them in your cart."),
     "release_needs_account": N_("Please sign in to buy this limited item."),
-    "release_needs_verified_email": N_("To buy this limited item, verify your email address in your account settings."),
+    "release_needs_verified_email": N_("To buy this limited item, open the verification link that we emailed you."),
     "release_needs_online_payment": N_("Limited items must be paid for online. Please choose another payment method."),
     "release_limit": N_("This exceeds the limit per customer, which includes your earlier orders, paid or not."),
     "release_waiting": N_("All remaining items are in other customers' checkouts."),

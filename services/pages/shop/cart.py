@@ -16,7 +16,7 @@ from services.pages.presentation.wording import N_, REFUSALS
 from services.pages.serving.rendering import View
 from services.pages.serving.routing import Page
 from services.pages.shop.paying import unpaid_order
-from services.pages.shop.places import checkout_url
+from services.pages.shop.places import checkout_url, superseded_skus
 from services.pages.visitor.backend import Refusal, invalid_field
 from services.pages.visitor.cookie import cart_fits
 from services.pages.visitor.visit import Visit
@@ -169,6 +169,8 @@ async def add(visit: Visit) -> str:
     cart = await read_user_cart(visit)
     current = _quantities_by_sku(cart) if visit.user is not None else visit.memory.guest_cart
     cart = await _set_lines(visit, cart, {sku: quantity if is_buy_now else current.get(sku, 0) + quantity})
+    if cart is not None:  # it may have lost another variant of a limited release
+        current = _quantities_by_sku(cart)
     if visit.memory.checkout_pass is not None:
         visit.memory.checkout_pass.record_addition({*current, sku})
     if not is_buy_now:
@@ -239,7 +241,18 @@ async def _set_lines(
     body = {"lines": _as_lines(quantities), "skip_refused": skip_refused}
     cart = (await visit.orders.send("PATCH", f"/v1/carts/{cart.id}", body, is_repeatable=True)).decoded(CartBody)
     _remember_cart(visit, cart)
+    if superseded := superseded_skus(cart, quantities):
+        return await _remove_superseded(visit, cart, superseded)
     return cart
+
+
+async def _remove_superseded(visit: Visit, cart: CartBody | QuoteBody, skus: list[str]) -> CartBody | None:
+    """Remove earlier choices, because an order can contain only one variant of a limited release."""
+    if visit.memory.checkout_pass is not None:
+        current = _quantities_by_sku(cart)
+        visit.memory.checkout_pass.record_removal(current, current.keys() - skus)
+    visit.flash(N_("We replaced the limited item in your cart with your new choice."))
+    return await _set_lines(visit, cart if isinstance(cart, CartBody) else None, dict.fromkeys(skus, 0))
 
 
 async def _newest_cart(visit: Visit, terms: dict[str, str]) -> CartBody | None:
@@ -261,7 +274,11 @@ async def _quote_guest_cart(visit: Visit, **terms: str) -> QuoteBody | None:
     if not lines:
         return None
     body = {"lines": lines, **{name: value for name, value in terms.items() if value}}
-    return (await visit.orders.send("POST", "/v1/quote", body, is_repeatable=True)).decoded(QuoteBody)
+    quote = (await visit.orders.send("POST", "/v1/quote", body, is_repeatable=True)).decoded(QuoteBody)
+    if visit.user is None and (superseded := superseded_skus(quote, visit.memory.guest_cart)):
+        await _remove_superseded(visit, quote, superseded)
+        return await _quote_guest_cart(visit, **terms)
+    return quote
 
 
 def _as_lines(quantities: dict[str, int]) -> list[LineItem]:

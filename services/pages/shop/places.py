@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hmac
+from collections.abc import Iterable
 from typing import Final
 
 from services.contracts.carts import CartBody, CartLineBody, QuoteBody
@@ -15,6 +16,13 @@ WAITLIST_PATH: Final = "/checkout/place"
 
 def limited_lines(cart: CartBody | QuoteBody | None) -> list[CartLineBody]:
     return [line for line in cart.lines if line.is_limited_release] if cart is not None else []
+
+
+def superseded_skus(cart: CartBody | QuoteBody, chosen_skus: Iterable[str]) -> list[str]:
+    """Return the cart's other variants of the limited releases in `chosen_skus`, where the last choice wins."""
+    products = {line.sku: line.product_id for line in limited_lines(cart) if line.product_id}
+    choices = {products[sku]: sku for sku in chosen_skus if sku in products}
+    return [sku for sku, product_id in products.items() if choices.get(product_id, sku) != sku]
 
 
 def place_token(visit: Visit) -> str:

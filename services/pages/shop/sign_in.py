@@ -61,7 +61,9 @@ async def register(visit: Visit) -> str | web.Response:
     with suppress(Refusal):  # best effort; the email can be resent from the account settings
         await visit.users.send("POST", "/v1/email-verifications")
     if not visit.memory.notice:
-        visit.flash(N_("Welcome. Your account is ready."))
+        visit.flash(
+            N_("Welcome. Your account is ready. If we emailed you a link, please open it to verify your address.")
+        )
     return next_url
 
 

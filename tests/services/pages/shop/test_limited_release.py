@@ -4,15 +4,19 @@ from __future__ import annotations
 
 import json
 import re
+from unittest.mock import AsyncMock
 
 import pytest
 from playwright.async_api import Browser, expect
 
 from services.orders.checkout import place_rules, waitlists
+from services.orders.checkout.limited_releases import LimitedReleases
 from services.pages.serving.queue_page import STATUS_PATH
 from services.pages.shop import waitlist
 from services.shared.http.client_addresses import PROXIES, Proxies
+from services.shared.problems import Problem
 from services.shared.queue.member import QUEUE
+from services.shared.queue.messages import QueueStatus
 from tests.services.pages.conftest import Pages
 from tests.services.pages.queueing import ManualQueue, place_of, queue
 from tests.services.pages.shop.test_buy_now import buy_now
@@ -22,7 +26,7 @@ from tests.support.browser import NO_CHROMIUM, find_chromium
 from tests.support.patience import PATIENCE_S
 from tests.support.rig import cluster
 from tests.support.shop.limited_releases import lapse_oldest_place, read_places, release_shoe
-from tests.support.shop.shop import PASSWORD
+from tests.support.shop.shop import PASSWORD, problem
 
 __all__ = ["browser", "queue"]
 pytestmark = pytest.mark.integration
@@ -43,6 +47,15 @@ async def wait_for_status(pages: Pages, field: str) -> None:
         return "S" in json.loads((await guest.open(STATUS_PATH)).html)[field]
 
     await cluster.until(is_published, PATIENCE_S, f"the SKU in {field}")
+
+
+async def wait_for_stock(pages: Pages, units: int) -> None:
+    guest = await pages.guest()
+
+    async def is_published() -> bool:
+        return bool(json.loads((await guest.open(STATUS_PATH)).html)["stock"].get("S") == units)
+
+    await cluster.until(is_published, PATIENCE_S, f"a published stock of {units}")
 
 
 async def test_staff_turn_the_switch_on_and_off(pages: Pages) -> None:
@@ -75,7 +88,12 @@ async def test_declined_card_keeps_the_unit_and_the_limit(pages: Pages) -> None:
 
 
 async def test_two_limited_items_are_rejected_before_typing(pages: Pages) -> None:
-    customer = await (await (await pages.customer()).add_to_cart("S")).add_to_cart("M")
+    paid_shop = pages.paid_shop
+    variant = {"sku": "hat", "price": 1000, "customer_limit": 1}
+    hat = {"name": "Hat", "currency": "EUR", "variants": [variant], "is_limited_release": True}
+    await paid_shop.post_ok(paid_shop.staff, "/v1/catalogue/products", hat)
+    await paid_shop.post_ok(paid_shop.staff, "/v1/products/hat/stock", {"delta": 1, "reason": "received"})
+    customer = await (await (await pages.customer()).add_to_cart("S")).add_to_cart("hat")
     await customer.submit("update", {"then": "checkout"}, 422)
     assert "ordered separately" in customer.text()
     await customer.submit("update", {"pieces:S": 0, "then": "checkout"})
@@ -93,7 +111,55 @@ async def test_late_buyer_goes_to_the_back(pages: Pages, monkeypatch: pytest.Mon
     assert late.fields("order")["line1"] == ADDRESS["line1"]
     assert place_of(await late.follow_link("#place a"))["position"] == 1
     await (await waiter.open()).submit("order", ORDER)
-    assert place_of(await late.open())["state"] == "sold-out"
+    await wait_for_stock(pages, 0)
+    assert (await late.open()).status == 409
+
+
+@pytest.mark.parametrize("is_in_flight", [False, True])
+async def test_waiter_gets_the_unit_of_an_unpaid_order(pages: Pages, is_in_flight: bool) -> None:
+    paid_shop = pages.paid_shop
+    line = {"sku": "S", "quantity": 1}
+    await paid_shop.post_ok(paid_shop.buyer, "/v1/places", line)
+    ben = await buy_now(await pages.customer(), "S", status=503)
+    await paid_shop.stop_workers()
+    payment = {"payment": {"provider": "sandbox_qr"}} if is_in_flight else {}
+    unpaid = await paid_shop.post_ok(paid_shop.buyer, "/v1/orders", {"lines": [line], "ship_to": ADDRESS, **payment})
+    process = waitlists.Waitlists(pages.store)
+    await process._advance()
+    assert process.add_to(QueueStatus(stock={"S": 0})).stock == {"S": 1}
+    assert place_of(await ben.open())["state"] == "waiting"
+    assert "not paid for in time" in ben.text("#waiting")
+    await paid_shop.expire_payment_deadline(unpaid)
+    paid_shop.start_worker()
+    await paid_shop.wait_for_order(unpaid, state="expired")
+    await problem(await paid_shop.shop.order(await paid_shop.shop.customer(), {"S": 1}), 409, "release_waiting")
+    assert "within 10 min" in (await ben.open()).text("#pay-within")
+    await ben.submit("order", ORDER)
+
+
+@pytest.mark.parametrize("is_guest", [False, True])
+async def test_another_size_replaces_the_first(pages: Pages, is_guest: bool) -> None:
+    visitor = await (await (pages.guest() if is_guest else pages.customer())).add_to_cart("cup")
+    for sku in "SMS":
+        await visitor.add_to_cart(sku)
+        assert set(re.findall(r'id="line-(\w+)"', visitor.html)) == {"cup", sku}
+
+
+async def test_buy_now_and_sign_in_replace_the_size(pages: Pages) -> None:
+    customer = await buy_now(await buy_now(await pages.customer("ada@example.com"), "S"), "M")
+    assert customer.url.path == "/checkout"
+    assert [place.sku for place in await read_places(pages.store)] == ["M"]
+    phone = await (await (await pages.guest()).add_to_cart("S")).sign_in("ada@example.com")
+    assert re.findall(r'id="line-(\w+)"', (await phone.open("/cart")).html) == ["S"]
+
+
+async def test_unverified_customer_is_offered_a_new_link(pages: Pages, monkeypatch: pytest.MonkeyPatch) -> None:
+    refusal = Problem("release_needs_verified_email", "Verify your email address")
+    monkeypatch.setattr(LimitedReleases, "take_place", AsyncMock(side_effect=refusal))  # this shop sends no emails
+    customer = await pages.customer()
+    assert "verify your address" in customer.text()
+    await buy_now(customer, "S", status=403)
+    assert "We have emailed you" in (await customer.submit("verify", {})).text()
 
 
 async def test_holders_do_not_queue_again(pages: Pages, queue: ManualQueue) -> None:
