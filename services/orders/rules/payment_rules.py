@@ -416,8 +416,6 @@ def wait_for_customer(draft: Draft, attempt: int, polled_ms: int = 0) -> None:
         poll_ms = draft.now_ms + max(ACTION_POLL_INTERVAL_MS, (draft.now_ms - payment.created_ms) // 10)
         if payment.flow.is_manual:  # no provider to poll
             poll_ms = order.expires_ms
-        elif order.limited_release is not None:  # others are waiting for its units
-            poll_ms = min(poll_ms, order.expires_ms)
         draft.put(payment, poll_ms=poll_ms)
         draft.schedule(PAYMENT_JOB, job_subject(order.id, attempt), at_ms=poll_ms)
 
