@@ -11,15 +11,17 @@ from typing import Final
 
 import kvstore
 from services.contracts.places import PLACE_POLL_S, PlaceStatus
+from services.orders.checkout.mailbox_limits import StoredMailbox, read_mailbox
 from services.orders.checkout.waitlists import Waitlists
 from services.orders.records.orders import LimitedRelease, Order
 from services.orders.records.places import Place, bought_key, bought_writes, decode_place, place_key, place_writes
 from services.orders.records.products import Item, available_units, on_hand_key
+from services.orders.records.releases import RELEASE_3_4
 from services.shared.auth.tokens import Caller
 from services.shared.problems import Problem
 from services.shared.store.records import encode
 
-PLACE_PROBLEMS: Final = ("release_needs_verified_email", "release_limit", "release_full")
+PLACE_PROBLEMS: Final = ("release_needs_verified_email", "release_limit", "release_other_account", "release_full")
 _FULL_RETRY_S: Final = 120  # as on the page of a closed queue
 _PAY_WITHIN_MAX_MS: Final = 600_000  # enough for a bank's confirmation and a second card, while others wait
 
@@ -55,11 +57,12 @@ class LimitedReleases:
 
     async def take_place(self, caller: Caller, release: LimitedRelease, quantity: int) -> Place:
         """Return the caller's new or existing place. Raises `Problem`: `insufficient_stock`, `PLACE_PROBLEMS`."""
-        if self._has_emails and not caller.is_email_verified:
-            raise Problem("release_needs_verified_email", f"Verify your email address before you order {release.sku}")
+        mailbox = await self._check_mailbox(caller, release, quantity)
         bought = await self._store.get(bought_key(caller.user_id, release.product_id))
         if (int(bought.value) if bought else 0) + quantity > release.limit:
             raise limit_exceeded(release)
+        if mailbox is not None:
+            await mailbox.claim(self._store, caller.user_id, release.product_id)
         place = await self._waitlists.ask(Place(caller.user_id, release.product_id, release.sku, quantity))
         if place is not None:
             return place
@@ -70,8 +73,8 @@ class LimitedReleases:
 
     async def use_place(
         self, caller: Caller | None, order: Order, response_key: bytes
-    ) -> tuple[kvstore.Compare, list[kvstore.Operation]]:
-        """Return the comparison and writes that exchange the buyer's place for the order, taking one if necessary.
+    ) -> tuple[list[kvstore.Compare], list[kvstore.Operation]]:
+        """Return the comparisons and writes that exchange the buyer's place for the order, taking one if necessary.
 
         `response_key` is the key of the request's idempotency record. Raises `Problem`: `release_needs_account`,
         `release_waiting`, `place_too_small`, and those of `take_place`.
@@ -83,7 +86,7 @@ class LimitedReleases:
         wanted = Place(caller.user_id, release.product_id, release.sku, order.units[release.sku])
         record, response = await self._store.get_many([wanted.key, response_key])
         if response is not None:  # a retry takes no second place. This comparison fails, which replays the response
-            return kvstore.absent(response_key), []
+            return [kvstore.absent(response_key)], []
         place = None if record is None else decode_place(record.value)
         if place is None or not place.covers(wanted):
             place = await self.take_place(caller, release, wanted.quantity)
@@ -93,4 +96,22 @@ class LimitedReleases:
         if not place.covers(wanted):
             raise Problem("place_too_small", f"Only {place.quantity} of {release.sku} could be set aside: order fewer")
         unchanged = kvstore.Compare(place.key, kvstore.Target.VALUE, kvstore.Relation.EQUAL, encode(place))
-        return unchanged, place_writes(place, None) + bought_writes(None, order)
+        writes = place_writes(place, None) + bought_writes(None, order)
+        # Check again, because the place may have been taken with a token for another email address.
+        mailbox = await self._check_mailbox(caller, release, wanted.quantity)
+        if mailbox is None:
+            return [unchanged], writes
+        return [unchanged, mailbox.unchanged], [*writes, mailbox.order_write(order.id)]
+
+    async def _check_mailbox(self, caller: Caller, release: LimitedRelease, quantity: int) -> StoredMailbox | None:
+        """Return the caller's mailbox, or None if only accounts are limited. Raises `Problem` if it may not buy."""
+        if not self._has_emails:
+            return None
+        if not caller.is_email_verified:
+            raise Problem("release_needs_verified_email", f"Verify your email address before you order {release.sku}")
+        if not await RELEASE_3_4.is_enabled(self._store):
+            return None
+        mailbox = await read_mailbox(self._store, caller.mailbox, release)
+        if sum(mailbox.units.values()) + quantity > release.limit:
+            raise limit_exceeded(release)
+        return mailbox

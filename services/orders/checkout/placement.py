@@ -11,7 +11,7 @@ The transaction commits only if these conditions hold (its *comparisons*):
 - each SKU's `Item`, the price tables and the coupons are unchanged. These are cached, and if the cache was stale they
   are reloaded and the order is priced again;
 - the customer has placed no other order in the meantime, if a product has a `customer_limit`;
-- for a limited release instead, the buyer's place is unchanged (`limited_releases.py`);
+- for a limited release instead, the buyer's place and mailbox are unchanged (`limited_releases.py`);
 - the cart is unchanged, if the order is placed from one.
 
 It writes:
@@ -21,7 +21,7 @@ It writes:
 - the long-reservation counters, for a bank transfer or cash on delivery. If one would exceed its limit, the order is
   retried without a reservation, which checks the stock but claims neither stock nor coupon (`unpaid_budget.py`);
 - `Add(uses, 1, max=limit)` for the coupon, if any;
-- `Add(bought, quantity, max=limit)` for a limited release, and the deletion of the buyer's place;
+- `Add(bought, quantity, max=limit)` for a limited release, the buyer's mailbox, and the deletion of their place;
 - the order, its address and index entries, and either its expiry job or its payment and payment job;
 - the cart's new state and the idempotency record. On a retry, the response is rebuilt from the order.
 
@@ -568,8 +568,8 @@ class OrderPlacement:
             writes += [kvstore.Add(reserved_key(sku), units) for sku, units in order.units.items()]
 
         if order.limited_release is not None:
-            has_place, release_writes = await self._releases.use_place(request.caller, order, request.response_key)
-            compare.append(has_place)
+            unchanged, release_writes = await self._releases.use_place(request.caller, order, request.response_key)
+            compare += unchanged
             writes += release_writes
 
         if (cart := loaded.requested.cart) is not None:

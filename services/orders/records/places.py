@@ -3,6 +3,7 @@
 | key, after `orders/limited/` | holds |
 |---|---|
 | `bought/{user}/{product}` | the units that count towards the customer's limit |
+| `mailbox/{pseudonym of a product and a mailbox}` | `Mailbox` |
 | `place/{user}/{product}` | `Place` |
 | `held/{sku}/{number}/{unit}` | empty: one for each unit that is set aside, so that the store can count them |
 | `waiting/{sku}/{number}` | a copy of a waiting `Place`, which is written at the same revision |
@@ -31,6 +32,7 @@ from services.orders.records.products import available_units, decode_item, escap
 from services.shared.store.records import encode, record_of, revision_of
 
 BOUGHT: Final = b"orders/limited/bought/"
+MAILBOXES: Final = b"orders/limited/mailbox/"
 PLACES: Final = b"orders/limited/place/"
 HELD: Final = b"orders/limited/held/"
 WAITING: Final = b"orders/limited/waiting/"
@@ -43,6 +45,7 @@ PLACE_TTL_S: Final = {
 }
 _GRACE_S: Final = 10  # for an order that was submitted just in time
 _WAITLIST_LEASE: Final = kvstore.lease_for(2 * max(PLACE_TTL_S.values()))  # numbers restart only after the last place
+_MAILBOX_LEASE: Final = kvstore.lease_for(14 * 86_400)  # outlasts a sale. `account_data.html` states it
 
 
 class Place(Struct, frozen=True, tag_field="v", tag=1):
@@ -74,6 +77,14 @@ class Waitlist(Struct, frozen=True, tag_field="v", tag=1):
     is_closed: bool = False
 
 
+class Mailbox(Struct, frozen=True, tag_field="v", tag=1):
+    """A verified mailbox's orders of one product. `claimant` is the account that last asked for a place."""
+
+    order_ids: tuple[int, ...] = ()
+    claimant: int = 0
+    claimed_ms: int = 0
+
+
 class Demand(Struct, frozen=True):
     """A snapshot of a variant's stock and places. `first_waiting` are the earliest of `waiting_count` records."""
 
@@ -91,6 +102,7 @@ class Demand(Struct, frozen=True):
         return self.on_hand if self.waiting_count else self.held_units
 
 
+decode_mailbox: Final = msgspec.json.Decoder(Mailbox).decode
 decode_place: Final = msgspec.json.Decoder(Place).decode
 decode_waitlist: Final = msgspec.json.Decoder(Waitlist).decode
 
@@ -113,6 +125,11 @@ def waitlist_key(sku: str) -> bytes:
 
 def waitlist_write(waitlist: Waitlist) -> kvstore.Put:
     return kvstore.Put(waitlist_key(waitlist.sku), encode(waitlist), lease=_WAITLIST_LEASE)
+
+
+def mailbox_write(key: bytes, mailbox: Mailbox) -> kvstore.Put:
+    """Return the write of a mailbox. One without orders only needs to outlast its claimant's place."""
+    return kvstore.Put(key, encode(mailbox), lease=_MAILBOX_LEASE if mailbox.order_ids else _WAITLIST_LEASE)
 
 
 def place_writes(before: Place | None, after: Place | None) -> list[kvstore.Operation]:
@@ -165,12 +182,12 @@ async def read_demand(
 def bought_writes(before: Order | None, after: Order) -> list[kvstore.Operation]:
     """Return the update of the customer's counter for a new or changed order. It fails if it exceeds the limit."""
     release = after.limited_release
-    if release is None or not (delta := _counted_units(after, release.sku) - _counted_units(before, release.sku)):
+    if release is None or not (delta := counted_units(after) - counted_units(before)):
         return []
     return [kvstore.Add(bought_key(after.user_id, release.product_id), delta, max=release.limit if delta > 0 else None)]
 
 
-def _counted_units(order: Order | None, sku: str) -> int:
-    if order is None or order.state in ABORTED_ORDER_STATES:
+def counted_units(order: Order | None) -> int:
+    if order is None or order.limited_release is None or order.state in ABORTED_ORDER_STATES:
         return 0
-    return sum(line.quantity - line.cancelled for line in order.lines if line.sku == sku)
+    return sum(line.quantity - line.cancelled for line in order.lines if line.sku == order.limited_release.sku)

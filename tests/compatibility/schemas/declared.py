@@ -8,7 +8,11 @@ from services.orders.records.releases import RELEASE_3_4
 from services.shared.store.migrations import Release
 
 # Written only once the gate is enabled. For example: "orders.records.orders.Order.gift_note": RELEASE_3_4
-GATED: Final[dict[str, Release]] = {"job.payment.is_best_effort": RELEASE_3_4}
+GATED: Final[dict[str, Release]] = {
+    "job.payment.is_best_effort": RELEASE_3_4,
+    "key.orders/limited/mailbox/": RELEASE_3_4,
+    "orders.records.places.Mailbox": RELEASE_3_4,
+}
 
 # Written immediately. Say what the last release does with each, and why that does no harm.
 HARMLESS: Final[dict[str, str]] = {

@@ -457,6 +457,16 @@ async def limited_units_counted_without_an_order(shop: DamagedShop) -> str:
 
 
 @damage("release_limit")
+async def mailbox_counts_more_than_its_limit(shop: DamagedShop) -> str:
+    order = await shop.read(shop.order("placed"))
+    line = order["lines"][0]
+    release = {"product_id": 1, "sku": line["sku"], "limit": line["quantity"]}
+    await shop.set(shop.order("placed"), limited_release=release)
+    await shop.put("orders/limited/mailbox/ab", {"v": 1, "order_ids": [order["id"]] * 2})
+    return "orders/limited/mailbox/ab"
+
+
+@damage("release_limit")
 async def limited_release_bought_beyond_its_limit(shop: DamagedShop) -> str:
     order = await shop.read(shop.order("placed"))
     line = order["lines"][0]

@@ -16,8 +16,9 @@ from aiohttp import ClientResponse
 import kvstore
 from services.contracts.places import RELEASE_LIMIT_MAX, PlaceStatus
 from services.orders.catalogue.import_export.export import export
-from services.orders.checkout import place_rules, waitlists
+from services.orders.checkout import mailbox_limits, place_rules, waitlists
 from services.orders.records import places
+from services.shared.auth.tokens import Role
 from services.shared.store.migrations import Release
 from tests.services.orders.catalogue.import_export.files import read_products, remark_codes, run_import
 from tests.services.orders.test_restores import restored_shop
@@ -115,6 +116,100 @@ async def test_concurrent_orders_and_variants_share_the_limit(paid_shop: PaidSho
     results = await asyncio.gather(*(order(paid_shop, paid_shop.buyer, sku) for sku in "SM" * 6))
     results += [await order(paid_shop, paid_shop.buyer) for _ in range(3)]  # in case they all contended
     assert (results.count("placed"), results[-1]) == (2, "release_limit")
+
+
+async def with_email(paid_shop: PaidShop, person: Person, email: str, *, is_verified: bool = True) -> Person:
+    key = await paid_shop.shop.signing_key()
+    return replace(person, token=key.sign(person.id, Role.CUSTOMER, email=email, is_email_verified=is_verified))
+
+
+async def aliases(paid_shop: PaidShop) -> list[Person]:
+    emails = ("ann@gmail.com", "ann+1@gmail.com", "A.nn@googlemail.com")
+    return [await with_email(paid_shop, await paid_shop.shop.customer(), email) for email in emails]
+
+
+async def test_mailbox_counts_the_live_orders_of_its_aliases(paid_shop: PaidShop, store: kvstore.Client) -> None:
+    await release_shoe(paid_shop, 9, limit=2)
+    first, second, third = await aliases(paid_shop)
+    cancelled = await paid_shop.post_ok(first, "/v1/orders", SALE | {"contact": {"email": "other@example.com"}})
+    assert await order(paid_shop, second, quantity=2) == "release_limit"
+    late = await paid_shop.post_ok(second, "/v1/orders", SALE | {"payment": {"provider": "sandbox_qr"}})
+    assert await ask(paid_shop, third, "M") == await order(paid_shop, first) == "release_limit"
+    await paid_shop.post_ok(first, f"/v1/orders/{cancelled['id']}/cancel", {})
+    paid_shop.buyer = second
+    await paid_shop.wait_for_payment(late, "requires_action")
+    [charge] = await paid_shop.charges()
+    await paid_shop.expire_payment_deadline(late)
+    await paid_shop.wait_for_order(late, state="expired")
+    assert await order(paid_shop, third, "M", 2) == "placed"
+    await paid_shop.control_sandbox(f"charges/{charge.id}/pay-late")
+    await paid_shop.wait_for_order(late, state="expired", refunded=late["total"])
+    assert await order(paid_shop, first) == "release_limit"
+    [record] = (await store.range(prefix=places.MAILBOXES)).records
+    assert record.lease
+    assert len(places.decode_mailbox(record.value).order_ids) == 1
+
+
+async def test_mailbox_has_one_place_at_a_time(
+    paid_shop: PaidShop, store: kvstore.Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await release_shoe(paid_shop, 9)
+    people = await aliases(paid_shop) * 2
+    results = await asyncio.gather(*(ask(paid_shop, person) for person in people))
+    assert Counter(results) == {"held 1": 2, "release_other_account": 4}
+    other = people[results.index("release_other_account")]
+    monkeypatch.setattr(mailbox_limits, "_CLAIM_MS", 0)
+    assert await order(paid_shop, other, "M", key="same") == "release_other_account"
+    await lapse_oldest_place(store)
+    assert await order(paid_shop, other, "M", key="same") == "placed"
+
+
+async def test_mailbox_limits_concurrent_orders_once_the_upgrade_is_finished(
+    paid_shop: PaidShop, store: kvstore.Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await release_shoe(paid_shop, 9)
+    people = await aliases(paid_shop)
+    with monkeypatch.context() as patch:
+        patch.setattr(Release, "is_enabled", AsyncMock(return_value=False))
+        assert {await ask(paid_shop, person) for person in people} == {"held 1"}
+        assert await order(paid_shop, paid_shop.buyer) == "placed"
+        assert not (await store.range(prefix=b"orders/limited/mailbox/")).records
+    results = await asyncio.gather(*(order(paid_shop, person) for person in people))
+    assert Counter(results) == {"placed": 1, "release_limit": 2}
+
+
+async def test_mailbox_limit_withstands_stale_tokens_and_email_changes(paid_shop: PaidShop) -> None:
+    await release_shoe(paid_shop, 9)
+    first, second, _ = await aliases(paid_shop)
+    stale = await with_email(paid_shop, first, "invented@example.com", is_verified=False)
+    assert await ask(paid_shop, first) == "held 1"
+    assert [await order(paid_shop, person) for person in (stale, first)] == ["release_needs_verified_email", "placed"]
+    moved = await with_email(paid_shop, first, "new@example.com")
+    assert await order(paid_shop, moved) == await order(paid_shop, second) == "release_limit"
+
+
+async def test_mailbox_limit_outlasts_an_erasure(paid_shop: PaidShop, store: kvstore.Client) -> None:
+    await release_shoe(paid_shop, 9, limit=2)
+    shop = paid_shop.shop
+    ada = await shop.register()
+    paid_shop.buyer = await with_email(paid_shop, ada, ada.email)
+    await paid_shop.place_paid_order({"S": 1})
+    assert await ask(paid_shop, paid_shop.buyer) == "held 1"
+    assert (await shop.users.post("/v1/users/me/erasure", json={"password": PASSWORD}, headers=ada.account_headers)).ok
+    await wait_for_places(store)
+    returned = await with_email(paid_shop, await shop.customer(), ada.email)
+    assert await order(paid_shop, returned, quantity=2) == "release_limit"
+
+
+@pytest.mark.slow
+async def test_mailbox_limit_outlasts_a_restore(paid_shop: PaidShop, store: kvstore.Client, tmp_path: Path) -> None:
+    await release_shoe(paid_shop, 9)
+    assert await order(paid_shop, (await aliases(paid_shop))[0]) == "placed"
+    backup = tmp_path / "restored" / "backup"
+    backup.parent.mkdir()
+    await store.backup(backup)
+    async with restored_shop(backup, Outbox()) as restored:
+        assert await order(restored, (await aliases(restored))[1]) == "release_limit"
 
 
 async def test_limit_applies_to_a_place_that_predates_it(paid_shop: PaidShop) -> None:
