@@ -91,6 +91,7 @@ PROBLEMS: dict[str, ProblemKind] = {
     "release_needs_online_payment": ProblemKind(409, "A limited release must be paid online"),
     "release_limit": ProblemKind(409, "The quantity exceeds the limit per customer"),
     "release_other_account": ProblemKind(409, "Another account with your mailbox is buying this limited release"),
+    "release_not_started": ProblemKind(409, "The limited release has not started yet", retryable=True),
     "release_waiting": ProblemKind(409, "You are on the waitlist of a limited release", retryable=True),
     "release_full": ProblemKind(409, "The waitlist of a limited release is full", retryable=True),
     "place_too_small": ProblemKind(409, "Fewer units are set aside for you"),

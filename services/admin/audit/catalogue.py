@@ -82,13 +82,13 @@ async def check_catalogue(view: View) -> tuple[int, set[str]]:
 def _advertised_terms(product: Product, variant: Variant) -> tuple[object, ...]:
     terms = (variant.price, variant.is_counted, variant.customer_limit, variant.tax_class, variant.weight_g)
     is_active = product.is_active and variant.is_active
-    product_terms = (product.id, product.currency, product.is_limited_release)
+    product_terms = (product.id, product.currency, product.is_limited_release, product.starts_at)
     return *product_terms, is_active, variant.needs_shipping, variant.net_quantity, *terms
 
 
 def _sale_terms(item: Item) -> tuple[object, ...]:
     terms = (item.price, item.is_counted, item.customer_limit, item.tax_class, item.weight_g)
-    product_terms = (item.product_id, item.currency, item.is_limited_release)
+    product_terms = (item.product_id, item.currency, item.is_limited_release, item.starts_at)
     return *product_terms, item.is_active, item.needs_shipping, item.net_quantity, *terms
 
 

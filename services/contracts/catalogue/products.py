@@ -107,6 +107,7 @@ class ProductBody(Struct, frozen=True):
 
     `handle` is the URL slug. `options` names the attributes that distinguish the variants, such as "Size".
     `manufacturer` comes from the brand. `description` is sanitised HTML, and `safety_information` is plain text.
+    A limited release cannot be bought before `starts_at`.
     """
 
     id: int
@@ -127,6 +128,7 @@ class ProductBody(Struct, frozen=True):
     safety_information: str = ""
     manufacturer: Manufacturer | None = None
     is_limited_release: bool = False
+    starts_at: Timestamp | None = None
 
 
 class SkuBody(Struct, frozen=True, omit_defaults=True):

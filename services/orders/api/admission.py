@@ -9,7 +9,7 @@ queue again.
 from __future__ import annotations
 
 import time
-from typing import Final
+from typing import Annotated, Final
 
 import msgspec
 import structlog
@@ -17,9 +17,10 @@ from aiohttp import web
 from cachetools import TTLCache
 
 import kvstore
-from services.contracts.orders import LineItem
+from services.contracts.orders import LINES_MAX, LineItem
 from services.contracts.places import PLACES_PATH
 from services.orders.api.queue import StoredQueue
+from services.orders.checkout.limited_releases import check_started
 from services.orders.checkout.waitlists import Waitlists
 from services.shared.api.endpoints import Endpoint
 from services.shared.http.admission import GATE, Overloaded, Stage
@@ -38,7 +39,16 @@ log = structlog.get_logger("services")
 
 
 class _OrderedLines(msgspec.Struct):
-    lines: tuple[LineItem]  # exactly one, so that other products cannot skip the queue
+    lines: Annotated[list[LineItem], msgspec.Meta(max_length=LINES_MAX)]
+
+
+def _requested_skus(request: web.Request, body: bytes) -> list[str]:
+    try:
+        if request.path == PLACES_PATH:
+            return [msgspec.json.decode(body, type=LineItem).sku]
+        return [line.sku for line in msgspec.json.decode(body, type=_OrderedLines).lines]
+    except (msgspec.DecodeError, UnicodeError, RecursionError):  # an order from a cart, or an invalid one
+        return []
 
 
 class OrderAdmission:
@@ -61,29 +71,26 @@ class OrderAdmission:
         return Stage.SEARCH if path == "/v1/products" else Stage.PAGE
 
     async def enter(self, request: web.Request, stage: Stage, body: bytes) -> None:
-        """Wait for a slot. Raises `Overloaded`."""
+        """Wait for a slot. Raises `Overloaded`, or `Problem` `release_not_started` instead of issuing a ticket."""
         if client_of(request).is_storefront:
             return
         if stage is Stage.ORDER and request.path in _ORDER_PATHS:
             await request.app[QUEUE].refresh()
-            if request.app[QUEUE].is_queueing and not await self._has_place(request, body):
-                await self._take_turn(request)
-                return
+            if request.app[QUEUE].is_queueing:
+                skus = _requested_skus(request, body)
+                for sku in skus:
+                    check_started(sku, self._stored_queue.starts.get(sku))
+                if not await self._has_place(request, skus):
+                    await self._take_turn(request)
+                    return
         await request.app[GATE].enter(request, stage, time.time())
 
-    async def _has_place(self, request: web.Request, body: bytes) -> bool:
+    async def _has_place(self, request: web.Request, skus: list[str]) -> bool:
         """Return whether the request is only for a variant for which its sender already has a place."""
         user_id = request[CONTEXT].caller_id
-        if not user_id:
+        if not user_id or len(skus) != 1:  # other products must not skip the queue
             return False
-        try:
-            if request.path == PLACES_PATH:
-                line = msgspec.json.decode(body, type=LineItem)
-            else:
-                line = msgspec.json.decode(body, type=_OrderedLines).lines[0]
-        except (msgspec.DecodeError, UnicodeError, RecursionError):  # another kind of order, or an invalid one
-            return False
-        return await self._waitlists.has_place(user_id, line.sku)
+        return await self._waitlists.has_place(user_id, skus[0])
 
     async def _take_turn(self, request: web.Request) -> None:
         queue = request.app[QUEUE]

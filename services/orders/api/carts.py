@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from functools import partial
-from typing import Annotated, ClassVar
+from typing import Annotated, ClassVar, Final
 
 from aiohttp import web
 from msgspec import Meta
@@ -27,6 +27,11 @@ from services.shared.http.responses import json_response
 from services.shared.store.idempotency import Response
 from services.shared.store.ids import Id
 from services.shared.store.records import encode
+
+_LINE_PROBLEMS: Final = (
+    "cart_ordered", "product_unavailable", "mixed_currencies", "too_many_lines", "too_many_carts",
+    "release_not_started",
+)  # fmt: skip
 
 
 class QuoteInput(RequestBody, frozen=True):
@@ -134,7 +139,7 @@ class CartApi:
         {200: CartBody},
         access=Access.SIGNED_IN,
         condition=Condition.OPTIONAL,
-        problems=("cart_ordered", "product_unavailable", "mixed_currencies", "too_many_lines", "too_many_carts"),
+        problems=_LINE_PROBLEMS,
     )
     async def change_cart_lines(self, call: Call, id: Id, body: CartLinesInput) -> web.Response:
         """Set the quantities of several products in a cart
@@ -156,7 +161,7 @@ class CartApi:
         {200: CartBody},
         access=Access.SIGNED_IN,
         condition=Condition.OPTIONAL,
-        problems=("cart_ordered", "product_unavailable", "mixed_currencies", "too_many_lines", "too_many_carts"),
+        problems=_LINE_PROBLEMS,
     )
     async def put_cart_line(self, call: Call, id: Id, sku: Sku, body: QuantityInput) -> web.Response:
         """Set the quantity of a product in a cart

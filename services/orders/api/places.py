@@ -10,6 +10,7 @@ from services.orders.catalogue.catalogue import Catalogue
 from services.orders.checkout.limited_releases import (
     PLACE_PROBLEMS,
     LimitedReleases,
+    check_started,
     limited_release_of,
     release_pay_within_ms,
 )
@@ -42,8 +43,9 @@ class PlaceApi:
         await self._catalogue.load([body.sku])
         stored = self._catalogue.cached(body.sku)
         release = limited_release_of([stored.item]) if stored and stored.item.is_active else None
-        if release is None:
+        if stored is None or release is None:
             raise Problem("not_found", f"{body.sku} is not on sale as a limited release, so it has no places")
+        check_started(body.sku, stored.item.starts_at)
         place = await self._releases.take_place(call.caller, release, body.quantity)
         return json_response(encode(body_of(PlaceBody, place, pay_within_s=self._pay_within_s)))
 

@@ -42,7 +42,7 @@ from services.shared.http.bodies import PRINTABLE, RequestBody
 from services.shared.http.responses import json_response
 from services.shared.problems import Problem, field_problem
 from services.shared.store.audit_log import TEXT_CHARS_MAX, AuditLog, Change, diff_fields
-from services.shared.store.ids import TimestampInput, parse_timestamp, timestamp
+from services.shared.store.ids import TimestampInput, validate_timestamp
 from services.shared.store.owners import Service
 from services.shared.store.records import encode, revision_of
 
@@ -50,7 +50,6 @@ from services.shared.store.records import encode, revision_of
 # limited in bytes, because every process reindexes them after a change.
 ROWS_MAX: Final = 500
 _AUDITED_ROWS_MAX: Final = 10  # per table, because an audit entry is limited to a few kilobytes
-_TIMESTAMP_MAX_MS: Final = 32_503_680_000_000  # the year 3000
 
 Country = Annotated[
     str,
@@ -240,7 +239,7 @@ def validate_tables(body: PriceTablesInput) -> PriceTables:
         pointer = f"/tax_rates/{index}"
         countries, start = (
             _validate_countries(tax.countries, f"{pointer}/countries"),
-            _validate_timestamp(tax.starts_at, f"{pointer}/starts_at"),
+            validate_timestamp(tax.starts_at, f"{pointer}/starts_at"),
         )
         if taxed_exports := set(countries).intersection(exports):
             raise field_problem(
@@ -275,8 +274,8 @@ def validate_coupon(code: str, body: CouponInput) -> StoredCoupon:
         _check_currency(body.currency, "/currency")
     elif body.amount or body.goods_min:
         raise field_problem("/currency", "needs_currency", "An amount requires a currency")
-    starts_at = _validate_timestamp(body.starts_at, "/starts_at")
-    ends_at = _validate_timestamp(body.ends_at, "/ends_at")
+    starts_at = validate_timestamp(body.starts_at, "/starts_at")
+    ends_at = validate_timestamp(body.ends_at, "/ends_at")
     if starts_at and ends_at and ends_at <= starts_at:
         raise field_problem("/ends_at", "ends_too_early", "ends_at must be later than starts_at")
     return replace(StoredCoupon(code.upper(), **asdict(body)), starts_at=starts_at, ends_at=ends_at)
@@ -291,15 +290,6 @@ def _validate_countries(codes: Iterable[str], pointer: str) -> tuple[str, ...]:
 def _check_currency(currency: str, pointer: str) -> None:
     if currency not in MINOR_DIGITS:
         raise field_problem(pointer, "invalid_value", f"{currency} is not an active ISO 4217 currency")
-
-
-def _validate_timestamp(text: str | None, pointer: str) -> str | None:
-    if text is None:
-        return None
-    time_ms = parse_timestamp(text)
-    if time_ms is None or not 0 < time_ms < _TIMESTAMP_MAX_MS:
-        raise field_problem(pointer, "invalid_moment", "Send a valid date between the years 1970 and 3000")
-    return timestamp(time_ms)
 
 
 def _tables_from_record(record: kvstore.Record | None) -> PriceTables:

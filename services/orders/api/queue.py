@@ -16,6 +16,7 @@ from services.orders.catalogue.catalogue import Catalogue
 from services.orders.catalogue.writes import StoredProduct
 from services.orders.checkout.waitlists import Waitlists
 from services.orders.records.places import WAITLISTS
+from services.orders.records.products import RELEASE_STARTS, release_start_key
 from services.shared.api.endpoints import Call, post
 from services.shared.http.client_addresses import client_of
 from services.shared.http.responses import json_response
@@ -25,6 +26,7 @@ from services.shared.queue.counters import CALL_TTL_S, Counters
 from services.shared.queue.member import QUEUE
 from services.shared.queue.messages import PASS_TTL_S, REPORTS_PATH, SKUS_MAX, TICKET_HEADER, QueueReport, QueueStatus
 from services.shared.store.idempotency import SingleUse
+from services.shared.store.ids import now_ms, timestamp
 from services.shared.store.records import encode, record_of, revision_of
 
 COUNTERS_KEY: Final = b"orders/buyer-queue/counters"
@@ -32,15 +34,21 @@ USED_TICKETS: Final = b"orders/buyer-queue/used/"
 _USED_TICKET_LEASE: Final = kvstore.lease_for(CALL_TTL_S + PASS_TTL_S)  # outlives the ticket and its last pass
 _ATTEMPTS_MAX: Final = 8  # each conflict means that another process has succeeded
 _PRODUCT_TTL_S: Final = 10  # handles and variants rarely change during a sale
-# Looking for waitlists along with the counters costs a shop without limited releases no request.
-_READS: Final = (
-    kvstore.Range(COUNTERS_KEY),
-    kvstore.Range(WAITLISTS, kvstore.prefix_end(WAITLISTS), limit=1, keys_only=True),
-)
+_STARTS_MAX: Final = 32  # products; bounds the status. Early buyers of later releases are rejected after queueing
+
+
+def _reads() -> list[kvstore.Range]:
+    """Read waitlists and start times along with the counters, so that they cost no extra request."""
+    return [
+        kvstore.Range(COUNTERS_KEY),
+        kvstore.Range(WAITLISTS, kvstore.prefix_end(WAITLISTS), limit=1, keys_only=True),
+        kvstore.Range(release_start_key(timestamp(now_ms()), 0), kvstore.prefix_end(RELEASE_STARTS), limit=_STARTS_MAX),
+    ]
 
 
 class StoredQueue:
     def __init__(self, store: kvstore.Client, catalogue: Catalogue, waitlists: Waitlists) -> None:
+        self.starts: dict[str, str] = {}
         self._store = store
         self._catalogue = catalogue
         self._waitlists = waitlists
@@ -60,13 +68,13 @@ class StoredQueue:
         status = self._waitlists.add_to(counters.status(time.time(), stock))
         if status.issued > status.serving:  # without waiting for this process's own next report
             call.request.app[QUEUE].start_queueing(status)
-        return json_response(encode(replace(status, closed_pages=await self._closed_pages(status))))
+        return json_response(encode(replace(status, starts=self.starts, closed_pages=await self._closed_pages(status))))
 
     async def apply(self, report: QueueReport, *, is_storefront: bool) -> Counters:
         """Apply a report, which writes nothing while nobody waits. Raises `KvError`, or `Problem` `contended`."""
         async with unpaused(), self._lock:
             if not self._counters().is_changed_by(report):
-                self._remember(await self._store.txn(success=_READS))
+                self._remember(await self._store.txn(success=_reads()))
             for _ in range(_ATTEMPTS_MAX):
                 counters = self._counters()
                 if not counters.is_changed_by(report):
@@ -74,7 +82,7 @@ class StoredQueue:
                 counters.apply(report, time.time(), is_storefront=is_storefront)
                 unchanged = kvstore.unchanged(COUNTERS_KEY, revision_of(self._record))
                 result = await self._store.txn(
-                    [unchanged], [kvstore.Put(COUNTERS_KEY, encode(counters)), *_READS], _READS
+                    [unchanged], [kvstore.Put(COUNTERS_KEY, encode(counters)), *_reads()], _reads()
                 )
                 self._remember(result)
                 if result.succeeded:
@@ -82,7 +90,8 @@ class StoredQueue:
         raise Problem("contended", "Other processes were reporting at the same time; try again")
 
     def _remember(self, result: kvstore.TxnResult) -> None:
-        counters, waitlists = result.ranges
+        counters, waitlists, starts = result.ranges
+        self.starts = {sku: at for record in starts.records for sku, at in msgspec.json.decode(record.value).items()}
         self._record = record_of(counters)
         if waitlists.records:
             self._waitlists.wake()

@@ -7,7 +7,7 @@ from collections.abc import Hashable, Iterable
 from typing import Annotated, ClassVar, Final
 
 import msgspec
-from msgspec import Meta
+from msgspec import UNSET, Meta, UnsetType
 from msgspec.structs import asdict
 
 from services.contracts.catalogue.descriptions import clean_html
@@ -33,8 +33,8 @@ from services.contracts.prices import STANDARD_CLASS
 from services.orders.catalogue.prior_prices import with_history
 from services.orders.records.products import Currency, Price, Product, ProductImage, TaxClass, Variant
 from services.shared.http.bodies import MULTILINE, PRINTABLE, RequestBody
-from services.shared.problems import Problem, field_problem
-from services.shared.store.ids import Id
+from services.shared.problems import Problem, field_problem, unusable_value
+from services.shared.store.ids import Id, TimestampInput, validate_timestamp
 from services.shared.store.records import body_of
 
 _HASH_PATTERN: Final = "[0-9a-f]{16}"
@@ -113,7 +113,8 @@ class ProductInput(RequestBody, frozen=True):
     defaults to a slug of its name.
 
     In a limited release, all variants for sale must track their stock and have the same `customer_limit`, from 1 to 10.
-    That limit then covers all of a customer's orders of the product, including paid ones.
+    That limit then covers all of a customer's orders of the product, including paid ones. It cannot be bought before
+    `starts_at`, which is unchanged if omitted, and cleared by null or by turning `is_limited_release` off.
     """
 
     bytes_max: ClassVar[int] = 1024 * 1024  # fits the largest record, allowing for \uXXXX escapes
@@ -132,6 +133,7 @@ class ProductInput(RequestBody, frozen=True):
     metadata: Metadata = msgspec.field(default_factory=dict)
     safety_information: Annotated[str, Meta(max_length=SAFETY_CHARS_MAX, pattern=MULTILINE)] | None = None
     is_limited_release: bool | None = None
+    starts_at: TimestampInput | UnsetType | None = UNSET
 
 
 def to_input(product: Product) -> ProductInput:
@@ -154,7 +156,7 @@ def build_product(
 ) -> Product:
     """Build a product record, or return `before` itself if `data` changes nothing.
 
-    `new_id` is used only if `before` is None. Raises `Problem`: `invalid_body`, `invalid_release`.
+    `new_id` is used only if `before` is None. Raises `Problem`: `invalid_body`, `invalid_release`, `unusable_value`.
     """
     if data.currency not in MINOR_DIGITS and (before is None or before.currency != data.currency):
         raise field_problem("/currency", "invalid_value", f"{data.currency} is not a current ISO 4217 currency")
@@ -163,6 +165,7 @@ def build_product(
     is_clean = before is not None and data.description == before.description
     old_safety_text = before.safety_information if before else ""
     was_limited = before is not None and before.is_limited_release
+    is_limited = was_limited if data.is_limited_release is None else data.is_limited_release
     product = Product(
         id=before.id if before else new_id,
         handle=data.handle or (before.handle if before else slugify(data.name)),
@@ -181,7 +184,8 @@ def build_product(
         changed_by=before.changed_by if before else user_id,
         metadata=merge_metadata(before.metadata if before else {}, data.metadata),
         safety_information=old_safety_text if data.safety_information is None else data.safety_information,
-        is_limited_release=was_limited if data.is_limited_release is None else data.is_limited_release,
+        is_limited_release=is_limited,
+        starts_at=_start_time(data, before, is_limited=is_limited),
     )
     if product.is_limited_release:
         _check_limited_release(product)
@@ -189,6 +193,15 @@ def build_product(
     if before is not None and product == before:
         return before
     return msgspec.structs.replace(product, updated_ms=at_ms, changed_by=user_id)
+
+
+def _start_time(data: ProductInput, before: Product | None, *, is_limited: bool) -> str | None:
+    stored = before.starts_at if before else None
+    starts_at = stored if data.starts_at is UNSET else validate_timestamp(data.starts_at, "/starts_at")
+    if not is_limited and starts_at not in (None, stored):  # ignoring it would start the sale immediately
+        detail = "Only a limited release can have a start time: turn on is_limited_release"
+        raise unusable_value("/starts_at", "start_needs_release", detail)
+    return starts_at if is_limited else None
 
 
 def _check_limited_release(product: Product) -> None:

@@ -36,6 +36,7 @@ from services.orders.records.products import (
     item_key,
     on_hand_key,
     product_key,
+    release_start_key,
     total_key,
 )
 from services.orders.records.public_events import EVENT_LOG, product_event, stock_changed
@@ -109,6 +110,7 @@ def product_write(
             raise Problem("product_too_large", f"{detail}: shorten its description or split it into several products")
         write.operations.extend((kvstore.Put(product_key(product.id), value), kvstore.Put(PRODUCTS_CHANGED, b"")))
         _write_handle(write, old)
+        _write_release_start(write, old)
         skus = _write_items(write, old, reused_revisions)
         _write_images(write, old, files)
         write.operations.append(EVENT_LOG.append(product_event(product, skus, is_new=old is None)))
@@ -129,6 +131,15 @@ def _write_handle(write: ProductWrite, old: Product | None) -> None:
         if old is not None:
             write.operations.append(kvstore.Delete(handle_key(old.handle)))
             write.operations.append(kvstore.Put(former_handle_key(old.handle), b"%d" % product.id))
+
+
+def _write_release_start(write: ProductWrite, old: Product | None) -> None:
+    product = write.product
+    if old is not None and old.starts_at and old.starts_at != product.starts_at:
+        write.operations.append(kvstore.Delete(release_start_key(old.starts_at, old.id)))
+    if product.starts_at:
+        starts = {sku: item.starts_at for sku, item in _items(product).items() if item.is_active}
+        write.operations.append(kvstore.Put(release_start_key(product.starts_at, product.id), encode(starts)))
 
 
 def _write_items(write: ProductWrite, old: Product | None, reused_revisions: Mapping[str, int]) -> list[str]:
@@ -201,7 +212,8 @@ def adjustment_operations(*adjustments: Adjustment, allow_negative: bool = False
 def _audit_change(old: Product | None, product: Product, adjustments: Sequence[Adjustment]) -> Change:
     """Build the audit entry. `variants` maps SKUs to their changed fields, or to null for an absent variant."""
     is_ever_limited = product.is_limited_release or (old is not None and old.is_limited_release)
-    before, after = diff_fields(old, product, _PRODUCT_FIELDS + (("is_limited_release",) if is_ever_limited else ()))
+    release_fields = ("is_limited_release", "starts_at") if is_ever_limited else ()
+    before, after = diff_fields(old, product, _PRODUCT_FIELDS + release_fields)
     old_variants = {variant.sku: variant for variant in old.variants} if old else {}
     variants_before: dict[str, Any] = {}
     variants_after: dict[str, Any] = {}

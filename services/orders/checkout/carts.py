@@ -32,6 +32,7 @@ from services.contracts.carts import CartState
 from services.contracts.orders import LINES_MAX, LineItem
 from services.contracts.states import ABORTED_ORDER_STATES
 from services.orders.catalogue.catalogue import product_not_found
+from services.orders.checkout.limited_releases import check_started
 from services.orders.records.orders import decode_order, order_key
 from services.orders.records.products import Item, decode_item, item_key
 from services.shared.api.paging import Page, PageQuery, read_page
@@ -305,6 +306,7 @@ def _build_line(sku: str, quantity: int, product: Item | None, lines: dict[str, 
         raise product_not_found(sku)
     if not product.is_active:
         raise Problem("product_unavailable", f"{sku} is no longer for sale")
+    check_started(sku, product.starts_at)
     other_line_count = len(lines) - (sku in lines)
     if other_line_count and product.currency != currency:
         detail = f"The cart is in {currency}, but {sku} is sold in {product.currency}: use a separate cart"

@@ -6,6 +6,7 @@ for another, and the first would lapse.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 from typing import Final
 
@@ -19,11 +20,19 @@ from services.orders.records.products import Item, available_units, on_hand_key
 from services.orders.records.releases import RELEASE_3_4
 from services.shared.auth.tokens import Caller
 from services.shared.problems import Problem
+from services.shared.store.ids import now_ms, parse_timestamp
 from services.shared.store.records import encode
 
-PLACE_PROBLEMS: Final = ("release_needs_verified_email", "release_limit", "release_other_account", "release_full")
+PLACE_PROBLEMS: Final = (
+    "release_not_started",
+    "release_needs_verified_email",
+    "release_limit",
+    "release_other_account",
+    "release_full",
+)
 _FULL_RETRY_S: Final = 120  # as on the page of a closed queue
 _PAY_WITHIN_MAX_MS: Final = 600_000  # enough for a bank's confirmation and a second card, while others wait
+_EARLY_RETRY_MAX_S: Final = 60  # staff may move the start to an earlier time
 
 
 def limited_release_of(items: Sequence[Item]) -> LimitedRelease | None:
@@ -38,6 +47,15 @@ def limited_release_of(items: Sequence[Item]) -> LimitedRelease | None:
 def release_pay_within_ms(usual_ms: int) -> int:
     """Return the time allowed for paying an order with a limited release, given that for other orders."""
     return min(usual_ms, _PAY_WITHIN_MAX_MS)
+
+
+def check_started(sku: str, starts_at: str | None) -> None:
+    """Raise `Problem` `release_not_started` if the start time is in the future."""
+    starts_ms = parse_timestamp(starts_at) if starts_at else None
+    if starts_ms is not None and (wait_ms := starts_ms - now_ms()) > 0:
+        retry_s = min(math.ceil(wait_ms / 1000), _EARLY_RETRY_MAX_S)
+        detail = f"{sku} goes on sale at {starts_at}: repeat this request then"
+        raise Problem("release_not_started", detail, headers={"Retry-After": str(retry_s)})
 
 
 def limit_exceeded(release: LimitedRelease) -> Problem:

@@ -65,6 +65,7 @@ from services.orders.checkout.customer_limit import CustomerLimits
 from services.orders.checkout.guest_carts import GuestCart
 from services.orders.checkout.limited_releases import (
     LimitedReleases,
+    check_started,
     limit_exceeded,
     limited_release_of,
     release_pay_within_ms,
@@ -305,6 +306,11 @@ class OrderPlacement:
             return await command.run(self._store, prepare, self._original_response)
         except _InsufficientStock as problem:
             await alert_if_reserved(self._store, problem.units)
+            raise
+        except Problem as problem:
+            is_early = problem.code == "release_not_started"  # staff may have postponed it after this order was placed
+            if is_early and (response := await command.stored_response(self._store, self._original_response)):
+                return response
             raise
 
     async def _prepare(
@@ -639,6 +645,8 @@ def _check_for_sale(products: Sequence[StoredItem], requested: RequestedLines) -
     if len(names) < len(products):
         archived_skus = {stored.item.sku for stored in products} - names.keys()
         raise _line_problem("product_unavailable", "{} is no longer for sale", archived_skus, requested)
+    for stored in products:
+        check_started(stored.item.sku, stored.item.starts_at)
     renamed_skus = {line.sku for line in requested.lines if line.name and line.name != names[line.sku]}
     if renamed_skus:
         raise _line_problem("product_changed", "{} has been renamed: please review it", renamed_skus, requested)

@@ -7,6 +7,7 @@
 | `handle/{handle}` | the id of the product with this handle |
 | `former-handle/{handle}` | the id of the product that last used this handle, here or before it was imported |
 | `item/{sku in lower case}/{sku}` | `Item`: everything a sale needs to know about a variant |
+| `release-start/{starts_at}/{id}` | the product's start time by SKU: index for the buyers' queue |
 | `category/{id}` | `Category` |
 | `picture/{hash}/small`, `picture/{hash}/large` | a WebP file |
 | `picture/{hash}/of/{id}` | empty: index of the products that use this image |
@@ -55,6 +56,7 @@ PRODUCTS_CHANGED: Final = b"orders/product-changed"  # sorts just before `PRODUC
 HANDLES: Final = b"orders/handle/"
 FORMER_HANDLES: Final = b"orders/former-handle/"
 ITEMS: Final = b"orders/item/"
+RELEASE_STARTS: Final = b"orders/release-start/"
 CATEGORIES: Final = b"orders/category/"
 PICTURES: Final = b"orders/picture/"
 STOCK: Final = b"orders/stock/"
@@ -147,6 +149,7 @@ class Product(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
     - `is_active`: false for drafts and archived products, which only staff can see and nobody can order.
     - `changed_by`: the staff member who last saved it, or 0 for an operator command, which is not audited.
     - `is_limited_release`: buyers need a place (`places.py`), and `customer_limit` includes their paid orders.
+    - `starts_at`: the `Timestamp` from which a limited release can be bought.
     """
 
     id: int
@@ -167,6 +170,7 @@ class Product(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
     metadata: dict[str, str] = {}
     safety_information: str = ""
     is_limited_release: bool = False
+    starts_at: str | None = None
 
 
 class Item(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
@@ -191,6 +195,7 @@ class Item(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
     needs_shipping: bool = True
     net_quantity: str = ""
     is_limited_release: bool = False
+    starts_at: str | None = None
 
 
 class Category(Struct, frozen=True, tag_field="v", tag=1):
@@ -244,6 +249,7 @@ def build_item(product: Product, variant: Variant) -> Item:
         needs_shipping=variant.needs_shipping,
         net_quantity=variant.net_quantity,
         is_limited_release=product.is_limited_release,
+        starts_at=product.starts_at,
     )
 
 
@@ -261,6 +267,10 @@ def handle_key(handle: str) -> bytes:
 
 def former_handle_key(handle: str) -> bytes:
     return FORMER_HANDLES + handle.encode()
+
+
+def release_start_key(starts_at: str, product_id: int) -> bytes:
+    return b"%b%b/%016d" % (RELEASE_STARTS, starts_at.encode(), product_id)
 
 
 def category_key(category_id: int) -> bytes:

@@ -413,6 +413,7 @@ REFUSALS: Final = {
         "A limited release needs tracked stock and the same limit per order, from 1 to 10, for all variants."
     ),
     "too_many_releases": N_("Limited items must be ordered separately. Please keep only one of them in your cart."),
+    "release_not_started": N_("You were too early. Please try again once the sale has started."),
     "release_needs_account": N_("Please sign in to buy this limited item."),
     "release_needs_verified_email": N_("To buy this limited item, open the verification link that we emailed you."),
     "release_needs_online_payment": N_("Limited items must be paid for online. Please choose another payment method."),
@@ -505,6 +506,8 @@ _FIELD_ERRORS: Final = {
     "invalid_code": N_("Use up to 40 letters (A–Z), digits and hyphens."),
     "code_taken": N_("A coupon with this code already exists."),
     "needs_responsible_person": N_("The responsible person must be in the EU."),
+    "invalid_moment": N_("Enter a valid date and time, outside the hour that is skipped when the clocks go forward."),
+    "start_needs_release": N_("Only a limited release can have a start time."),
     "invalid_net_quantity": N_("Enter a number and a unit, such as 750 ml, 1.5 kg, 20 m or 2 m²."),
     "needs_tax_id": N_("Enter a VAT ID or a tax number."),
     "invalid_number": N_("Enter a whole number."),

@@ -75,9 +75,9 @@ class Entrance:
         language, _ = negotiate(accept_language, memory.language if memory else "", self._site.overlay.languages)
         if is_closed_page:
             return self._closed_page(request, language, closed_sku or "")
-        if self._queue.is_hoarding(request):
-            return None
         item = item_fields(dict(parse_qsl((await read_body(request)).decode(errors="replace"))))
+        if self._room.is_before_start(item["sku"]) or self._queue.is_hoarding(request):
+            return None
         return self._room.queue_response(request, language, self._room.take_ticket(request, item["sku"]), item)
 
     def _read_memory(self, request: web.Request) -> Memory | None:

@@ -75,7 +75,7 @@ class QueuePage:
     def file_content(self, path: str, status: QueueStatus) -> bytes:
         """Return the content of one of `paths`."""
         if path == STATUS_PATH:
-            return msgspec.json.encode(status)
+            return msgspec.json.encode(msgspec.structs.replace(status, starts={}))  # browsers do not need them
         return _WORKER_SCRIPT if path == _WORKER_PATH else self._fill(self._languages[path], None)
 
     def file_response(self, path: str, status: QueueStatus) -> web.Response:

@@ -28,6 +28,7 @@ from services.pages.visitor.backend import Refusal
 from services.pages.visitor.visit import Visit
 from services.shared.api import paging
 from services.shared.http.admission import Stage
+from services.shared.store.ids import is_future
 
 _SUMMARY_CHARS_MAX: Final = 300  # more than search engines display
 _SUMMARY_HTML_CHARS: Final = 2000  # parsing a whole description can take longer than rendering the page
@@ -97,6 +98,7 @@ async def show_product(visit: Visit) -> View:
         canonical=canonical,
         product=product,
         variant=selected,
+        is_upcoming=is_future(product.starts_at),
         is_gone=requested_sku not in ("", selected.sku),
         options=[(index, option_choices(variants, selected, index)) for index in range(len(product.options))],
         image=min(product.pictures, key=lambda image: image.hash != image_hash, default=None),
@@ -170,7 +172,7 @@ PAGES: Final = [
         f"/products/{{handle:[^/]{{1,{TEXT_CHARS_MAX}}}}}",
         show_product,
         actions={"add": cart.add},
-        shared=("sku", "image"),
+        shared=("sku", "image", "early"),
         stage=Stage.CART,
     ),
     Page(QUEUED_ADD_PATH, add_after_waiting, stage=Stage.NEW_CART),

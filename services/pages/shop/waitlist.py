@@ -25,7 +25,13 @@ from services.pages.visitor.backend import Refusal
 from services.pages.visitor.visit import Visit
 from services.shared.http.admission import Stage
 
-_CART_REFUSALS: Final = ("release_needs_verified_email", "release_limit", "release_other_account", "insufficient_stock")
+_CART_REFUSALS: Final = (
+    "release_not_started",
+    "release_needs_verified_email",
+    "release_limit",
+    "release_other_account",
+    "insufficient_stock",
+)
 
 
 async def start_checkout(visit: Visit) -> View | web.Response:

@@ -77,7 +77,7 @@ def _parse_tax_rate(visit: Visit) -> Json:
         "countries": _parse_countries(visit, "countries"),
         "tax_class": visit.text("tax_class").lower(),
         "rate": int(Decimal(percent.replace(",", ".")) * PERCENT),
-        "starts_at": _parse_datetime(visit, "starts_at"),
+        "starts_at": visit.moment("starts_at"),
     }
 
 
@@ -104,13 +104,6 @@ def _parse_countries(visit: Visit, name: str) -> list[str]:
     return sorted(set(codes))
 
 
-def _parse_datetime(visit: Visit, name: str) -> str | None:
-    timestamp = visit.reader.parse_datetime(visit.text(name))
-    if visit.text(name) and timestamp is None:
-        raise invalid_field(name, "invalid_value")
-    return timestamp
-
-
 def _optional_amount(visit: Visit, name: str, currency: str) -> int:
     return visit.amount(name, currency) if visit.text(name) else 0
 
@@ -135,8 +128,8 @@ def _parse_coupon(visit: Visit) -> Json:
         "amount": _optional_amount(visit, "amount", currency),
         "currency": currency or None,
         "goods_min": _optional_amount(visit, "goods_min", currency),
-        "starts_at": _parse_datetime(visit, "starts_at"),
-        "ends_at": _parse_datetime(visit, "ends_at"),
+        "starts_at": visit.moment("starts_at"),
+        "ends_at": visit.moment("ends_at"),
         "limit": visit.number("limit", 0),
         "customer_limit": visit.number("customer_limit", 0),
         "is_active": bool(visit.text("is_active")),

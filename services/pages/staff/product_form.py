@@ -38,6 +38,7 @@ def _stored_fields(product: ProductBody, variants: Iterable[VariantBody], reader
     fields = {name: getattr(product, name) for name in _TEXT_FIELDS}
     fields |= {"tags": ", ".join(product.tags), "is_active": "on" if is_active else ""}
     fields["is_limited_release"] = "on" if product.is_limited_release else ""
+    fields["starts_at"] = reader.datetime_input(product.starts_at)
     fields |= {f"in-{category.id}": "on" for category in product.categories}
     fields |= {f"alt-{image.hash}": image.alt for image in product.pictures}
     fields |= {f"option-{index}": name for index, name in enumerate(product.options)}
@@ -120,6 +121,9 @@ class ProductForm:
         # Send the switch only if it was changed, because version 3.2.0 of the order service rejects the field.
         is_limited = "is_limited_release" in visit.form
         is_switched = "has_release_switch" in visit.form and is_limited != self._product.is_limited_release
+        # Likewise for 3.3.0 and the start time, whose seconds and UTC offset the form would also lose.
+        stored_start = visit.reader.datetime_input(self._product.starts_at)
+        is_rescheduled = visit.form.get("starts_at", stored_start) != stored_start
         return {
             **{name: visit.text(name) for name in _TEXT_FIELDS},
             "tags": tags,
@@ -129,6 +133,7 @@ class ProductForm:
             "variants": variants,
             "is_active": "is_active" in visit.form,
             **({"is_limited_release": is_limited} if is_switched else {}),
+            **({"starts_at": visit.moment("starts_at")} if is_rescheduled else {}),
         }
 
     def map_errors(self, refusal: Refusal) -> Refusal:

@@ -154,7 +154,8 @@ class Reader:
         """Convert a `datetime-local` value to an ISO timestamp in UTC, or return None if it is invalid."""
         try:
             local = datetime.strptime(text, _DATETIME_INPUT_FORMAT).replace(tzinfo=self._zone)
-            return local.astimezone(UTC).isoformat()
+            utc = local.astimezone(UTC)  # the first occurrence, if the clocks go back
+            return utc.isoformat() if utc.astimezone(self._zone) == local else None  # the clocks may skip this time
         except (ValueError, OverflowError):
             return None
 

@@ -465,6 +465,13 @@ class Visit:
             raise invalid_field(name, "invalid_amount")
         return amount
 
+    def moment(self, name: str) -> str | None:
+        """Parse an optional `datetime-local` field into an ISO timestamp. Raises `Refusal`."""
+        timestamp = self.reader.parse_datetime(self.text(name))
+        if self.text(name) and timestamp is None:
+            raise invalid_field(name, "invalid_moment")
+        return timestamp
+
     def quantities(self, group: str = "pieces", *, allow_empty: bool = False) -> list[dict[str, Any]]:
         """Return the non-zero `group:SKU` fields as order lines. Raises `Refusal`."""
         counts = {name: self.number(name, 0) for name in self.form if name.startswith(f"{group}:")}

@@ -45,6 +45,7 @@ class QueueStatus(Struct, frozen=True, kw_only=True):
     - `closed`: the SKUs for which no more tickets are issued.
     - `closed_pages`: for each product that has no open variant left, its handle and a closed SKU.
     - `waitlists`: for each SKU of a limited release that people wait for, the highest place that has been called.
+    - `starts`: the start times of the next limited releases, by SKU. No tickets are issued for them until then.
     """
 
     issued: int = 0
@@ -56,6 +57,7 @@ class QueueStatus(Struct, frozen=True, kw_only=True):
     closed: list[str] = []
     closed_pages: dict[str, str] = {}
     waitlists: dict[str, int] = {}
+    starts: dict[str, str] = {}
 
     def poll_delay_s(self, number: int, sku: str = "") -> int:
         """Return when a ticket's holder should check again. Keep in sync with `services/pages/static/queue.js`.

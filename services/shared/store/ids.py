@@ -22,6 +22,8 @@ from typing import Annotated, Final
 
 from msgspec import Meta
 
+from services.shared.problems import field_problem
+
 ID_MAX: Final = 2**53 - 1
 Id = Annotated[int, Meta(ge=1, le=ID_MAX)]
 # A time in a response, formatted by `timestamp`.
@@ -39,6 +41,7 @@ TimestampInput = Annotated[
 ]
 _UNIX_EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 _EPOCH_MS: Final = 1_735_689_600_000  # 2025-01-01T00:00:00Z
+_TIMESTAMP_MAX_MS: Final = 32_503_680_000_000  # the year 3000
 _MILLISECOND_SUFFIXES: Final = tuple(f".{number:03d}Z" for number in range(1000))
 _COUNTER_BITS: Final = 12
 _ALPHABET: Final = "0123456789ABCDEFGHJKMNPQRSTVWXYZ"
@@ -72,6 +75,20 @@ def parse_timestamp(text: str) -> int | None:
     except ValueError:
         return None
     return -((_UNIX_EPOCH - parsed) // timedelta(milliseconds=1))
+
+
+def validate_timestamp(text: str | None, pointer: str) -> str | None:
+    """Convert a `TimestampInput` to a `Timestamp`. Raises `Problem` `invalid_body`."""
+    if text is None:
+        return None
+    time_ms = parse_timestamp(text)
+    if time_ms is None or not 0 < time_ms < _TIMESTAMP_MAX_MS:
+        raise field_problem(pointer, "invalid_moment", "Send a valid date between the years 1970 and 3000")
+    return timestamp(time_ms)
+
+
+def is_future(moment: Timestamp | None) -> bool:
+    return moment is not None and moment > timestamp(now_ms())
 
 
 def first_id(time_ms: int) -> int:

@@ -12,10 +12,15 @@ GATED: Final[dict[str, Release]] = {
     "job.payment.is_best_effort": RELEASE_3_4,
     "key.orders/limited/mailbox/": RELEASE_3_4,
     "orders.records.places.Mailbox": RELEASE_3_4,
+    "key.orders/release-start/": RELEASE_3_4,
+    "orders.records.products.Item.starts_at": RELEASE_3_4,
+    "orders.records.products.Product.starts_at": RELEASE_3_4,
 }
 
 # Written immediately. Say what the last release does with each, and why that does no harm.
 HARMLESS: Final[dict[str, str]] = {
+    "orders.api.admission._OrderedLines.lines": "It only inspects a request, and is never stored or sent.",
+    "shared.queue.messages.QueueStatus.starts": "3.3.0 ignores it, and it is empty until the upgrade is finished.",
     "orders.records.backups.StoredBackup.has_check_failed": (
         "3.3.0 reads `has_failed`, which is set too. Its backup process drops the field, and repeats the check."
     ),
