@@ -64,6 +64,8 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     add("--units", between(1, 100_000), 500, "units in stock in `scarce` and `limited`")
     add("--bots", between(0, 10_000), 100, "late bots that use the pages in `scarce` and `limited`")
     add("--api-bots", between(0, 10_000), 20, "late bots that use the API in `scarce` and `limited`")
+    add("--polling-bots", between(0, 10_000), 5, "bots, and as many API bots, that poll across the start in `limited`")
+    add("--pay-within-minutes", between(0.25, 30, float), 30, "the order service's option; `limited` gets at most 10")
     add("--hammerers", between(0, 100), 20, "percentage of the visitors who keep reloading")
     add("--photos", between(0, 10), 4, "photos of the product on sale")
     add("--connections", between(1, BROWSER_CONNECTIONS), BROWSER_CONNECTIONS, "parallel connections per browser")
@@ -114,6 +116,8 @@ def run(options: argparse.Namespace, console: Console) -> int:
         via_cart=options.via_cart,
         bots=options.bots,
         api_bots=options.api_bots,
+        polling_bots=options.polling_bots,
+        pay_within_minutes=options.pay_within_minutes,
         hammerers_percent=options.hammerers,
     )
     with tempfile.TemporaryDirectory(prefix="kvstore-bench-", dir=options.scratch) as name:

@@ -12,9 +12,11 @@ import msgspec
 
 from bench.common.results import BenchError
 from bench.crowd.visitors import SOLD_OUT, Visitor
+from demo.sandbox.adapter import CARD
 
 _SHIP_TO = {"name": "Ben Roth", "line1": "Gartenweg 2", "postal_code": "10115", "city": "Berlin", "country": "DE"}
 _RETRY_AFTER = re.compile(rb"\r\nretry-after: *(\d+)", re.IGNORECASE)
+_NO_UNIT_CODES = (b'"insufficient_stock"', b'"release_waiting"', b'"release_full"')
 _RETRY_DELAY_S = 1.0  # after an error without `Retry-After`, and while the payment is pending
 
 
@@ -31,7 +33,7 @@ class ApiBot(Visitor):
             "lines": [{"sku": sku, "quantity": 1}],
             "ship_to": _SHIP_TO,
             "contact": {"email": self._email, "language": "en"},
-            "payment": {"token": "tok_ok"},
+            "payment": {"provider": CARD.name, "token": "tok_ok"},
         }
         headers = {"Host": host, "Content-Type": "application/json", "Idempotency-Key": secrets.token_hex(16)}
         path = "/v1/orders" if self._account else "/v1/guest-orders"
@@ -60,12 +62,14 @@ class ApiBot(Visitor):
             fields = "".join(f"{name}: {value}\r\n" for name, value in headers.items())
             request = f"{line} HTTP/1.1\r\n{fields}Content-Length: {len(body)}\r\n\r\n".encode() + body
             status, head, content = await asyncio.wait_for(self._exchange(request), self._timing.patience_s)
+            self._observations.count_attempt_if_early()
             if status < 300:
                 return msgspec.json.decode(content)
-            if b'"insufficient_stock"' in content:
+            is_unavailable = any(code in content for code in _NO_UNIT_CODES)
+            if is_unavailable and not self._observations.may_units_return:
                 return None
             retry_after = _RETRY_AFTER.search(head)
-            if status < 500 and not retry_after:
+            if status < 500 and not (retry_after or is_unavailable):
                 raise BenchError(f"{line} returned status {status}: {content[:400]!r}")
             delay_s: float = int(retry_after[1]) if retry_after else _RETRY_DELAY_S
             if self.is_aggressive:

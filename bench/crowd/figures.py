@@ -99,30 +99,37 @@ def sellout_figures(buyers: Sequence[Visitor], bots: Sequence[Visitor], started_
     return figures
 
 
-def release_figures(buyers: Sequence[Visitor]) -> dict[str, float]:
-    """Summarise a limited release. `buyers` includes the bots and the API bots."""
+def release_figures(observations: Observations, units: int) -> dict[str, float]:
+    """Summarise a limited release of `units` units."""
+    buyers = observations.visitors
+    opens_at = observations.opens_at
     people = [buyer for buyer in buyers if not buyer.is_bot]
-    winning_bots = [buyer for buyer in buyers if buyer.is_bot and buyer.outcome == COMPLETED]
-    failures = [person.outcome for person in people if person.has_submitted and person.outcome != COMPLETED]
+    winners = [buyer for buyer in buyers if buyer.outcome == COMPLETED]
+    polling_winners = [winner for winner in winners if winner.is_bot and winner.started_at < opens_at]
+    late_winners = [winner for winner in winners if winner.is_bot and winner.started_at >= opens_at]
+    failures = [
+        person.outcome for person in people if person.has_submitted and person.outcome not in (COMPLETED, ABANDONED)
+    ]
     return {
-        "bots' wins": sum(not isinstance(bot, ApiBot) for bot in winning_bots),
-        "API bots' wins": sum(isinstance(bot, ApiBot) for bot in winning_bots),
-        "all bots' wins while a person was waiting": sum(
-            any(_was_waiting(person, bot.ordered_at) for person in people) for bot in winning_bots
+        "**units left unsold**": units - len(winners),
+        "last sale, s": max((winner.ended_at - opens_at for winner in winners), default=0),
+        "attempts before the start": observations.early_attempts,
+        "polling bots' wins": sum(not isinstance(bot, ApiBot) for bot in polling_winners),
+        "polling API bots' wins": sum(isinstance(bot, ApiBot) for bot in polling_winners),
+        "late bots' wins": sum(not isinstance(bot, ApiBot) for bot in late_winners),
+        "late API bots' wins": sum(isinstance(bot, ApiBot) for bot in late_winners),
+        "**all late bots' wins while a person was waiting**": sum(
+            any(_was_waiting(person, bot.ordered_at) for person in people) for bot in late_winners
         ),
-        "**all bots' wins while an earlier person was waiting**": sum(
-            any(_was_waiting(person, bot.ordered_at) for person in people if person.started_at < bot.started_at)
-            for bot in winning_bots
-        ),
-        "people who abandoned the checkout": sum(person.outcome == ABANDONED for person in people),
+        "people who abandoned the payment": sum(person.outcome == ABANDONED for person in people),
         '**people who submitted in time but read "sold out"**': failures.count(SOLD_OUT),
         "**people who submitted in time but failed otherwise**": len(failures) - failures.count(SOLD_OUT),
     }
 
 
 def _was_waiting(person: Visitor, at: float) -> bool:
-    """Return whether a person wanted a unit at this time, but had not reached the checkout."""
-    return person.started_at <= at and (at < person.left_queue_at or person.outcome == TURNED_AWAY)
+    """Return whether a person wanted a unit at this time, but had not reached the checkout or had been sent away."""
+    return person.started_at <= at and (at < person.left_queue_at or person.outcome in (TURNED_AWAY, SOLD_OUT))
 
 
 def units_sold(buyers: Sequence[Visitor], started_at: float, seconds: float) -> list[float]:

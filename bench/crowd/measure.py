@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import gc
 import itertools
+import math
 import os
 import random
 import time
@@ -35,6 +36,7 @@ from bench.crowd.figures import (
     sellout_figures,
     units_sold,
 )
+from bench.crowd.release import Fan, PageBot
 from bench.crowd.shop import ShopBehindProxy
 from bench.crowd.visitors import (
     ABANDONED,
@@ -62,8 +64,10 @@ _LAG_MAX_S = 0.1  # half the delay between an aggressive visitor's retries
 _OTHER_CORES_MAX = 0.25  # allows for the provider, the mail server and kernel networking
 # Assumptions about the buyers of a limited release.
 _TYPING_RANGE_S = (20, 90)
-_ABANDON_RATE = 0.3
-_PEOPLE_PER_UNIT_BEFORE_BOTS = 3
+_REACTION_RANGE_S = (0.3, 10)  # people's clocks differ, and not everyone is watching
+_ABANDON_RATE = 0.15
+_POLLING_LEAD_S = 5  # bots know the start time, so they poll only shortly before it
+_SELL_OUT_NOTICE_S = 30  # two polls of the waiting page
 _BOT_RETRY_S = 1.0  # fifteen times as often as the waiting page polls
 
 _Visit = Callable[[Any], Coroutine[None, None, None]]  # takes the kind of `Visitor` that its group consists of
@@ -107,6 +111,8 @@ class Run(Struct, frozen=True, kw_only=True):
     via_cart: bool
     bots: int
     api_bots: int
+    polling_bots: int
+    pay_within_minutes: float
     hammerers_percent: int
 
 
@@ -133,7 +139,15 @@ class _Charges(Struct):
 
 
 def measure(run: Run, directory: Path, log: Callable[[str], None]) -> list[Result]:
-    shop = ShopBehindProxy(run.products, run.page_processes, run.proxy, run.cores, has_tls=run.has_tls)
+    shop = ShopBehindProxy(
+        run.products,
+        run.page_processes,
+        run.proxy,
+        run.cores,
+        has_tls=run.has_tls,
+        has_hosted_page=any(scenario.kind == LIMITED for scenario in run.scenarios),
+        pay_within_minutes=run.pay_within_minutes,
+    )
     options = sale.Run(has_documents=True, workers=run.service_processes)
     with sale.running(shop, options, (), directory) as (setup, provider):
         try:
@@ -176,9 +190,11 @@ class _Round:
         self._provider_auth = auth_header
         self._log = log
         self._catalogue = Catalogue(run.products)
-        self._new_visitor = partial(
-            Visitor, shop.port, has_tls=run.has_tls, via_cart=run.via_cart, connections=run.connections
-        )
+        self._new_visitor = self._visitor_factory(Visitor)
+
+    def _visitor_factory(self, kind: type[Visitor]) -> partial[Visitor]:
+        run = self._run
+        return partial(kind, self._shop.port, has_tls=run.has_tls, via_cart=run.via_cart, connections=run.connections)
 
     async def run(self) -> tuple[list[Result], int]:
         """Return the results and the total number of charges."""
@@ -200,7 +216,7 @@ class _Round:
                 baseline[0].figures["capacity after the crowds"] = rerun.figures[_CAPACITY_LABEL]
             ledger, orders = await self._read_ledger(), await self._shop.orders()
         for sku, (result, confirmed) in crowds.items():
-            charged = Counter({order_id: ledger[reference] for order_id, reference in orders[sku].items()})
+            charged = Counter({order.id: ledger[f"Order {order.number}"] for order in orders[sku]})
             result.figures[UNCONFIRMED_CHARGES] = count_unconfirmed(+charged, confirmed)
         return baseline + [result for result, _ in crowds.values()], ledger.total()
 
@@ -266,7 +282,7 @@ class _Round:
         buyers = Observations()
         others = Observations()
         units = run.units if scenario.kind in (SCARCE, LIMITED) else STOCK
-        path = await self._shop.add_product(sku, units, run.photos, is_limited=scenario.kind == LIMITED)
+        path = await self._shop.add_product(sku, units, run.photos)
         arrivals_s = scenario.arrivals_s or run.arrivals_s
         arrivals = _arrival_times(scenario.people / arrivals_s or scenario.multiple * capacity, arrivals_s)
         groups: list[_Group] = []
@@ -277,7 +293,8 @@ class _Round:
             groups.append((self._visitors(others), arrivals, lambda crawler: crawler.crawl(self._catalogue)))
         buyer_arrivals = _arrival_times(_BACKGROUND_BUYER_LOAD * capacity, arrivals_s) if groups else arrivals
         if scenario.kind == LIMITED:
-            groups += await self._prepare_release(sku, path, arrivals, buyers)
+            groups += await self._prepare_release(sku, path, arrivals, arrivals_s, buyers)
+            starts_s = await self._announce_release(sku, arrivals_s, buyers)
         else:
             groups.append((self._visitors(buyers), buyer_arrivals, lambda buyer: buyer.buy(path)))
         bots = await self._prepare_bots(sku, path, buyers) if scenario.kind == SCARCE else []
@@ -299,6 +316,8 @@ class _Round:
                 await asyncio.wait([crowd], timeout=started_at + len(memory_mb) + 1 - time.monotonic())
                 memory_mb.append(machine.resident_bytes(self._pids["proxy"]) / 1e6)
                 descriptors.append(machine.open_descriptors(self._pids["proxy"]))
+                if buyers.may_units_return and sum(buyer.outcome == COMPLETED for buyer in buyers.visitors) >= units:
+                    buyers.end_release(_SELL_OUT_NOTICE_S)
             await crowd
         seconds = time.monotonic() - started_at
         lag_s = percentile(sorted(buyers.lags_s + others.lags_s), 0.99)
@@ -310,9 +329,11 @@ class _Round:
         if scenario.kind == SCARCE:
             sale_figures = sellout_figures(buyers.visitors, bots, started_at)
         elif scenario.kind == LIMITED:
-            sale_figures = release_figures(buyers.visitors)
+            orders = await self._shop.orders()
+            sold_early = sum(order.created_ms < 1000 * starts_s for order in orders[sku])
+            sale_figures = {"**units sold before the start**": sold_early, **release_figures(buyers, units)}
             steps_label = "units sold"
-            steps = units_sold(buyers.visitors, started_at, seconds)
+            steps = units_sold(buyers.visitors, buyers.opens_at, seconds - arrivals_s)
         timelines = {
             steps_label: steps,
             "proxy, MB": [
@@ -368,14 +389,19 @@ class _Round:
         percent = self._run.hammerers_percent
         return number * percent % 100 < percent
 
-    async def _prepare_release(self, sku: str, path: str, arrivals: list[float], buyers: Observations) -> list[_Group]:
+    async def _prepare_release(
+        self, sku: str, path: str, arrivals: list[float], arrivals_s: float, buyers: Observations
+    ) -> list[_Group]:
         """Return the people, bots and API bots of a limited release, each with their own account."""
         run = self._run
-        accounts = await self._shop.create_signed_in_accounts(len(arrivals) + run.bots + run.api_bots)
+        accounts = await self._shop.create_signed_in_accounts(
+            len(arrivals) + run.bots + run.api_bots + 2 * run.polling_bots
+        )
         rng = random.Random(len(arrivals))
+        new_fan = self._visitor_factory(Fan)
         people = (
-            self._new_visitor(
-                replace(run.timing, typing_s=rng.uniform(*_TYPING_RANGE_S)),
+            new_fan(
+                replace(run.timing, typing_s=rng.uniform(*_TYPING_RANGE_S), reaction_s=rng.uniform(*_REACTION_RANGE_S)),
                 buyers,
                 account=accounts.pop(),
                 is_aggressive=self._is_hammerer(number),
@@ -383,20 +409,31 @@ class _Round:
             )
             for number in itertools.count(1)
         )
-        timing = replace(run.timing, typing_s=0, retry_s=_BOT_RETRY_S)
-        delay_s = arrivals[min(_PEOPLE_PER_UNIT_BEFORE_BOTS * run.units, len(arrivals) - 1)]
 
-        def bot_group(new_bot: Callable[..., Visitor], count: int, visit: _Visit) -> _Group:
-            times = [delay_s + number / count for number in range(count)]
+        def bot_group(kind: type[Visitor], count: int, delay_s: float, retry_s: float) -> _Group:
+            new_bot = self._visitor_factory(kind)
+            timing = replace(run.timing, typing_s=0, retry_s=retry_s)
+            times = [delay_s + retry_s * number / count for number in range(count)]
             bots = (new_bot(timing, buyers, account=accounts.pop(), is_aggressive=True, is_bot=True) for _ in times)
-            return bots, times, visit
+            return bots, times, lambda bot: bot.order(sku, *self._shop.orders_api) if kind is ApiBot else bot.buy(path)
 
-        new_api_bot = partial(ApiBot, self._shop.port, has_tls=run.has_tls)
+        early_s = max(0, arrivals_s - _POLLING_LEAD_S)
+        late_s = arrivals_s + max(_REACTION_RANGE_S) + 1  # the start is rounded up to a whole second
         return [
             (people, arrivals, lambda person: person.buy(path)),
-            bot_group(self._new_visitor, run.bots, lambda bot: bot.buy(path)),
-            bot_group(new_api_bot, run.api_bots, lambda bot: bot.order(sku, *self._shop.orders_api)),
+            bot_group(PageBot, run.polling_bots, early_s, run.timing.retry_s),
+            bot_group(ApiBot, run.polling_bots, early_s, run.timing.retry_s),
+            bot_group(PageBot, run.bots, late_s, _BOT_RETRY_S),
+            bot_group(ApiBot, run.api_bots, late_s, _BOT_RETRY_S),
         ]
+
+    async def _announce_release(self, sku: str, arrivals_s: float, buyers: Observations) -> int:
+        """Schedule the release for the end of the arrivals, and return its start as a Unix time."""
+        starts_s = math.ceil(time.time() + arrivals_s)
+        buyers.opens_at = time.monotonic() + starts_s - time.time()
+        buyers.may_units_return = True
+        await self._shop.announce_release(sku, starts_s)
+        return starts_s
 
     async def _kill_leaders(self, started_at: float) -> None:
         for offset_s in sorted(self._run.leader_kills_s):

@@ -13,6 +13,7 @@ import time
 from collections import defaultdict
 from collections.abc import Mapping
 from contextlib import closing
+from datetime import UTC, datetime
 
 import msgspec
 from PIL import Image
@@ -26,12 +27,13 @@ from bench.sale import measure as sale
 from bench.sale.connections import ConnectionPool
 from bench.sale.shop import ADMIN, OurShop
 from bench.visit.visitors import PASSWORD, SEED
+from demo.sandbox import PROVIDERS
 from demo.seed.load import load_prices, load_products, load_users
 from services.admin.access_keys import provision_access_keys
 from services.admin.audit.orders.orders import ORDERS
 from services.admin.audit.run import Report
 from services.contracts.states import OrderState
-from services.orders.records.orders import STATE_INDEX, decode_order
+from services.orders.records.orders import STATE_INDEX, Order, decode_order
 from tests.support.rig.cluster import free_ports
 from tests.support.rig.process import python
 from tests.support.rig.shop import ServiceProcess
@@ -51,9 +53,20 @@ class ShopBehindProxy(OurShop):
     """A shop with the first `products` seed products, without images, behind a proxy that listens on `port`.
 
     The shop and the proxy are pinned to `cores` cores. Until `stop`, this process is pinned to any remaining ones.
+    With `has_hosted_page`, the checkout offers the sandbox's other payment methods after the test card.
     """
 
-    def __init__(self, products: int, page_processes: int, proxy_name: str, cores: int, *, has_tls: bool) -> None:
+    def __init__(
+        self,
+        products: int,
+        page_processes: int,
+        proxy_name: str,
+        cores: int,
+        *,
+        has_tls: bool,
+        has_hosted_page: bool,
+        pay_within_minutes: float,
+    ) -> None:
         super().__init__()
         self.port = 0
         self._products = products
@@ -61,6 +74,9 @@ class ShopBehindProxy(OurShop):
         self._proxy_name = proxy_name
         self._cores = cores
         self._has_tls = has_tls
+        self._has_hosted_page = has_hosted_page
+        self._pay_within_minutes = pay_within_minutes
+        self._catalogue_paths: dict[str, bytes] = {}
         self._pages_secret = secrets.token_urlsafe(24)
 
     @property
@@ -82,11 +98,8 @@ class ShopBehindProxy(OurShop):
             for process in processes:
                 process.check()
 
-    async def add_product(self, sku: str, units: int, photos: int = 0, *, is_limited: bool = False) -> str:
-        """Create a product with this stock and number of photos, and return the path of its page. Raises BenchError.
-
-        With `is_limited`, it is a limited release of one unit per customer.
-        """
+    async def add_product(self, sku: str, units: int, photos: int = 0) -> str:
+        """Create a product with this stock and number of photos, and return its page's path. Raises BenchError."""
         product = msgspec.json.encode({"name": sku, "price": 2900, "currency": "EUR"})
         delivery = msgspec.json.encode({"delta": units, "reason": "received"})
         key = f"Idempotency-Key: {secrets.token_hex(16)}\r\n".encode()
@@ -94,13 +107,22 @@ class ShopBehindProxy(OurShop):
             variant = await service.send(f"PUT /v1/products/{sku}".encode(), self._staff_auth(), product)
             await service.send(f"POST /v1/products/{sku}/stock".encode(), self._staff_auth() + key, delivery)
             path = b"/v1/catalogue/products/%d" % msgspec.json.decode(variant)["product_id"]
-            if is_limited:
-                variants = [{"sku": sku, "price": 2900, "customer_limit": 1}]
-                release = {"name": sku, "currency": "EUR", "variants": variants, "is_limited_release": True}
-                await service.send(b"PUT " + path, self._staff_auth(), msgspec.json.encode(release))
+            self._catalogue_paths[sku] = path
             for number in range(photos):
                 await service.send(b"POST %b/pictures" % path, self._staff_auth(), _photo(number), b"image/jpeg")
         return f"/products/{sku}"
+
+    async def announce_release(self, sku: str, starts_s: int) -> None:
+        """Turn a product into a limited release of one unit per customer, which starts at this Unix time."""
+        release = {
+            "name": sku,
+            "currency": "EUR",
+            "variants": [{"sku": sku, "price": 2900, "customer_limit": 1}],
+            "is_limited_release": True,
+            "starts_at": datetime.fromtimestamp(starts_s, UTC),
+        }
+        with closing(ConnectionPool(self._setup.port, 1)) as service:
+            await service.send(b"PUT " + self._catalogue_paths[sku], self._staff_auth(), msgspec.json.encode(release))
 
     async def register(self, customers: int) -> None:
         async with kvstore.connect(self._url(ADMIN)) as store:
@@ -144,14 +166,14 @@ class ShopBehindProxy(OurShop):
                     return True
         return False
 
-    async def orders(self) -> Mapping[str, Mapping[int, str]]:
-        """Map each SKU to its orders, as {order id: the provider's reference}."""
-        orders_by_sku = defaultdict[str, dict[int, str]](dict)
+    async def orders(self) -> Mapping[str, list[Order]]:
+        """Map each SKU to its orders."""
+        orders_by_sku = defaultdict[str, list[Order]](list)
         async with kvstore.connect(self._url(ADMIN)) as store:
             async for record in store.scan(prefix=ORDERS):
                 order = decode_order(record.value)
                 for line in order.lines:
-                    orders_by_sku[line.sku.lower()][order.id] = f"Order {order.number}"
+                    orders_by_sku[line.sku.lower()].append(order)
         return orders_by_sku
 
     def _check_counts(self, report: Report, paid: int, sales: int) -> None:
@@ -165,11 +187,14 @@ class ShopBehindProxy(OurShop):
         asyncio.run(self._populate_catalogue())
         setup.environment["SHOP_URL"] = url = f"{'https' if self._has_tls else 'http'}://127.0.0.1:{self.port}"
         setup.environment["PAGES_SECRET"] = self._pages_secret
+        if self._has_hosted_page:
+            setup.environment["PAYMENT_PROVIDERS"] = " ".join(PROVIDERS)
         files = self._cleanup.enter_context(tempfile.TemporaryDirectory(dir="/dev/shm"))  # a tmpfs, as on a server
         users_option = f"--users-url=http://127.0.0.1:{users_port}"
         common_options = (*_DEPLOYMENT_OPTIONS, f"--orders-url=http://127.0.0.1:{setup.port}")
         workers_option = f"--workers={setup.workers}"
-        shop = self._start_services(users_option, workers_option, *_DEPLOYMENT_OPTIONS)
+        deadline_option = f"--pay-within-minutes={self._pay_within_minutes}"
+        shop = self._start_services(users_option, workers_option, deadline_option, *_DEPLOYMENT_OPTIONS)
         pages_options = (
             users_option,
             f"--public-url={url}",

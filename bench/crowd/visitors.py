@@ -31,7 +31,7 @@ from bench.visit.visitors import PASSWORD, Catalogue, customer_email, search_wor
 from services.pages.presentation.wording import LINE_PROBLEMS, REFUSALS
 
 COMPLETED = "completed"
-ABANDONED = "abandoned the checkout"
+ABANDONED = "abandoned the payment"
 GAVE_UP = "gave up"
 SOLD_OUT = "sold out"
 TURNED_AWAY = "turned away"
@@ -50,7 +50,7 @@ _ADDRESS = {"name": "Anna Weber", "line1": "Lindenstraße 1", "postal_code": "10
 _SORTS = ("", "name", "price", "newest")
 _RETRY_AFTER = re.compile(rb"\r\nretry-after: *(\d+)", re.IGNORECASE)
 _WAITING_HEADER = re.compile(rb"\r\nshop-queue:", re.IGNORECASE)
-_LOCATION = re.compile(rb"\r\nlocation: *([^\r]+)", re.IGNORECASE)
+LOCATION = re.compile(rb"\r\nlocation: *([^\r]+)", re.IGNORECASE)
 _NO_STOCK_TEXTS = ('class="badge">Sold out<', LINE_PROBLEMS["insufficient_stock"], REFUSALS["insufficient_stock"])
 # Only these tags affect what a form submits. Parsing the others would dominate the generator's CPU time.
 _FORM_CONTROLS = re.compile(rb"<(?:/?form|input|select|/?textarea|option [^>]*selected)\b[^>]*>|<button\b[^>]*>[^<]*")
@@ -72,12 +72,14 @@ class VisitorTiming(Struct, frozen=True):
     - `patience_s`: the longest wait for the checkout or a sign-in, and again for the confirmation.
     - `reading_s`: how long the confirmation page stays open.
     - `retry_s`: the delay between an aggressive visitor's attempts to get in.
+    - `reaction_s`: how long after the start of a limited release a person presses the button.
     """
 
     typing_s: float
     patience_s: float
     reading_s: float = 3.0  # only matters if the page has a live stream
     retry_s: float = _AGGRESSIVE_RETRY_DELAY_S
+    reaction_s: float = 0.0
 
 
 class Observations:
@@ -90,6 +92,9 @@ class Observations:
     - `checkout_latencies_s`: the duration of each request for the checkout page, whatever its outcome.
     - `lags_s`: how late the generator woke from each sleep.
     - `closes_at`: the time at which visitors who have not reached the checkout leave.
+    - `queue_deadlines`: the timeouts of the buyers who are on their way to the checkout.
+    - `opens_at`: the start of a limited release. `early_attempts` counts the attempts to buy that were answered sooner.
+    - `may_units_return`: true until every unit of a limited release is paid for.
     """
 
     def __init__(self) -> None:
@@ -99,6 +104,21 @@ class Observations:
         self.responses = Counter[str]()
         self.lags_s: list[float] = []
         self.closes_at = math.inf
+        self.queue_deadlines = set[asyncio.Timeout]()
+        self.opens_at = -math.inf
+        self.early_attempts = 0
+        self.may_units_return = False
+
+    def count_attempt_if_early(self) -> None:
+        self.early_attempts += time.monotonic() < self.opens_at
+
+    def end_release(self, notice_s: float) -> None:
+        """Record the sell-out, and make those who still wait in `notice_s` seconds leave."""
+        self.may_units_return = False
+        self.closes_at = min(self.closes_at, time.monotonic() + notice_s)
+        for deadline in self.queue_deadlines:
+            if not deadline.expired():
+                deadline.reschedule(asyncio.get_running_loop().time() + notice_s)
 
     def close(self) -> None:
         """Close the connections that the visitors have left open."""
@@ -111,7 +131,7 @@ class Observations:
         self.lags_s.append(time.monotonic() - due_at)
 
 
-class _VisitEnded(Exception):
+class VisitEnded(Exception):
     """Ends a visit early. The message is the outcome."""
 
 
@@ -124,7 +144,7 @@ class Visitor(Browser):
     the proxy's idle timeout or `close`.
 
     After `buy`, `sign_in` or `crawl`, `outcome` is `COMPLETED`, `GAVE_UP`, `SOLD_OUT`, `TURNED_AWAY` by a closed
-    queue, `ABANDONED` if a buyer who `will_abandon` reached the checkout, or a description of an unexpected page.
+    queue, `ABANDONED` if a buyer who `will_abandon` placed an order, or a description of an unexpected page.
 
     `has_ended` and `ended_at` are set as soon as the outcome is known. `order_id` is 0 unless a
     confirmation was shown. `left_queue_at` is when a buyer reached the checkout or left, and `ordered_at` is when they
@@ -199,13 +219,14 @@ class Visitor(Browser):
 
     async def open(self, kind: str, path: str, form: bytes | None = None) -> None:
         """Get a page or post a form, and follow redirects. Retry each request until the shop serves it."""
+        is_early = time.monotonic() < self._observations.opens_at
         for _ in range(_REDIRECTS_MAX):
             status, head = await self._load(path, form)
             while _is_unavailable(status) or _WAITING_HEADER.search(head):  # bounded by the caller's timeout
                 await self._load_files()
                 place = queue_script.read_place(self.page) if _WAITING_HEADER.search(head) else None
                 if place is not None and place.state == "sold-out":
-                    raise _VisitEnded(SOLD_OUT)
+                    raise VisitEnded(SOLD_OUT)
                 if place is not None and not self.is_bot:
                     await self._wait_in_queue(place)
                     if place.number:  # otherwise the queue has reopened, and the visitor repeats their click
@@ -217,14 +238,14 @@ class Visitor(Browser):
                     retry_after = _RETRY_AFTER.search(head)
                     await self._sleep(int(retry_after[1]) if retry_after else _RETRY_DELAY_S)
                 status, head = await self._load(path, form)
-            if not (location := _LOCATION.search(head)):
+            if not (location := LOCATION.search(head)):
                 break
             path = self._resolve_url(path, location[1].decode())
             form = form if status == 307 else None
         await self._load_files()
         if kind != "sign in" and _is_sold_out(self.page):  # signing in leads to a list of other products
-            raise _VisitEnded(SOLD_OUT)
-        if status != 200:
+            raise VisitEnded(SOLD_OUT)
+        if status != 200 and not (is_early and status == 409):
             raise self._failure(f"returned status {status}")
 
     async def _load_files(self) -> None:
@@ -283,13 +304,13 @@ class Visitor(Browser):
             if body := await self._fetch_queue_file(queue_script.STATUS_PATH):
                 status = msgspec.json.decode(body, type=queue_script.Status)
                 if status.stock.get(place.sku) == 0:
-                    raise _VisitEnded(SOLD_OUT)
+                    raise VisitEnded(SOLD_OUT)
                 if status.should_continue(place, time.monotonic() - shown_at):
                     self._turned_away_at = 0.0
                     return
                 delay_s = status.next_poll_s(place)
             due_at = time.monotonic() + delay_s
-        raise _VisitEnded(TURNED_AWAY)
+        raise VisitEnded(TURNED_AWAY)
 
     async def _fetch_queue_file(self, path: str) -> bytes:
         """Return the file, or an empty string after an error."""
@@ -311,7 +332,7 @@ class Visitor(Browser):
             self._end(COMPLETED)
         except TimeoutError:
             self._end(GAVE_UP)
-        except (_VisitEnded, BenchError) as error:
+        except (VisitEnded, BenchError) as error:
             self._end(str(error))
         for connection in self._connections:
             if not connection.is_idle:  # closing the tab aborts its requests
@@ -331,34 +352,42 @@ class Visitor(Browser):
         return min(self._timing.patience_s, self._observations.closes_at - time.monotonic())
 
     async def _buy(self, product_path: str) -> None:
-        try:
-            async with asyncio.timeout(self._wait_timeout_s()):
-                if self.path != product_path:
-                    await self.open("product", product_path)
-                if self._via_cart or b">Buy now<" not in self.page:
-                    await self.press("cart", "Add to cart")
-                    await self.press("checkout", "Go to checkout")
-                else:
-                    await self.press("checkout", "Buy now")
-                    if self.path == "/cart":  # a bot's cart contains another product
-                        await self.press("checkout", "Go to checkout")
-        finally:
-            self.left_queue_at = time.monotonic()
-        if self.will_abandon:
-            self.expect(b"Order and pay")
-            raise _VisitEnded(ABANDONED)
+        async with asyncio.timeout(self._wait_timeout_s()) as deadline:
+            self._observations.queue_deadlines.add(deadline)
+            try:
+                await self._reach_checkout(product_path)
+            finally:
+                self._observations.queue_deadlines.remove(deadline)
+                self.left_queue_at = time.monotonic()
         await self._sleep(self._timing.typing_s)
         self.has_submitted = True
         self.ordered_at = time.monotonic()
         async with asyncio.timeout(self._timing.patience_s) as deadline:
-            await self.press("order", "Order and pay", {**_ADDRESS, "email": self._email})
+            await self._order_and_pay({**_ADDRESS, "email": self._email})
             self._check_confirmation(deadline)
             while not (self.order_id or _LIVE_STREAM_MARKER in self.page):
-                await self._sleep(_AGGRESSIVE_RETRY_DELAY_S if self.is_aggressive else _RELOAD_INTERVAL_S)
+                await self._wait_to_reload()
                 await self.open("order", self.path)
                 self._check_confirmation(deadline)
             if _LIVE_STREAM_MARKER in self.page:
                 await self._follow_order(deadline)
+
+    async def _reach_checkout(self, product_path: str) -> None:
+        if self.path.partition("?")[0] != product_path:
+            await self.open("product", product_path)
+        await self._press_buy()
+
+    async def _press_buy(self) -> None:
+        await self.press("cart", "Add to cart" if self._via_cart or b">Buy now<" not in self.page else "Buy now")
+        if b">Go to checkout<" in self.page:  # also after "Buy now", if a bot's cart contains another product
+            await self.press("checkout", "Go to checkout")
+        self._observations.count_attempt_if_early()
+
+    async def _order_and_pay(self, fields: dict[str, str]) -> None:
+        await self.press("order", "Order and pay", fields)
+
+    async def _wait_to_reload(self) -> None:
+        await self._sleep(_AGGRESSIVE_RETRY_DELAY_S if self.is_aggressive else _RELOAD_INTERVAL_S)
 
     def _check_confirmation(self, deadline: asyncio.Timeout) -> None:
         """Record the first confirmation, and schedule the visitor to leave `reading_s` later."""
@@ -394,7 +423,7 @@ class Visitor(Browser):
     async def _crawl(self, path: str) -> None:
         status, _ = await self._load(path, None)
         if _is_unavailable(status):
-            raise _VisitEnded(GAVE_UP)
+            raise VisitEnded(GAVE_UP)
         if status != 200:
             raise self._failure(f"returned status {status}")
 

@@ -195,7 +195,7 @@ class OurShop:
 
     def _start_services(self, *orders_options: str) -> Shop:
         setup = self._setup
-        variables = {**setup.environment, **sandbox_variables(setup.provider_url)}
+        variables = {**sandbox_variables(setup.provider_url), **setup.environment}
         shop = Shop({}, variables, setup.directory)
         self._cleanup.callback(shop.stop)
         # A few customers place all orders, so lift the limits on daily volume and on card attempts.
@@ -225,11 +225,12 @@ class OurShop:
         check_counts(report, paid, sales)
 
     def _check_emails(self) -> None:
-        """Raise BenchError unless the mail server received an email for each order with a contact address."""
+        """Raise BenchError unless the mail server received an email for each paid order with a contact address."""
 
         async def count_emailed() -> int:
             async with kvstore.connect(self._url(ADMIN)) as store:
-                return sum([decode_order(record.value).is_mailed async for record in store.scan(prefix=ORDERS)])
+                orders = (decode_order(record.value) async for record in store.scan(prefix=ORDERS))
+                return sum([order.is_mailed and order.captured == order.total async for order in orders])
 
         with smtplib.SMTP("127.0.0.1", self._email_port, "bench") as server:
             email_count, order_count = int(server.noop()[1]), asyncio.run(count_emailed())

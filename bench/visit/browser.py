@@ -116,7 +116,7 @@ class Browser:
         return BenchError(f"{self.path} {problem}. Page text: {text[:600]}")
 
     def _resolve_url(self, base: str, link: str) -> str:
-        return urljoin(base, link).removeprefix(self._origin)
+        return urljoin(base, link).removeprefix(self._origin).partition("#")[0]
 
     def _uncached_files(self) -> Iterator[tuple[str, bytes]]:
         """Yield the kind and URL of each image and stylesheet on the page that is not cached when its turn comes."""

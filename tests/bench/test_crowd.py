@@ -156,26 +156,32 @@ def test_sale_figures_when_a_bot_jumps_the_queue() -> None:
 
 def test_release_figures_when_a_bot_overtakes_a_person() -> None:
     observations = Observations()
-    visits = [(0, 0, ABANDONED), (1, 1, COMPLETED), (2, 8, SOLD_OUT), (5, 30, GAVE_UP)]
-    bot_visits = [(3, 4, COMPLETED), (4, 15, COMPLETED)]
+    observations.opens_at = 0
+    visits = [(0, 0, ABANDONED), (1, 1, COMPLETED), (2, 8, SOLD_OUT), (5, 9, GAVE_UP)]
+    # The last bot wins a returned unit after everyone has left, one of them because of "sold out".
+    bot_visits = [(-1, 1, COMPLETED), (3, 4, COMPLETED), (4, 15, COMPLETED)]
     for kind, rows in ((Visitor, visits), (ApiBot, bot_visits)):
         for started_at, admitted_at, outcome in rows:
             buyer = kind(0, VisitorTiming(0, 0), observations, is_bot=kind is ApiBot, will_abandon=outcome == ABANDONED)
             buyer.started_at = started_at
             buyer.left_queue_at = buyer.ordered_at = buyer.ended_at = admitted_at
-            buyer.has_submitted = outcome in (COMPLETED, SOLD_OUT)
+            buyer.has_submitted = outcome != GAVE_UP
             buyer.outcome = outcome
-    assert figures.release_figures(observations.visitors) == {
-        "bots' wins": 0,
-        "API bots' wins": 2,
-        "all bots' wins while a person was waiting": 2,
-        "**all bots' wins while an earlier person was waiting**": 1,
-        "people who abandoned the checkout": 1,
+    assert figures.release_figures(observations, 5) == {
+        "**units left unsold**": 1,
+        "last sale, s": 15,
+        "attempts before the start": 0,
+        "polling bots' wins": 0,
+        "polling API bots' wins": 1,
+        "late bots' wins": 0,
+        "late API bots' wins": 2,
+        "**all late bots' wins while a person was waiting**": 2,
+        "people who abandoned the payment": 1,
         '**people who submitted in time but read "sold out"**': 1,
         "**people who submitted in time but failed otherwise**": 0,
     }
-    assert round(figures.outcome_figures(observations)[figures.FAIRNESS]) == 67
-    assert figures.units_sold(observations.visitors, 0, 15) == [0, 2, 3]
+    assert round(figures.outcome_figures(observations)[figures.FAIRNESS]) == 75
+    assert figures.units_sold(observations.visitors, 0, 15) == [0, 3, 4]
 
 
 @pytest.mark.parametrize(
