@@ -251,6 +251,10 @@ class Call:
             self._allowance.take(user_id, client_address(self.request))
             self._charged_user_id = user_id
 
+    def refund_write(self) -> None:
+        if self._allowance is not None and self._charged_user_id:
+            self._allowance.refund(self._charged_user_id, client_address(self.request))
+
     def charge_bytes(self, size_bytes: int) -> None:
         """Charge the size of a potentially large write. Command responses are charged automatically."""
         if self._allowance is not None and self._charged_user_id:
@@ -397,8 +401,8 @@ class Api:
         stage = admission.stage_of(endpoint) if admission is not None else Stage.PAGE
         is_limited = stage.is_rate_limited and not endpoint.signed
 
-        async def dispatch(request: web.Request) -> web.StreamResponse:
-            call = Call(request, allowance)
+        async def dispatch(call: Call) -> web.StreamResponse:
+            request = call.request
             call._caller = await self._authenticate(request, endpoint)
             if call._caller is not None:
                 request[CONTEXT].caller_id = call._caller.user_id
@@ -439,13 +443,16 @@ class Api:
         handle = self._wrap_dispatch(endpoint, dispatch)
         return handle if uploads is None else uploads.wrap(handle)
 
-    def _wrap_dispatch(self, endpoint: Endpoint, dispatch: _RequestHandler) -> _RequestHandler:
+    def _wrap_dispatch(
+        self, endpoint: Endpoint, dispatch: Callable[[Call], Awaitable[web.StreamResponse]]
+    ) -> _RequestHandler:
         """Wrap `dispatch` to decrypt its responses, log undeclared problems and count rejected signed requests."""
         all_problems = endpoint.all_problems
 
         async def handle(request: web.Request) -> web.StreamResponse:
+            call = Call(request, self._allowance)
             try:
-                response = await dispatch(request)
+                response = await dispatch(call)
                 body = getattr(response, "body", None)
                 if isinstance(body, bytes) and SEALED_STRING_PREFIX in body:
                     await self._decrypt(response, body, endpoint)
@@ -453,6 +460,8 @@ class Api:
             except Problem as problem:
                 if problem.code not in all_problems:  # the OpenAPI document is incomplete
                     log.error("undeclared problem", code=problem.code, method=endpoint.method, path=endpoint.path)
+                if problem.code == "release_not_started":  # nothing was stored, and clients may poll for hours
+                    call.refund_write()
                 if endpoint.signed:
                     self._count_auth_failure(request)
                 raise

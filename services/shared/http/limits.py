@@ -116,6 +116,10 @@ class Allowance:
         if bucket is not None:
             self._per_address.take(bucket)
 
+    def refund(self, user_id: int, address: str) -> None:
+        self._per_customer.refund(user_id)
+        self._per_address.refund(address_bucket(address))
+
     def add(self, user_id: int, address: str, size_bytes: int) -> None:
         """Charge for a command's response or a cart's new lines."""
         kib = 2 * size_bytes / 1024

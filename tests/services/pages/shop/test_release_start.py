@@ -10,18 +10,20 @@ import pytest
 import time_machine
 from aiohttp import ClientResponse
 
+from services.orders.app import Settings
 from services.orders.records.releases import RELEASE_3_4
 from services.shared.http.client_addresses import PROXIES, Proxies
+from services.shared.http.limits import Allowance
 from services.shared.queue.member import QUEUE
 from services.shared.store.ids import now_ms, timestamp
 from services.shared.store.migrations import Release
 from tests.services.orders.catalogue.import_export.files import run_import
 from tests.services.pages.conftest import Pages
 from tests.services.pages.queueing import ManualQueue, place_of, queue
-from tests.services.pages.visitor import ADDRESS
+from tests.services.pages.visitor import ADDRESS, Visitor
 from tests.support.patience import until
 from tests.support.shop.limited_releases import read_places, release_shoe, shoe
-from tests.support.shop.shop import problem
+from tests.support.shop.shop import Shop, problem
 
 __all__ = ["queue"]
 LATER = "2100-07-01T08:00:30.000Z"
@@ -140,3 +142,41 @@ async def test_staff_enter_the_start_in_the_shops_zone(pages: Pages) -> None:
     for entered, stored in (("2100-07-01T10:00", LATER), ("2100-10-31T02:30", "2100-10-31T00:30:00.000Z"), ("", None)):
         await staff.submit("save", {"starts_at": entered})
         assert await read_start(pages) == stored
+
+
+@pytest.mark.integration
+async def test_early_attempts_leave_the_storage_quota_unused(pages: Pages) -> None:
+    await update(pages, starts_at=LATER)
+    async with Shop(pages.store, with_users=False, orders_settings=Settings(allowance=Allowance("orders", 1))) as shop:
+        buyer = await shop.customer()
+        for _ in range(2):
+            await problem(await shop.order(buyer, {"S": 1}), 409, "release_not_started")
+        await update(pages, starts_at=None)
+        assert (await shop.order(buyer, {"S": 1})).status == 201
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize(("in_cart", "pressed"), [("cup", "S"), ("cup", "S "), ("S", "S")])
+async def test_early_press_leaves_a_guests_cart_unchanged(pages: Pages, in_cart: str, pressed: str) -> None:
+    guest = await (await pages.guest()).add_to_cart(in_cart)
+    await update(pages, starts_at=LATER)
+    await pages.server.app[QUEUE].report()
+    await (await guest.open("/products/shoe")).submit("add", {"sku": pressed})
+    assert guest.text("a[href='/cart'] .count") == "1"
+    assert guest.text("#too-early")
+
+
+@pytest.mark.integration
+async def test_open_page_sells_after_signing_in_in_another_tab(pages: Pages) -> None:
+    await pages.customer("ann@example.com")
+    other_tab = await (await pages.guest()).open("/sign-in")
+    thief = await pages.guest()
+    thief.session.cookie_jar.update_cookies(other_tab.session.cookie_jar.filter_cookies(thief.url), thief.url)
+    tab = await Visitor(other_tab.session, other_tab.url).open("/products/shoe")
+    await other_tab.sign_in("ann@example.com")
+    form = tab.fields("add", BUY_NOW)
+    assert (await other_tab.request("POST", tab.url, data=form)).status == 403  # without proof of its origin
+    await tab.submit("add", BUY_NOW)
+    assert "order" in tab.forms()
+    await thief.request("POST", other_tab.url, data=form)
+    assert thief.url.path == "/sign-in"
