@@ -16,7 +16,7 @@ from services.pages.presentation.wording import N_, REFUSALS
 from services.pages.serving.rendering import View
 from services.pages.serving.routing import Page
 from services.pages.shop.paying import unpaid_order
-from services.pages.shop.places import checkout_url, superseded_skus
+from services.pages.shop.places import checkout_url, is_waiting_for_stock, superseded_skus
 from services.pages.visitor.backend import Refusal, invalid_field
 from services.pages.visitor.cookie import cart_fits
 from services.pages.visitor.visit import Visit
@@ -25,6 +25,7 @@ from services.shared.http.admission import Stage
 _COUPON_CODE_RE: Final = re.compile(COUPON_CODE_PATTERN)
 _ITEMS_UNAVAILABLE: Final = N_("Some items are no longer available. Please review your cart.")
 _EARLIER_ITEMS: Final = N_("Your order also includes the items that were already in your cart.")
+_VARIANT_REPLACED: Final = N_("We replaced the limited item in your cart with your new choice.")
 
 
 def sku_path(sku: str) -> str:
@@ -145,9 +146,9 @@ async def show_cart(visit: Visit) -> View:
     if has_blocked_cookies(visit):
         visit.refusal = Refusal("no_cookie", 403)
     cart, countries, unpaid = await asyncio.gather(read_cart(visit), read_countries(visit), unpaid_order(visit))
-    return View(
-        "shop/cart.html", cart=cart, countries=countries, served=served_countries(cart, countries), unpaid=unpaid
-    )
+    served = served_countries(cart, countries)
+    is_waiting = visit.refusal is None and await is_waiting_for_stock(visit, cart)  # a place outlasts the sell-out
+    return View("shop/cart.html", cart=cart, countries=countries, served=served, unpaid=unpaid, is_waiting=is_waiting)
 
 
 async def add(visit: Visit) -> str:
@@ -169,12 +170,13 @@ async def add(visit: Visit) -> str:
     cart = await read_user_cart(visit)
     current = _quantities_by_sku(cart) if visit.user is not None else visit.memory.guest_cart
     cart = await _set_lines(visit, cart, {sku: quantity if is_buy_now else current.get(sku, 0) + quantity})
-    if cart is not None:  # it may have lost another variant of a limited release
+    has_replaced_variant = cart is not None and bool(current.keys() - _quantities_by_sku(cart))
+    if has_replaced_variant:
         current = _quantities_by_sku(cart)
     if visit.memory.checkout_pass is not None:
         visit.memory.checkout_pass.record_addition({*current, sku})
     if not is_buy_now:
-        visit.flash(N_("Added to your cart."))
+        visit.flash(_VARIANT_REPLACED if has_replaced_variant else N_("Added to your cart."))
     elif current.keys() - {sku}:
         visit.flash(_EARLIER_ITEMS)
         return "/cart"
@@ -251,7 +253,7 @@ async def _remove_superseded(visit: Visit, cart: CartBody | QuoteBody, skus: lis
     if visit.memory.checkout_pass is not None:
         current = _quantities_by_sku(cart)
         visit.memory.checkout_pass.record_removal(current, current.keys() - skus)
-    visit.flash(N_("We replaced the limited item in your cart with your new choice."))
+    visit.flash(_VARIANT_REPLACED)
     return await _set_lines(visit, cart if isinstance(cart, CartBody) else None, dict.fromkeys(skus, 0))
 
 

@@ -6,7 +6,7 @@ import hmac
 from collections.abc import Iterable
 from typing import Final
 
-from services.contracts.carts import CartBody, CartLineBody, QuoteBody
+from services.contracts.carts import CartBody, CartLineBody, LineProblem, QuoteBody
 from services.contracts.places import PLACES_PATH, PlaceBody, PlaceStatus
 from services.pages.presentation.wording import N_, REFUSALS
 from services.pages.visitor.visit import Visit
@@ -19,10 +19,14 @@ def limited_lines(cart: CartBody | QuoteBody | None) -> list[CartLineBody]:
 
 
 def superseded_skus(cart: CartBody | QuoteBody, chosen_skus: Iterable[str]) -> list[str]:
-    """Return the cart's other variants of the limited releases in `chosen_skus`, where the last choice wins."""
-    products = {line.sku: line.product_id for line in limited_lines(cart) if line.product_id}
-    choices = {products[sku]: sku for sku in chosen_skus if sku in products}
-    return [sku for sku, product_id in products.items() if choices.get(product_id, sku) != sku]
+    """Return the cart's other variants of the limited releases in `chosen_skus`, where the last choice wins.
+
+    A sold-out choice replaces nothing, because the customer may have a place for the earlier one.
+    """
+    lines = {line.sku: line for line in limited_lines(cart) if line.product_id}
+    choices = {lines[sku].product_id: lines[sku] for sku in chosen_skus if sku in lines}
+    winners = {product_id: line.sku for product_id, line in choices.items() if line.available != 0}
+    return [sku for sku, line in lines.items() if winners.get(line.product_id, sku) != sku]
 
 
 def place_token(visit: Visit) -> str:
@@ -44,6 +48,15 @@ async def read_held_place(visit: Visit, cart: CartBody | QuoteBody) -> PlaceBody
     if place is None or place.status is not PlaceStatus.HELD:
         return None
     return place if place.sku == lines[0].sku and place.quantity >= lines[0].quantity else None
+
+
+async def is_waiting_for_stock(visit: Visit, cart: CartBody | QuoteBody | None) -> bool:
+    """Return whether the cart's limited item is short of stock and the visitor is on its waitlist. Raises `Refusal`."""
+    lines = limited_lines(cart)
+    if visit.user is None or len(lines) != 1 or lines[0].problem is not LineProblem.INSUFFICIENT_STOCK:
+        return False
+    place = await visit.orders.find(f"{PLACES_PATH}/{lines[0].product_id}", PlaceBody)
+    return place is not None and place.sku == lines[0].sku and place.status is PlaceStatus.WAITING
 
 
 def url_without_place(visit: Visit) -> str:

@@ -143,6 +143,28 @@ async def test_another_size_replaces_the_first(pages: Pages, is_guest: bool) -> 
     for sku in "SMS":
         await visitor.add_to_cart(sku)
         assert set(re.findall(r'id="line-(\w+)"', visitor.html)) == {"cup", sku}
+    assert "We replaced" in visitor.text()
+
+
+@pytest.mark.parametrize("is_guest", [False, True])
+async def test_sold_out_size_replaces_nothing(pages: Pages, is_guest: bool) -> None:
+    visitor = await buy_now(await (pages.guest() if is_guest else pages.customer()), "S")
+    await visitor.open("/variant?sku=M")
+    await pages.paid_shop.place_order({"M": 1})
+    await visitor.submit("add", {"sku": "M"})
+    assert set(re.findall(r'id="line-(\w+)"', visitor.html)) == {"S", "M"}
+
+
+async def test_cart_leads_back_to_the_waitlist(pages: Pages) -> None:
+    paid_shop = pages.paid_shop
+    await paid_shop.post_ok(paid_shop.buyer, "/v1/places", {"sku": "S", "quantity": 1})
+    waiter = await buy_now(await pages.customer(), "S", status=503)
+    newcomer = await (await pages.customer()).add_to_cart("S")
+    await paid_shop.place_order({"S": 1})
+    assert "remove the item" in (await newcomer.open("/cart")).text()
+    assert "remove the item" not in (await waiter.open("/cart")).text()
+    assert "Go to checkout" in waiter.text()
+    assert place_of(await waiter.submit("update", {"then": "checkout"}, 503))["position"] == 1
 
 
 async def test_buy_now_and_sign_in_replace_the_size(pages: Pages) -> None:
