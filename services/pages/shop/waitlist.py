@@ -6,7 +6,6 @@ It is a GET with a CSRF token in its URL, so that the waiting page can return to
 from __future__ import annotations
 
 import hmac
-import time
 from typing import Final
 from urllib.parse import urlencode
 
@@ -62,8 +61,8 @@ async def start_checkout(visit: Visit) -> View | web.Response:
         if refusal.code not in _CART_REFUSALS:
             raise
         return await _reject(visit, refusal)
-    if checkout_pass is not None:  # it must outlast the place, or its holder would queue again
-        checkout_pass.admitted_s = time.time()
+    if checkout_pass is not None:
+        checkout_pass.record_place(cart)
     if place.status is PlaceStatus.WAITING:
         return _queue_response(visit, line, place)
     if place.quantity < line.quantity:

@@ -44,6 +44,12 @@ class CheckoutPass(Struct, array_like=True):
         if self.goods == goods and isinstance(cart, CartBody):
             self.cart = f"{cart.id}:{cart.version}"
 
+    def record_place(self, cart: CartBody | QuoteBody) -> None:
+        """Renew the pass and cover the limited item even without stock, or its place could lapse in the queue."""
+        self.admitted_s = time.time()
+        if self.goods == fingerprint(line.sku for line in cart.lines if not line.is_limited_release):
+            self.goods = fingerprint(line.sku for line in cart.lines)
+
     def record_addition(self, after: Iterable[str]) -> None:
         if self.goods is None:  # an older pass must not grow, because a cart can be filled without queueing
             self.goods = fingerprint(after)

@@ -204,6 +204,23 @@ async def test_holders_do_not_queue_again(pages: Pages, queue: ManualQueue) -> N
     await customer.submit("order", ORDER)
 
 
+async def test_waiter_admitted_without_stock_does_not_queue_again(pages: Pages, queue: ManualQueue) -> None:
+    paid_shop = pages.paid_shop
+    waiter = await pages.customer("ada@example.com")
+    ada = await paid_shop.shop.sign_in("ada@example.com")
+    for person in (paid_shop.buyer, ada):
+        await paid_shop.post_ok(person, "/v1/places", {"sku": "S", "quantity": 1})
+    await waiter.open("/products/shoe")
+    unpaid = await paid_shop.place_order({"S": 1})
+    await wait_for_stock(pages, 1)
+    await waiter.submit("add", {"sku": "S", "then": "checkout"}, 503)
+    await queue.call(1)
+    assert place_of(await waiter.open(place_of(waiter)["url"]))["isWaitlist"]
+    assert place_of(await waiter.open())["isWaitlist"]
+    await paid_shop.post_ok(paid_shop.buyer, f"/v1/orders/{unpaid['id']}/cancel", {})
+    await (await waiter.open()).submit("order", ORDER)
+
+
 async def test_pass_for_other_goods_takes_no_place(pages: Pages, queue: ManualQueue) -> None:
     """Otherwise a pass from before the sale would overtake the queue, and an honest holder would queue after typing."""
     customer = await buy_now(await pages.customer("ada@example.com"), "cup", status=503)
