@@ -36,7 +36,7 @@ from services.shared.work import jobs
 from services.users.authentication.credentials import read_user, write_user
 from tests.campaigns.chaos.cluster import ProxiedCluster
 from tests.campaigns.chaos_shop import books, stripe_adapter
-from tests.campaigns.chaos_shop.cut_off import CutOff, cut_off_machine, has_away_worker
+from tests.campaigns.chaos_shop.cut_off import CutOff, away_revision, cut_off_machine
 from tests.campaigns.chaos_shop.departing_users import DepartingUsers
 from tests.campaigns.chaos_shop.emails import lost_emails
 from tests.campaigns.chaos_shop.kills import SERVICE_ROUND, STORE_ROUND, Kill, KillContext, kill_schedule
@@ -357,7 +357,7 @@ class ShopChaos(Campaign[Options]):
     async def _run_cut_offs(self, shop: Shop, store: kvstore.Client, duration_s: float) -> None:
         """Cut one machine off in each way. No service is killed meanwhile, because it would forget its failures."""
         service_lock, _ = self._kill_schedule_locks
-        is_away = partial(has_away_worker, store, jobs.queue_of(Service.ORDERS))
+        is_away = partial(away_revision, store, jobs.queue_of(Service.ORDERS))
         for number, fault in enumerate(CutOff):
             await asyncio.sleep((number + 0.75) * duration_s / len(OUTAGES) - self.now())  # between two outages
             async with service_lock:

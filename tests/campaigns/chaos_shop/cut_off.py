@@ -41,9 +41,10 @@ async def cut_off_machine(shop: Shop, fault: CutOff) -> AsyncIterator[None]:
         await _restart(shop, originals)
 
 
-async def has_away_worker(store: kvstore.Client, queue: unstable.Queue) -> bool:
+async def away_revision(store: kvstore.Client, queue: unstable.Queue) -> int:
+    """Return the revision at which a worker's current absence began, or 0 if none is away."""
     members = await store.range(prefix=queue.workers_prefix + b"member/")
-    return any(member.value == b"away" for member in members.records)
+    return max((member.mod_revision for member in members.records if member.value == b"away"), default=0)
 
 
 async def _restart(shop: Shop, environments: dict[str, dict[str, str | None]]) -> None:

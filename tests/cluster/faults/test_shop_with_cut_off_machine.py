@@ -25,7 +25,7 @@ from services.shared.store.owners import Service
 from services.shared.work.jobs import EMAIL_JOB, queue_of
 from tests.campaigns.chaos.proxy import Listener, Proxy
 from tests.campaigns.chaos_shop.books import find_double_charges
-from tests.campaigns.chaos_shop.cut_off import CutOff, cut_off_machine, has_away_worker
+from tests.campaigns.chaos_shop.cut_off import CutOff, away_revision, cut_off_machine
 from tests.campaigns.chaos_shop.provider import ProviderControl
 from tests.campaigns.chaos_shop.shop import open_shop
 from tests.campaigns.runner import run_concurrently
@@ -70,10 +70,10 @@ class Timeline:
 
     async def record_absences(self, store: kvstore.Client) -> None:
         while True:
-            if await has_away_worker(store, self._queue):
+            if revision := await away_revision(store, self._queue):
                 absence = Period(monotonic())
                 self.absences.append(absence)
-                while await has_away_worker(store, self._queue):
+                while await away_revision(store, self._queue) == revision:  # a return can be shorter than a poll
                     await asyncio.sleep(POLL_INTERVAL_S)
                 absence.end = monotonic()
             await asyncio.sleep(POLL_INTERVAL_S)
