@@ -417,7 +417,9 @@ REFUSALS: Final = {
     "release_needs_account": N_("Please sign in to buy this limited item."),
     "release_needs_verified_email": N_("To buy this limited item, open the verification link that we emailed you."),
     "release_needs_online_payment": N_("Limited items must be paid for online. Please choose another payment method."),
-    "release_limit": N_("This exceeds the limit per customer, which includes your earlier orders, paid or not."),
+    "release_limit": N_(
+        "This exceeds the limit per customer, which includes earlier orders from all your accounts, paid or not."
+    ),
     "release_other_account": N_(
         "You started buying this item with another account. Continue there, or try again in a few minutes."
     ),
