@@ -214,7 +214,7 @@ async def test_refunds(story: OrderStory) -> None:
     await do(refund, 1, "again")
     await do(cancel, "too late")
     await do(pay_out, 1, Payout.OUTSIDE, "cash")
-    await work(None, REFUSED, None, job="refund 7-2")
+    await work(None, charged(TOTAL), REFUSED, None, job="refund 7-2")
     await do(withdraw_grant, 2, "not worth a transfer")
 
     await story.begin("After a full refund, only the sample is shipped", "captured")

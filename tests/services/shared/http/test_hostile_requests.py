@@ -73,7 +73,8 @@ async def test_every_response_has_security_headers() -> None:
             response = await client.send(request)
             assert response.status == status
             assert response.headers[b"X-Content-Type-Options"] == b"nosniff"
-            assert response.headers[b"Cache-Control"] == b"no-store"
+            is_html = b"/docs" in request
+            assert response.headers[b"Cache-Control"] == (b"no-store, no-transform" if is_html else b"no-store")
             assert response.headers[b"Content-Security-Policy"].startswith(b"default-src 'none'; ")
             assert b"frame-ancestors 'none'" in response.headers[b"Content-Security-Policy"]
             assert response.headers[b"Server"] == b"shop"  # no version number

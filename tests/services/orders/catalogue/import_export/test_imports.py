@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 
 import kvstore
+from services.contracts.catalogue.imports import REASONS
 from services.orders.catalogue.catalogue import Catalogue
 from services.orders.catalogue.import_export import importer, imports
 from services.orders.catalogue.import_export.imports import HEARTBEAT_TIMEOUT_MS, IMPORT_JOB
@@ -95,7 +96,7 @@ async def test_another_worker_resumes_a_killed_import(
     assert [await shop.on_hand(f"s{index}") for index in range(5)] == [5] * 5
     assert {product.changed_by for product in (await read_products(store)).values()} == {result["user_id"]}
     report = await (await shop.orders.get(f"/v1/imports/{result['id']}/remarks", headers=staff.headers)).text()
-    assert report.splitlines()[1:] == ["7,refused,invalid_number,'=x,This is not a valid number.,,"]
+    assert report.splitlines()[1:] == [f'7,refused,invalid_number,\'=x,"{REASONS["invalid_number"]}",,']
     assert not (await store.range(prefix=b"orders/import/file/")).records
 
 
