@@ -29,7 +29,7 @@ def checkout(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     Path("python3").write_text(f'#!/bin/sh\ncase $* in *_version*) echo 3.99 ;; *) {sys.executable} "$@" ;; esac')
     Path("python3").chmod(0o755)
     monkeypatch.setenv("PATH", os.pathsep.join([str(tmp_path), str(Path(sys.executable).parent), os.defpath]))
-    for name in ("MAKEFLAGS", "PYTHON"):
+    for name in ("MAKEFLAGS", "MAKELEVEL", "PYTHON"):
         monkeypatch.delenv(name, raising=False)
     venv.create(".venv", symlinks=True)
     (_LIB / "site-packages/pip.py").touch()

@@ -105,6 +105,7 @@ async def test_cached_responses_never_leak_data_between_visitors(pages: Pages, h
         "handle": "a-cup",
         "sku": "cup",
         "image": image,
+        "early": "1",
         "hash": image,
         "size": "small",
         "part": "1",
