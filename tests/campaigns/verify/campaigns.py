@@ -46,7 +46,7 @@ _SECURITY = _timed_campaign("security", "security", 4, 1)._replace(unit="min of 
 _TEST_LONG = Campaign(
     "test-long",
     "PYTEST_ADDOPTS=--hypothesis-seed={seed} LONG_TESTS=1 make test test-integration",
-    20,
+    55,
     needs=("chromium",),
 )
 
@@ -130,7 +130,7 @@ GROUPS: Final = {
         ),
         Campaign("options", "python -m tests.cluster.commands.edge_values", 7),
         Campaign(
-            "one-machine", f"{_RUN}.one_machine", 20,
+            "one-machine", f"{_RUN}.one_machine", 25,
             needs=("debootstrap", "systemd-nspawn", "slirp4netns", "chromium"), skip_reason="requires root",
         ),
         Campaign(
