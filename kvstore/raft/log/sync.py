@@ -1,8 +1,8 @@
 """Syncs the log: on the event loop if the sync is likely to be fast, and otherwise in a thread.
 
 On a fast disk, a sync takes 0.1 to 0.3 ms, and handing it to a thread while the loop is busy adds one to ten times
-that. On a slow disk it may take 50 ms, which would delay heartbeats and reads. Slow syncs therefore move to a thread
-until they are fast again.
+that. On a slow disk it takes 2 to 50 ms, which would delay reads and heartbeats. Slow syncs therefore move to a
+thread until they are fast again.
 
 A thread is also used whenever a slow sync is predictable: during a flush, compaction or snapshot transfer, or if the
 sync involves more than overwriting a few blocks (`Wal.is_sync_costly`).
@@ -22,12 +22,16 @@ from kvstore.raft.log.wal import Wal
 from kvstore.system.env import Environment
 from kvstore.system.timing.meters import Meter
 
-# On the loop, a slow sync noticeably delays other work, and a very slow one delays heartbeats.
-SLOW_SYNC_S = 0.005
+# On the loop, a slow sync noticeably delays other work, and a very slow one delays heartbeats. The first limit is below
+# the 2 to 4 ms of cloud disks. At 0.5 ms, a lone write on a fast disk would be 20 % slower.
+SLOW_SYNC_S = 0.0015
 VERY_SLOW_SYNC_S = 0.05
-# It takes this many fast syncs to offset a slow one. Three slow syncs in quick succession, or one very slow sync, move
-# syncing to a thread. If CPU wait was not measured, the disk may not be to blame, so the sync counts as merely slow
-# unless it exceeds `BLOCKING_SYNC_S`.
+# The slowness is the time by which recent syncs exceeded `SLOW_SYNC_S`, in multiples of it, and faster syncs reduce it.
+# Counting slow syncs would not do, because on a busy machine a fifth of a fast disk's syncs are slightly slow. Syncing
+# moves to a thread at `SLOWNESS_MAX`, and back at 0.
+#
+# One sync adds at most `SLOW_WEIGHT`, unless it is very slow. If CPU wait was not measured, the disk may not be to
+# blame, so the sync counts as merely slow unless it exceeds `BLOCKING_SYNC_S`.
 SLOW_WEIGHT = 8
 SLOWNESS_MAX = 3 * SLOW_WEIGHT
 # Blocking the loop for this long twice in a row could cause an election.
@@ -85,7 +89,7 @@ class LogSync:
         self._is_disk_busy = is_disk_busy
         self._uses_thread = False
         self._running = False
-        self._slowness = 0
+        self._slowness = 0.0
         self.started_at = math.inf
         self.slow_at = -math.inf
         self.last_s = self.recent_min_s = self.median_s = self.ended_at = 0.0
@@ -132,14 +136,9 @@ class LogSync:
         self.median_s = sorted(self._recent_durations_s)[2]
         if elapsed_s > BLOCKING_SYNC_S:
             self.slow_at = self._env.clock.monotonic()
-        if disk_s > SLOW_SYNC_S:
-            self._slowness = (
-                SLOWNESS_MAX if disk_s > VERY_SLOW_SYNC_S else min(SLOWNESS_MAX, self._slowness + SLOW_WEIGHT)
-            )
-            self._uses_thread = self._uses_thread or self._slowness == SLOWNESS_MAX
-        elif self._slowness:
-            self._slowness -= 1
-            self._uses_thread = self._uses_thread and self._slowness > 0
+        weight = SLOWNESS_MAX if disk_s > VERY_SLOW_SYNC_S else min(disk_s / SLOW_SYNC_S - 1, SLOW_WEIGHT)
+        self._slowness = min(max(0.0, self._slowness + weight), SLOWNESS_MAX)
+        self._uses_thread = self._slowness > 0 if self._uses_thread else self._slowness == SLOWNESS_MAX
 
     def _start_in_thread(self) -> None:
         work = self._wal.start_sync()

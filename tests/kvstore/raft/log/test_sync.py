@@ -130,18 +130,33 @@ def test_new_segment_is_written_in_thread(harness: Harness) -> None:
 
 def test_sync_moves_to_thread_only_if_slow_syncs_are_frequent(harness: Harness) -> None:
     for _ in range(5):
-        harness.sync_s = 2 * SLOW_SYNC_S
+        harness.sync_s = VERY_SLOW_SYNC_S / 2
         harness.append_and_sync()
         harness.sync_s = 0.0
         for _ in range(SLOW_WEIGHT):
             harness.append_and_sync()
     assert harness.thread_jobs == []
-    harness.sync_s = 2 * SLOW_SYNC_S
+    harness.sync_s = VERY_SLOW_SYNC_S / 2
     for _ in range(SLOWNESS_MAX // SLOW_WEIGHT):
         harness.append_and_sync()
     assert harness.thread_jobs == []
     harness.append_and_sync()
     assert harness.sync.running
+
+
+@pytest.mark.parametrize(
+    ("durations_ms", "uses_thread"),
+    [
+        pytest.param([2], True, id="cloud disk"),
+        pytest.param([1, 4], True, id="uneven cloud disk"),
+        pytest.param([0.5] * 7 + [3] * 3, False, id="fast disk on a busy machine"),
+    ],
+)
+def test_average_duration_decides_on_thread(harness: Harness, durations_ms: list[float], uses_thread: bool) -> None:
+    for duration_ms in durations_ms * 100:
+        harness.sync_s = duration_ms / 1000
+        harness.append_and_sync()
+    assert harness.sync.running == uses_thread
 
 
 def test_sync_is_skipped_if_nothing_changed(harness: Harness) -> None:
@@ -183,7 +198,7 @@ def test_cpu_wait_is_not_mistaken_for_slow_disk(harness: Harness) -> None:
 
 
 def test_slow_disk_is_detected_despite_cpu_contention(harness: Harness) -> None:
-    harness.sync_s, harness.cpu_delay_s = 2 * SLOW_SYNC_S, 4 * VERY_SLOW_SYNC_S
+    harness.sync_s, harness.cpu_delay_s = VERY_SLOW_SYNC_S / 2, 4 * VERY_SLOW_SYNC_S
     for _ in range(SLOWNESS_MAX // SLOW_WEIGHT + 1):
         harness.append_and_sync()
     assert harness.sync.running
@@ -241,7 +256,7 @@ def test_sync_returns_to_loop_when_disk_recovers(harness: Harness) -> None:
 def test_occasional_slow_sync_keeps_syncs_in_thread(harness: Harness) -> None:
     harness.become_slow()
     for round_number in range(SLOWNESS_MAX):
-        harness.sync_s = 2 * SLOW_SYNC_S if round_number == SLOWNESS_MAX - 1 else 0.0
+        harness.sync_s = VERY_SLOW_SYNC_S / 2 if round_number == SLOWNESS_MAX - 1 else 0.0
         harness.append_and_sync()
         harness.finish_thread()
     harness.append_and_sync()
