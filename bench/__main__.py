@@ -9,7 +9,7 @@ from rich.console import Console
 from bench import micro
 from bench.commands import catalogue, compare, core, crowd, redis_gateway, sale, scale_out, summary, visit
 from bench.commands.core import Options
-from bench.common.arguments import absolute_path
+from bench.common.arguments import absolute_path, between
 from bench.common.exits import exit_code
 from bench.common.results import ROUNDS_MIN, Report
 from bench.store.workloads import Kind
@@ -38,6 +38,13 @@ def main() -> int:
     core_parser.add_argument("--keys", type=int, default=2000, help="number of keys (default: %(default)s)")
     core_parser.add_argument(
         "--generators", type=int, default=1, help="load generator processes (default: %(default)s)"
+    )
+    core_parser.add_argument(
+        "--sync-delay",
+        type=between(0, 50, float),  # with slower syncs, our leader may step down
+        default=0.0,
+        metavar="MS",
+        help="add this many milliseconds to every sync of both stores, as on a cloud disk; needs strace",
     )
     core_parser.add_argument(
         "--scratch", type=absolute_path, help="data directory, on the disk to measure (default: temporary)"
@@ -84,6 +91,7 @@ def main() -> int:
             keys=options.keys,
             generators=options.generators,
             kinds=tuple(Kind(kind) for kind in options.workloads.split(",")),
+            sync_delay_ms=options.sync_delay,
             scratch=options.scratch,
             json=options.json,
         )
@@ -92,6 +100,8 @@ def main() -> int:
             or not 0.5 <= core_options.window_s <= 600
         ):
             raise ValueError("--rounds, --keys and --generators must be at least 1, and --window between 0.5 and 600")
+        if core_options.sync_delay_ms and core_options.endpoints:
+            raise ValueError("--sync-delay cannot slow down nodes that are already running. Remove --endpoints")
     except ValueError as error:
         parser.error(str(error))
 

@@ -17,22 +17,24 @@ from msgspec import Struct
 from rich.console import Console
 
 from bench.commands import report
-from bench.common import machine
+from bench.common import machine, slow_disk
 from bench.common.cluster import MeasuredCluster, find_leader, populate
 from bench.common.processes import run_tool
 from bench.common.results import ROUNDS_MIN, BenchError, Measurement, Report, write_json
-from bench.peers.etcd import SYSTEM, Etcd, LoadSettings
+from bench.peers.etcd import KINDS, SYSTEM, Etcd, LoadSettings
 from bench.store import clients, load, workloads
 from bench.store.load import Load, Point
 from bench.store.workloads import Kind
 from tests.support.rig.cluster import ROOT, free_ports
 from tests.support.rig.process import Process, python, wait_until
 
-# The kvstore points that every round measures, including those in the published tables.
+# The points that every round measures, including those in the published tables.
 _MAIN_POINTS = (
     Point(kind=Kind.PUT, connections=1),
+    Point(kind=Kind.PUT, connections=8),
     Point(kind=Kind.PUT, connections=256),
     Point(kind=Kind.GET, connections=64),
+    Point(kind=Kind.GET_DURING_PUTS, connections=1),
     Point(kind=Kind.ORDER_HOT, connections=64),
     Point(kind=Kind.ORDER_MANY, connections=64),
 )
@@ -57,11 +59,14 @@ class Options(Struct, frozen=True, kw_only=True):
     keys: int = 2000
     generators: int = 1
     kinds: tuple[Kind, ...] = tuple(Kind)
+    sync_delay_ms: float = 0.0
     scratch: Path | None = None
     json: Path | None = None
 
 
 def run(options: Options, console: Console) -> Report:
+    if options.sync_delay_ms:
+        slow_disk.restart_with_delayed_syncs(options.sync_delay_ms)
     settings = LoadSettings(options.keys, options.warmup_s, options.window_s, options.generators)
     peers = {"etcd": Etcd(settings)} if "etcd" in options.peers else {}
     if peers and not all(style.etcd_python.exists() for style in clients.STYLES):
@@ -125,21 +130,21 @@ class _Runner:
         matrix = [point for point in _ALL_POINTS if point.kind in self._options.kinds]
         main_points = [point for point in _MAIN_POINTS if point.kind in self._options.kinds]
         for round_index in range(self._options.rounds):
-            all_points = round_index == 0 and not self._options.is_brief
-            stores = [self._measure_kvstore(round_index, matrix if all_points else main_points)]
-            stores += [self._measure_peer(round_index, name, all_points) for name in self._peers]
+            points = matrix if round_index == 0 and not self._options.is_brief else main_points
+            stores = [self._measure_kvstore(round_index, points)]
+            stores += [self._measure_peer(round_index, name, points) for name in self._peers]
             for store in reversed(stores) if round_index % 2 else stores:
                 for result in store:
                     yield self._log_and_label(round_index, result)
 
-    def _measure_peer(self, round_index: int, name: str, all_points: bool) -> Iterator[Measurement]:
+    def _measure_peer(self, round_index: int, name: str, points: Sequence[Point]) -> Iterator[Measurement]:
         peer = self._peers[name]
         directory = self._scratch / f"{name}-{round_index}"
         directory.mkdir()
         with ExitStack() as stack:
             stack.callback(peer.stop)
             peer.start(directory)
-            yield from peer.measure(all_points)
+            yield from (peer.measure_point(point) for point in points if point.kind in KINDS)
             etcd_load = msgspec.structs.replace(self._load, is_etcd=True)
             yield from clients.measure(SYSTEM, peer.leader, self._options.kinds, etcd_load)
             peer.check(revision_before=0, puts=0)

@@ -37,7 +37,7 @@ def throughput(measurements: Sequence[Measurement]) -> Figure:
         axes.minorticks_off()
         axes.set_ylim(bottom=0)
         axes.grid(alpha=0.3)
-    figure.legend(legend.values(), legend.keys(), loc="center", bbox_to_anchor=(0.84, 0.26), fontsize="small")
+    figure.legend(legend.values(), legend.keys(), loc="outside lower center", ncols=len(legend))
     return figure
 
 

@@ -7,10 +7,10 @@ from rich.console import Console
 from rich.table import Table
 
 from bench.common.results import Machine, Measurement, Report, merge_rounds
+from bench.store.workloads import Kind
 
 OURS = "kvstore (3 nodes)"
 EXTERNAL = "kvstore (at the given endpoints)"
-_WORKLOADS = ("put", "get", "get-local", "order-hot", "order-1000")
 
 
 def print_report(report: Report, console: Console) -> None:
@@ -86,7 +86,7 @@ def _table(merged: Sequence[Measurement]) -> Table:
 
 
 def _sort_key(result: Measurement) -> tuple[int, str, int, int, bool, str]:
-    rank = _WORKLOADS.index(result.workload.partition(",")[0])
+    rank = list(Kind).index(Kind(result.workload.partition(",")[0]))
     return rank, result.workload, result.pipeline, result.connections, result.system != OURS, result.system
 
 

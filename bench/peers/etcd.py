@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import os
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 from itertools import islice
 from pathlib import Path
 
@@ -25,6 +25,7 @@ from tests.support.rig.process import Process, wait_until
 
 SYSTEM = "etcd (3 nodes, gRPC)"
 NODES = 3
+KINDS = (Kind.PUT, Kind.GET, Kind.GET_DURING_PUTS)
 # The largest recommended quota. By default etcd never compacts its history, which also saves it work.
 _QUOTA_BYTES = 8 << 30
 # The number of concurrent transactions in `fill`, and etcd's limit on operations per transaction.
@@ -99,15 +100,8 @@ class Etcd:
             server.kill()  # on a graceful stop, the leader waits seconds for a successor
         self._servers.clear()
 
-    def measure(self, all_points: bool) -> Iterator[Measurement]:
-        points = [(Kind.PUT, 1, 1), (Kind.PUT, 256, 1), (Kind.GET, 64, 1)]
-        if all_points:
-            points += [(Kind.PUT, 64, 1), (Kind.PUT, 64, 16), (Kind.GET, 1, 1), (Kind.GET, 64, 16)]
-        for kind, connections, pipeline in points:
-            yield self.measure_point(Point(kind=kind, connections=connections, pipeline=pipeline))
-
     def measure_point(self, point: Point) -> Measurement:
-        """Measure a single `put` or `get` point. Raises BenchError."""
+        """Measure a point of one of the `KINDS`. Raises BenchError."""
         etcd_load = Load(
             keys=self._settings.keys,
             warmup_s=self._settings.warmup_s,

@@ -1,4 +1,4 @@
-"""A closed-loop load generator that runs many connections in one process.
+"""A load generator that runs many connections in one process.
 
 Each connection keeps `pipeline` requests in flight. Writers use sessions and sequence numbers, so that a write costs
 the store as much as a real client's. Readers need no session and can use any node. etcd gets the same load over gRPC.
@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import asyncio
 import gc
+import random
 import struct
 import sys
 import time
@@ -59,6 +60,7 @@ class Spec(Struct, frozen=True, kw_only=True):
     """The settings for one generator process.
 
     - `first_connection`: the index of its first connection across all generators.
+    - `per_second`: if not 0, requests are sent at random times at this average rate, regardless of the responses.
     - `is_etcd`: whether the server is etcd, for which only `put` and `get` are supported.
     """
 
@@ -69,6 +71,7 @@ class Spec(Struct, frozen=True, kw_only=True):
     keys: int
     run: int
     first_connection: int = 0
+    per_second: float = 0.0
     samples: str
     is_etcd: bool = False
 
@@ -82,9 +85,10 @@ class Generator:
     def __init__(self, spec: Spec) -> None:
         self.spec = spec
         self.start_ns = self.end_ns = 0
+        self.closed_loop_end_ns = 0  # until then, each response triggers the next request
         self.latencies_ns = array("q")
         self._connections: list[Connection | EtcdConnection] = []
-        self._active_count = 0
+        self._active: set[Connection | EtcdConnection] = set()
         self._idle = asyncio.Event()
         self._failure: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
 
@@ -111,9 +115,12 @@ class Generator:
         """Send requests until `end_ns`, recording latencies from `start_ns`, and wait for the last response."""
         self.start_ns = start_ns
         self.end_ns = end_ns
-        self._active_count = len(self._connections)
-        for connection in self._connections:
-            connection.start()
+        if self.spec.per_second:
+            await self._send_at_fixed_rate()
+        else:
+            self.closed_loop_end_ns = end_ns
+            for connection in self._connections:
+                self._start(connection)
         await self._wait_or_fail(self._idle.wait(), (end_ns - _now()) / 1e9 + RESPONSE_TIMEOUT_S)
 
     async def close(self) -> None:
@@ -128,10 +135,23 @@ class Generator:
         if not self._failure.done():
             self._failure.set_exception(BenchError(message))
 
-    def connection_finished(self) -> None:
-        self._active_count -= 1
-        if self._active_count == 0:
+    def connection_finished(self, connection: Connection | EtcdConnection) -> None:
+        self._active.discard(connection)
+        if not self._active:
             self._idle.set()
+
+    def _start(self, connection: Connection | EtcdConnection) -> None:
+        self._active.add(connection)
+        self._idle.clear()
+        connection.start()
+
+    async def _send_at_fixed_rate(self) -> None:
+        rng = random.Random(0)  # every system gets the same arrivals
+        due_ns = _now()
+        while due_ns < self.end_ns and not self._failure.done():
+            self._start(rng.choice(self._connections))
+            due_ns += round(1e9 * rng.expovariate(self.spec.per_second))
+            await asyncio.sleep((due_ns - _now()) / 1e9)
 
     async def _wait_or_fail(self, work: Awaitable[object], timeout_s: float) -> None:
         task: asyncio.Future[Any] = asyncio.ensure_future(work)
@@ -179,7 +199,7 @@ class Connection(asyncio.Protocol):
             self._generator.fail(f"{self._generator.spec.address} closed a connection: {error or 'end of stream'}")
 
     def start(self) -> None:
-        """Send the first `pipeline` requests. Each response then triggers the next request."""
+        """Send `pipeline` requests. In a closed loop, each response then triggers the next request."""
         self._is_running = True
         self._transport.write(b"".join([self._request(_now()) for _ in range(self._generator.spec.pipeline)]))
 
@@ -255,14 +275,14 @@ class Connection(asyncio.Protocol):
                 self._generator.latencies_ns.append(now - sent_at)
         self._buffer = data[offset:]
         if completed_count:
-            if now < self._generator.end_ns:
+            if now < self._generator.closed_loop_end_ns:
                 if completed_count == 1:
                     self._transport.write(self._request(now))
                 else:
                     self._transport.write(b"".join([self._request(now) for _ in range(completed_count)]))
             elif not self._send_times:
                 self._is_running = False
-                self._generator.connection_finished()
+                self._generator.connection_finished(self)
 
     def _decode_frame(self, body: bytes) -> int | None:
         """Handle a frame that the fast path cannot parse.
@@ -334,14 +354,15 @@ class EtcdConnection:
     def _on_success(self, send_times: list[int]) -> None:
         now = _now()
         generator = self._generator
-        if now < generator.end_ns:
+        if generator.start_ns <= now < generator.end_ns:
             for sent_at in send_times:
-                if generator.start_ns <= now:
-                    generator.latencies_ns.append(now - sent_at)
+                generator.latencies_ns.append(now - sent_at)
+        if now < generator.closed_loop_end_ns:
+            for _ in send_times:
                 self.channel.call(self._next_request(), now)
             self.channel.flush()
         elif self.channel.is_idle:
-            generator.connection_finished()
+            generator.connection_finished(self)
 
 
 async def generate(spec: Spec) -> array[int]:

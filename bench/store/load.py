@@ -6,8 +6,9 @@ import subprocess
 import sys
 import time
 from array import array
-from collections.abc import Mapping, Sequence
-from contextlib import ExitStack
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import ExitStack, closing
+from functools import partial
 from pathlib import Path
 
 import msgspec
@@ -21,6 +22,9 @@ from bench.store.workloads import Kind
 
 # Time for the generators to read the start signal before the warm-up.
 _START_DELAY_S = 0.05
+# The writes of `get-during-puts`: far below either store's capacity, but enough to keep a 3 ms disk busy.
+BACKGROUND_PUTS_PER_SECOND = 300
+_BACKGROUND_CONNECTIONS = 8
 
 
 class Point(Struct, frozen=True, kw_only=True):
@@ -49,26 +53,7 @@ def measure(
     addresses are assigned to the generators round-robin.
     """
     with ExitStack() as stack:
-        # Divide the connections evenly, with at least one per generator.
-        count = min(load.generators, point.connections)
-        shares = [point.connections // count + (index < point.connections % count) for index in range(count)]
-        children = []
-        addresses = address.split(",")
-        for index, share in enumerate(shares):
-            spec = Spec(
-                address=addresses[index % len(addresses)],
-                kind=point.kind,
-                connections=share,
-                pipeline=point.pipeline,
-                keys=load.keys,
-                run=run,
-                first_connection=sum(shares[:index]),
-                samples=str(load.scratch / f"samples-{index}"),
-                is_etcd=load.is_etcd,
-            )
-            child = _GeneratorProcess(spec)
-            stack.callback(child.close)
-            children.append(child)
+        children = [stack.enter_context(closing(_GeneratorProcess(spec))) for spec in _specs(address, point, load, run)]
         for child in children:
             child.wait_ready()
         start = time.monotonic() + _START_DELAY_S + load.warmup_s
@@ -80,7 +65,8 @@ def measure(
         before, busy_before = _cpu_seconds(pids_by_role), machine.busy_seconds()
         _sleep_until(end)
         after, busy_after = _cpu_seconds(pids_by_role), machine.busy_seconds()
-        latencies_ns = sorted(latency for child in children for latency in child.finish())
+        samples = {child.spec: child.finish() for child in children}
+    latencies_ns = sorted(latency for spec in samples if not spec.per_second for latency in samples[spec])
     if not latencies_ns:
         raise BenchError(f"no {point.kind} request completed within {load.window_s:.1f} s")
     cpu_s = {name: after[name] - before[name] for name in pids_by_role}
@@ -102,9 +88,36 @@ def measure(
     )
 
 
+def _specs(address: str, point: Point, load: Load, run: int) -> Iterator[Spec]:
+    """Yield the settings of each generator. One with a fixed rate is background load, and is not measured."""
+    # Divide the connections evenly, with at least one per generator.
+    count = min(load.generators, point.connections)
+    shares = [point.connections // count + (index < point.connections % count) for index in range(count)]
+    addresses = address.split(",")
+    new_spec = partial(Spec, keys=load.keys, run=run, is_etcd=load.is_etcd)
+    for index, share in enumerate(shares):
+        yield new_spec(
+            address=addresses[index % len(addresses)],
+            kind=Kind.GET if point.kind is Kind.GET_DURING_PUTS else point.kind,
+            connections=share,
+            pipeline=point.pipeline,
+            first_connection=sum(shares[:index]),
+            samples=str(load.scratch / f"samples-{index}"),
+        )
+    if point.kind is Kind.GET_DURING_PUTS:
+        yield new_spec(
+            address=addresses[0],
+            kind=Kind.PUT,
+            connections=_BACKGROUND_CONNECTIONS,
+            pipeline=1,
+            per_second=BACKGROUND_PUTS_PER_SECOND,
+            samples=str(load.scratch / "samples-background"),
+        )
+
+
 class _GeneratorProcess:
     def __init__(self, spec: Spec) -> None:
-        self._spec = spec
+        self.spec = spec
         self._process = subprocess.Popen(
             [sys.executable, "-m", generator.__name__, msgspec.json.encode(spec).decode()],
             stdin=subprocess.PIPE,
@@ -130,7 +143,7 @@ class _GeneratorProcess:
     def finish(self) -> array[int]:
         outcome = self._parse_outcome(self._read_line())
         latencies_ns = array("q")
-        with open(self._spec.samples, "rb") as file:
+        with open(self.spec.samples, "rb") as file:
             latencies_ns.fromfile(file, outcome.operations)
         self._process.wait()
         return latencies_ns

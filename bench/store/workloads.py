@@ -2,6 +2,7 @@
 
 - `put`: write a 100-byte value to one of `keys` keys. Each connection visits them in its own random order.
 - `get`, `get-local`: read one of these keys, linearizably or from the contacted node's state.
+- `get-during-puts`: `get`, while other connections send puts at a fixed rate (see `load.py`).
 - `order-hot`, `order-1000`: a transaction that takes one unit from stock, and writes an order, an index entry and an
   idempotency record. The orders are for a single product, or spread over 1,000.
 """
@@ -34,6 +35,7 @@ class Kind(StrEnum):
     PUT = "put"
     GET = "get"
     GET_LOCAL = "get-local"
+    GET_DURING_PUTS = "get-during-puts"
     ORDER_HOT = "order-hot"
     ORDER_MANY = "order-1000"
 
