@@ -43,7 +43,7 @@ from msgspec import UNSET, Meta, Struct, UnsetType
 from msgspec.structs import asdict, replace
 
 import kvstore
-from services.contracts.addresses import AddressInput, PostalAddress, destination_country, validate_address
+from services.contracts.addresses import AddressInput, PostalAddress, validate_address
 from services.contracts.catalogue.products import ITEM_NAME_CHARS_MAX
 from services.contracts.currencies import format_amount
 from services.contracts.email_addresses import EMAIL_BYTES_MAX, EMAIL_SCHEMA, clean_email
@@ -460,7 +460,7 @@ class OrderPlacement:
         terms = loaded.terms
         cart = loaded.requested.cart
         currency = loaded.products[0].item.currency if cart is None else cart.cart.currency
-        country = "" if body.ship_to is UNSET else destination_country(body.ship_to)
+        country = "" if request.ship_to is None else request.ship_to.country
         goods = self._goods(loaded, currency)
         now = now_ms()
         priced = terms.price(goods, country, now, body.shipping_method or "", has_account=not is_guest(user_id))
