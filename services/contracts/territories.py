@@ -92,8 +92,9 @@ def find_territory(country: str, postal_code: str, region: str, city: str) -> st
     """Return the code of the territory that an address is in, if any. `postal_code` must have no country prefix."""
     fields = [_simplify(field) for field in (postal_code, region, city)]
     for code, patterns in _TERRITORIES.get(country, {}).items():
-        if any(field and re.fullmatch(pattern, field) for pattern, field in zip(patterns, fields, strict=True)):
-            return code
+        for pattern, field in zip(patterns, fields, strict=True):
+            if pattern and field and re.fullmatch(pattern, field):
+                return code
     return None
 
 
