@@ -128,6 +128,8 @@ def rows(measurements: Sequence[Measurement]) -> Iterator[tuple[str, ...]]:
 
 def _figures(measurement: Measurement) -> dict[str, float]:
     cpu_us = {role: used for role, used in measurement.cpu_us_per_op.items() if role != "generator"}
+    if "orders" in cpu_us:
+        cpu_us["all"] = sum(cpu_us.values())  # as in `python -m bench sale`
     if "leader" in cpu_us:
         cpu_us["leader + followers"] = cpu_us["leader"] + cpu_us["followers"]
     cpu_figures = {f"CPU µs, {role}": used for role, used in cpu_us.items()}
