@@ -220,14 +220,22 @@ endef
 browser-deps:
 	$(call apt_install,chromium fonts-liberation)
 
-# Each Python client of etcd has its own environment, because python-etcd3 needs an old protobuf.
-build/etcd-clients/%/installed: bench/peers/%.txt $(VENV)/python-version
-	@echo "Installing $* into $(@D)"
+# These peers have their own environments, outside our pins. For example, python-etcd3 needs an old protobuf.
+define install_peer
+	@echo "Installing $< into $(@D)"
 	@$(BIN)/python -m venv --clear $(@D)
 	@PIP_DISABLE_PIP_VERSION_CHECK=1 $(@D)/bin/python -m pip install -q -r $<
 	@touch $@
+endef
 
-bench-deps: $(VENV)/installed-for-peers build/etcd-clients/aetcd/installed build/etcd-clients/python-etcd3/installed
+build/etcd-clients/%/installed: bench/peers/%.txt $(VENV)/python-version
+	$(install_peer)
+
+build/patroni/installed: bench/peers/patroni.txt $(VENV)/python-version
+	$(install_peer)
+
+PEER_ENVIRONMENTS := etcd-clients/aetcd etcd-clients/python-etcd3 patroni
+bench-deps: $(VENV)/installed-for-peers $(PEER_ENVIRONMENTS:%=build/%/installed)
 	$(call apt_install,$(BENCH_PACKAGES))
 	@echo "Debian may have started these as services. Stop them before benchmarking: they are not used, but compete for CPU"
 

@@ -7,7 +7,7 @@ from pathlib import Path
 from rich.console import Console
 
 from bench import micro
-from bench.commands import catalogue, compare, core, crowd, redis_gateway, sale, scale_out, summary, visit
+from bench.commands import catalogue, compare, core, crowd, failover, redis_gateway, sale, scale_out, summary, visit
 from bench.commands.core import Options
 from bench.common.arguments import absolute_path, between
 from bench.common.exits import exit_code
@@ -51,6 +51,7 @@ def main() -> int:
     )
     core_parser.add_argument("--json", type=Path, help="also write all results to this file")
     redis_gateway.add_arguments(commands.add_parser("redis", help="compare the Redis gateway with a Redis server"))
+    failover.add_arguments(commands.add_parser("failover", help="measure the pause in writes when the leader fails"))
     sale.add_arguments(commands.add_parser("sale", help="measure paid sales per second and their CPU cost"))
     visit.add_arguments(commands.add_parser("visit", help="measure storefront visits per second and their CPU cost"))
     crowd.add_arguments(commands.add_parser("crowd", help="overload the shop with visitors, through its proxy"))
@@ -70,6 +71,7 @@ def main() -> int:
         parser.error(f"unrecognized arguments: {' '.join(extra_arguments)}")
     handlers = {
         "redis": redis_gateway.run,
+        "failover": failover.run,
         "sale": sale.run,
         "visit": visit.run,
         "crowd": crowd.run,

@@ -1,6 +1,6 @@
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from statistics import median
 
 from matplotlib.figure import Figure
@@ -8,6 +8,7 @@ from matplotlib.figure import Figure
 from bench.common.results import Measurement
 from bench.crowd import figures as crowd
 from bench.crowd.measure import Result
+from bench.failover.trial import Fault, Outcome
 from bench.store.workloads import Kind
 
 _WIDTH_INCHES = 10
@@ -93,4 +94,23 @@ def crowds(results: Sequence[Result]) -> Figure:
         axes.set_ylim(0, max(1, axes.get_ylim()[1]))
         axes.grid(axis="y", alpha=0.3)
     figure.legend(legend.values(), legend.keys(), loc="outside lower center", ncols=len(systems))
+    return figure
+
+
+def failovers(outcomes: Mapping[str, Mapping[Fault, Sequence[Outcome]]]) -> Figure:
+    """Draw one panel for each fault, with each system's running total of writes, which is flat during a pause."""
+    figure = Figure((_WIDTH_INCHES, 7), layout="constrained")
+    figure.suptitle("Writes during a failover (each system's round with the median pause)")
+    for position, fault in enumerate(Fault, 1):
+        axes = figure.add_subplot(len(Fault), 1, position, title=fault)
+        axes.set(xlabel="seconds since the fault", ylabel="writes acknowledged since the fault")
+        for name, faults in outcomes.items():
+            rounds = sorted(faults[fault], key=lambda outcome: outcome.pause_s)
+            outcome = rounds[(len(rounds) - 1) // 2]
+            times_s = [time_s for time_s in outcome.acknowledged_s if time_s > -1]
+            before_fault = sum(time_s <= 0 for time_s in times_s)
+            totals = [total - before_fault for total in range(1, len(times_s) + 1)]
+            axes.step(times_s, totals, where="post", label=f"{name}: {outcome.pause_s:.2f} s")
+        axes.grid(alpha=0.3)
+        axes.legend(title="longest pause", loc="center left", bbox_to_anchor=(1, 0.5))
     return figure

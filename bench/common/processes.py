@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from bench.common.results import BenchError
+from tests.support.imports import ROOT
 
 
 def check_imports(tree: Path) -> None:
@@ -42,3 +43,10 @@ def run_tool(command: Sequence[str], *, environment: dict[str, str] | None = Non
             f"{' '.join(command)} exited with code {result.returncode}:\n{result.stdout[-800:]}{result.stderr[-800:]}"
         )
     return result.stdout
+
+
+def current_commit() -> str:
+    try:
+        return run_tool(["git", "-C", str(ROOT), "describe", "--always", "--dirty"], timeout_s=30.0).strip()
+    except (BenchError, OSError):  # not a git checkout
+        return "unknown"

@@ -70,7 +70,7 @@ class Etcd:
         self._addresses: list[str] = []
         self.leader = ""
 
-    def start(self, scratch: Path) -> None:
+    def start(self, scratch: Path, *arguments: str) -> None:
         self._scratch = scratch
         ports = free_ports(2 * NODES)
         clients = ports[:NODES]
@@ -85,7 +85,7 @@ class Etcd:
             command += ["--advertise-client-urls", f"http://127.0.0.1:{client}"]
             command += ["--listen-peer-urls", f"http://127.0.0.1:{peer}"]
             command += ["--initial-advertise-peer-urls", f"http://127.0.0.1:{peer}"]
-            command += ["--initial-cluster", cluster, "--initial-cluster-token", "bench"]
+            command += ["--initial-cluster", cluster, "--initial-cluster-token", "bench", *arguments]
             command += ["--quota-backend-bytes", str(_QUOTA_BYTES)]
             self._servers.append(Process(scratch / f"{name}.log", command, environment=environment).start())
         self._addresses = [f"127.0.0.1:{port}" for port in clients]
@@ -94,6 +94,11 @@ class Etcd:
         self.fill(
             ((workloads.nth_key(number), workloads.nth_value(number)) for number in numbers), workloads.VALUE_BYTES
         )
+
+    @property
+    def pids(self) -> dict[str, int]:
+        """The nodes' process ids, by client address."""
+        return {address: server.pid for address, server in zip(self._addresses, self._servers, strict=True)}
 
     def stop(self) -> None:
         for server in self._servers:

@@ -36,7 +36,7 @@ class PostgresServer:
         self._settings = settings
         self._standbys = standbys
         self._initdb, self._postgres, self._psql = map(find_program, ("initdb", "postgres", "psql"))
-        self._user = _unprivileged_user()
+        self._user = unprivileged_user()
         self._servers: list[Process] = []  # the primary comes first
         self.directory = Path()
 
@@ -128,7 +128,7 @@ class PostgresServer:
         return True
 
 
-def _unprivileged_user() -> pwd.struct_passwd | None:
+def unprivileged_user() -> pwd.struct_passwd | None:
     """Return the user to run PostgreSQL as, or None for the current user."""
     if os.geteuid() != 0:
         return None

@@ -24,7 +24,7 @@ from services.orders.payments.long_polling import WAIT_MAX_S
 from services.shared.auth.tokens import TOKEN_TTL_S, Role
 from services.users.authentication.signing_keys import KeyRing
 
-_FIRST_USER_ID = 10**15  # as long as real ids, and fixed so that an aged shop sees the same customers
+FIRST_USER_ID = 10**15  # as long as real ids, and fixed so that an aged shop sees the same customers
 _ADDRESS = b'{"name":"Customer %d","line1":"%d Bell Yard","city":"London","postal_code":"WC2A 2JR","country":"GB"}'
 _WAIT_QUERY = b"?wait=%d" % WAIT_MAX_S
 _PAYMENT = b'{"token":"tok_ok"}'
@@ -96,7 +96,7 @@ class Buyers:
         """Return a customer's Authorization header, renewing the token halfway through its lifetime."""
         header, renew_at = self._tokens.get(customer, (b"", 0.0))
         if time.monotonic() >= renew_at:
-            token = self._ring.current.sign(_FIRST_USER_ID + customer, Role.CUSTOMER, secrets.token_urlsafe(16))
+            token = self._ring.current.sign(FIRST_USER_ID + customer, Role.CUSTOMER, secrets.token_urlsafe(16))
             header = f"Authorization: Bearer {token}\r\n".encode()
             self._tokens[customer] = header, time.monotonic() + TOKEN_TTL_S / 2
         return header

@@ -99,6 +99,10 @@ class OurShop:
             self._start_email_server()
         self._set_up_shop(is_new)
 
+    @property
+    def cluster(self) -> MeasuredCluster:
+        return self._cluster
+
     def cpu_seconds(self) -> Mapping[str, float]:
         programs = {role: [process.pid for process in processes] for role, processes in self._roles.items()}
         return {role: machine.cpu_seconds(pids) for role, pids in {**self._cluster.pids, **programs}.items()}

@@ -1,0 +1,117 @@
+"""`python -m bench failover`: alternates between the systems, and reports their pauses and their lost writes."""
+
+from __future__ import annotations
+
+import argparse
+import itertools
+import sys
+import tempfile
+from collections.abc import Mapping, Sequence
+from functools import partial
+from pathlib import Path
+from statistics import median
+
+from msgspec import Struct
+from rich.console import Console
+
+from bench.commands import report
+from bench.common import machine, markdown
+from bench.common.arguments import absolute_path, between, subset_of
+from bench.common.processes import current_commit
+from bench.common.results import ROUNDS_MIN, BenchError, Machine, write_json
+from bench.failover.ours import Shop, Store
+from bench.failover.peers import EtcdPeer, PatroniPeer
+from bench.failover.trial import Fault, Outcome, System, Timing, measure
+from kvstore.protocol import defaults
+
+SYSTEMS: dict[str, System] = {
+    "kvstore": Store(),
+    "shop": Shop(),
+    "etcd": EtcdPeer(),
+    "etcd-tuned": EtcdPeer(f"--election-timeout={defaults.ELECTION_MIN_MS}"),
+    "patroni": PatroniPeer(),
+}
+PATRONI_ROUNDS_MAX = 3  # each takes a minute
+_OURS = ("kvstore", "shop")
+
+
+class FailoverReport(Struct, frozen=True, kw_only=True):
+    machine: Machine
+    commit: str
+    command: str
+    versions: dict[str, str]  # by system
+    outcomes: dict[str, dict[Fault, list[Outcome]]]  # by system and fault, one for each round
+
+
+def add_arguments(parser: argparse.ArgumentParser) -> None:
+    add = parser.add_argument
+    parser.description = "Kill or freeze the leader during steady writes. See bench/README.md."
+    add("--systems", type=subset_of(SYSTEMS), default=",".join(SYSTEMS), help="what to measure (default: %(default)s)")
+    add(
+        "--rounds",
+        type=between(1, 100),
+        default=ROUNDS_MIN,
+        help=f"trials per system and fault (default: %(default)s; at most {PATRONI_ROUNDS_MAX} for Patroni)",
+    )
+    add("--scratch", type=absolute_path, help="data directory, on the disk to measure (default: temporary)")
+    add("--plot", type=Path, default="build/bench/failover.png", help="file for the plot (default: %(default)s)")
+    add("--json", type=Path, help="also write all results to this file")
+
+
+def run(options: argparse.Namespace, console: Console) -> int:
+    from bench.commands import plots  # matplotlib is slow to import, and most commands do not need it
+
+    if not options.systems:
+        raise BenchError("--systems must name at least one system")
+    log = partial(console.out, highlight=False)
+    new_directory = partial(tempfile.TemporaryDirectory, prefix="kvstore-bench-", dir=options.scratch)
+    with new_directory() as directory:
+        result = FailoverReport(
+            machine=machine.describe(Path(directory)),
+            commit=current_commit(),
+            command=report.command_line(sys.argv[1:]),
+            versions={name: SYSTEMS[name].version() for name in options.systems},
+            outcomes={name: {fault: [] for fault in Fault} for name in options.systems},
+        )
+    log(report.format_machine(result.machine), *dict.fromkeys(result.versions.values()), sep="\n")
+    for round_index, fault in itertools.product(range(options.rounds), Fault):
+        for name in reversed(options.systems) if round_index % 2 else options.systems:
+            if name == "patroni" and round_index >= PATRONI_ROUNDS_MAX:
+                continue
+            log(f"round {round_index + 1} of {options.rounds}, {fault}, {name}: ", end="")
+            with new_directory() as directory:
+                outcome = measure(SYSTEMS[name], fault, Path(directory), Timing())
+            result.outcomes[name][fault].append(outcome)
+            log(f"{outcome.pause_s:.2f} s; {outcome.failed} failed, {outcome.lost} lost, {outcome.repeated} repeated")
+    log(f"\n{format_outcomes(result.outcomes)}\n")
+    write_json(options.json, result, console)
+    options.plot.parent.mkdir(parents=True, exist_ok=True)
+    plots.failovers(result.outcomes).savefig(options.plot)
+    log(f"plot saved to {options.plot}")
+    check_our_writes(result.outcomes)
+    return 0
+
+
+def check_our_writes(outcomes: Mapping[str, Mapping[Fault, Sequence[Outcome]]]) -> None:
+    for name in _OURS:
+        for fault, rounds in outcomes.get(name, {}).items():
+            if any(outcome.lost or outcome.repeated for outcome in rounds):
+                raise BenchError(f"{name} lost or repeated a write after a {fault}")
+
+
+def format_outcomes(outcomes: Mapping[str, Mapping[Fault, Sequence[Outcome]]]) -> str:
+    header = ("fault", "system", "pause, s: median (range)", "slowest write, s", "writes", "failed", "lost", "repeated")
+    rows = [(fault, name, *_format_rounds(outcomes[name][fault])) for fault in Fault for name in outcomes]
+    return markdown.table(header, rows)
+
+
+def _format_rounds(rounds: Sequence[Outcome]) -> tuple[str, ...]:
+    pauses_s = [outcome.pause_s for outcome in rounds]
+    return (
+        f"{median(pauses_s):.2f} ({min(pauses_s):.2f} to {max(pauses_s):.2f})",
+        f"{max(outcome.slowest_s for outcome in rounds):.2f}",
+        f"{sum(len(outcome.acknowledged_s) + outcome.failed for outcome in rounds):,}",
+        f"{sum(outcome.failed for outcome in rounds):,}",
+        f"{sum(outcome.lost for outcome in rounds):,}",
+        f"{sum(outcome.repeated for outcome in rounds):,}",
+    )

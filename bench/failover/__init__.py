@@ -1,0 +1,1 @@
+"""`python -m bench failover`: what writers experience when the leader fails."""
