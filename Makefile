@@ -34,7 +34,7 @@ help:
 	@echo
 	@echo "Debian packages (require root)"
 	@echo "  make browser-deps     install Chromium for the browser tests"
-	@echo "  make bench-deps       install Caddy, etcd, PostgreSQL, Redis and wrk for the benchmarks, and django-oscar into .venv"
+	@echo "  make bench-deps       install the benchmarks' peers and tools, such as etcd, PostgreSQL, Patroni and django-oscar"
 
 # Installs the store and the dependency groups named in $(1). pip's output is shown only when it fails.
 # The pinned pip is installed first, because the one that comes with Python 3.11 does not support --group.

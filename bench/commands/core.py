@@ -19,13 +19,13 @@ from rich.console import Console
 from bench.commands import report
 from bench.common import machine, slow_disk
 from bench.common.cluster import MeasuredCluster, find_leader, populate
-from bench.common.processes import run_tool
+from bench.common.processes import current_commit
 from bench.common.results import ROUNDS_MIN, BenchError, Measurement, Report, write_json
 from bench.peers.etcd import KINDS, SYSTEM, Etcd, LoadSettings
 from bench.store import clients, load, workloads
 from bench.store.load import Load, Point
 from bench.store.workloads import Kind
-from tests.support.rig.cluster import ROOT, free_ports
+from tests.support.rig.cluster import free_ports
 from tests.support.rig.process import Process, python, wait_until
 
 # The points that every round measures, including those in the published tables.
@@ -80,7 +80,7 @@ def run(options: Options, console: Console) -> Report:
         measurements = tuple(runner.rounds())
     result = Report(
         machine=host,
-        commit=_current_commit(),
+        commit=current_commit(),
         command=report.command_line(sys.argv[1:]),
         started=started_at,
         window_s=options.window_s,
@@ -91,13 +91,6 @@ def run(options: Options, console: Console) -> Report:
     report.print_report(result, console)
     write_json(options.json, result, console)
     return result
-
-
-def _current_commit() -> str:
-    try:
-        return run_tool(["git", "-C", str(ROOT), "describe", "--always", "--dirty"], timeout_s=30.0).strip()
-    except (BenchError, OSError):  # not a git checkout
-        return "unknown"
 
 
 class _Runner:

@@ -13,7 +13,7 @@ from bench.commands.tables import Summary
 from bench.common import markdown
 from bench.common.arguments import absolute_path, between, subset_of
 from bench.common.markdown import number
-from bench.common.results import ROUNDS_MIN, merge_rounds, write_json
+from bench.common.results import ROUNDS_MIN, BenchError, merge_rounds, write_json
 
 _PEERS = ("etcd", "fastapi", "oscar")
 
@@ -37,12 +37,14 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     add("--scratch", type=absolute_path, help="data directory, on the disk to measure (default: temporary)")
     add("--out", type=Path, default=Path("build/bench"), help="directory for the report (default: %(default)s)")
     add("--from-json", type=Path, metavar="DIRECTORY", help="build the report from existing JSON files")
-    add("--docs", action="store_true", help="also update the tables in README.md and docs/store/performance.md")
+    add("--docs", action="store_true", help="with --from-json, update the tables in README.md and performance.md")
 
 
 def run(options: argparse.Namespace, console: Console) -> int:
     import matplotlib  # noqa: F401  # if it is missing, fail before the measurements rather than after them
 
+    if options.docs and options.from_json is None:
+        raise BenchError("--docs needs --from-json, with the results of the commands in docs/store/performance.md")
     options.out.mkdir(parents=True, exist_ok=True)
     if options.from_json is None:
         _measure(options, console)
@@ -51,7 +53,7 @@ def run(options: argparse.Namespace, console: Console) -> int:
     page.write_text("\n\n".join(_paragraphs(summary, options.out)) + "\n", encoding="utf-8")
     console.out(f"\n{tables.overview(summary)}\n\nopen {page}", highlight=False)
     if options.docs:
-        for file, name, table in tables.published_tables(summary):
+        for file, name, table in list(tables.published_tables(summary)):  # check all before changing any
             file.write_text(tables.with_table(file.read_text(encoding="utf-8"), name, table), encoding="utf-8")
             console.print(f"updated the '{name}' table in {file.name}", highlight=False)
     return 0

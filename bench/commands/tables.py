@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import textwrap
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from statistics import median
 from typing import TypeVar
@@ -11,17 +11,22 @@ from typing import TypeVar
 import msgspec
 from msgspec import Struct
 
-from bench.commands import compare, report, sale
+from bench.commands import compare, failover, report, sale
 from bench.commands.compare import Comparison
+from bench.commands.failover import FailoverReport
 from bench.common import markdown
 from bench.common.markdown import number
 from bench.common.results import ROUNDS_MIN, BenchError, Measurement, Report, merge_rounds, select_rounds
+from bench.failover.trial import Fault
 from bench.peers import etcd
+from bench.peers.web import sale as web_sale
 from bench.store import clients
+from bench.store.load import BACKGROUND_PUTS_PER_SECOND
 from tests.support.imports import ROOT
 
 README = ROOT / "README.md"
 PERFORMANCE_PAGE = ROOT / "docs/store/performance.md"
+_HEADER = ("", "kvstore", "peer", "kvstore is")
 _T = TypeVar("_T")
 
 
@@ -29,6 +34,8 @@ class Summary(Struct, kw_only=True):
     """The results of all benchmarks. `shops` maps file names, without the suffix, to sale and visit runs."""
 
     store: Report
+    slow_disk: Report | None = None
+    failover: FailoverReport | None = None
     shops: dict[str, Comparison] = {}
 
 
@@ -38,23 +45,25 @@ class _Row(Struct, frozen=True):
     connections: int
     pipeline: int = 1
     peer: str = "etcd"
-    is_latency: bool = False
 
 
 # File name -> row title, in table order. These rows follow the store's.
 SHOPS = {"sale-whole": "whole sales", "sale-real": "real orders", "sale-bare": "bare sales", "visit": "visits"}
-_STORE_ROWS = (
-    *(
-        _Row(style.workload(kind), style.workload(kind), 1, style.callers, f"etcd with {style.etcd_library}")
-        for style in clients.STYLES
-        for kind in clients.KINDS
-    ),
-    _Row("get, pre-encoded, 64 connections", "get", 64),
-    _Row("put, pre-encoded, 256 connections", "put", 256),
-    _Row("put, pre-encoded, 1 connection, p50", "put", 1, is_latency=True),
+_CLIENT_ROWS = tuple(
+    _Row(style.workload(kind), style.workload(kind), 1, style.callers, f"etcd with {style.etcd_library}")
+    for style in clients.STYLES
+    for kind in clients.KINDS
 )
-# File name -> row title in the README, which shows only the first variant of each run.
-_README_SHOPS = {"sale-whole": "sales with tax, invoice and emails", "sale-bare": "sales without them"}
+_GETS = _Row("get, 64 connections", "get", 64)
+_PUTS = _Row("put, 256 connections", "put", 256)
+_LONE_PUT = _Row("put, 1 connection", "put", 1)
+_SERVER_ROWS = (
+    _GETS,
+    _Row(f"get, 1 connection, during {BACKGROUND_PUTS_PER_SECOND} puts/s", "get-during-puts", 1),
+    _PUTS,
+    _Row("put, 8 connections", "put", 8),
+    _LONE_PUT,
+)
 
 
 def read(directory: Path) -> Summary:
@@ -71,14 +80,25 @@ def read(directory: Path) -> Summary:
 
     return Summary(
         store=load(directory / "core.json", Report),
+        slow_disk=load_optional("slow-disk.json", Report),
+        failover=load_optional("failover.json", FailoverReport),
         shops={name: run for name in SHOPS if (run := load_optional(f"{name}.json", Comparison))},
     )
 
 
 def published_tables(summary: Summary) -> Iterator[tuple[Path, str, str]]:
-    """Yield the page, name and text of each table."""
+    """Yield the page, name and text of each table. Raises BenchError if results or rounds are missing."""
+    if not (summary.slow_disk and summary.failover and {"sale-whole", "sale-bare"} <= summary.shops.keys()):
+        raise BenchError("some results are missing. Run all the commands in docs/store/performance.md")
+    for system in failover.SYSTEMS:
+        rounds = summary.failover.outcomes.get(system, {}).get(Fault.FREEZE, [])
+        _check_rounds(
+            f"failover of {system}", rounds, failover.PATRONI_ROUNDS_MAX if system == "patroni" else ROUNDS_MIN
+        )
     yield PERFORMANCE_PAGE, "figures", overview(summary, ROUNDS_MIN)
-    yield README, "figures", _format_highlights(summary)
+    yield PERFORMANCE_PAGE, "failover", _format_failover(summary.failover)
+    yield PERFORMANCE_PAGE, "slow disk", _format_slow_disk(summary.slow_disk)
+    yield README, "figures", _format_highlights(summary, summary.failover)
 
 
 def with_table(page: str, name: str, table: str) -> str:
@@ -101,30 +121,68 @@ def overview(summary: Summary, rounds_min: int = 1) -> str:
         "Three nodes, fsync on. Each ratio is the median of alternating rounds, followed by their range. "
         f"{report.noise_warning([point for group in points for point in merge_rounds(group)])}"
     )
-    rows = []
-    for row in _STORE_ROWS:
-        ours, theirs = _store_rounds(summary.store, row)
-        if ours:
-            rows.append(_cells(row.name, ours, theirs, rounds_min, row.is_latency))
+    rows = list(_store_rows(summary.store, _CLIENT_ROWS + _SERVER_ROWS, rounds_min))
     rows += [row for title, run in runs.items() for row in _shop_rows(title, run, rounds_min)]
-    return f"{_wrap(caption)}\n\n{markdown.table(('', 'kvstore', 'peer', 'kvstore is'), rows)}"
+    return f"{_wrap(caption)}\n\n{markdown.table(_HEADER, rows)}"
 
 
-def _format_highlights(summary: Summary) -> str:
-    """Format a few median rates for the README."""
-    comparisons = {row.name: _store_rounds(summary.store, row) for row in _STORE_ROWS if not row.is_latency}
-    for name, title in _README_SHOPS.items():
-        if name in summary.shops:
-            _, ours, theirs = next(_shop_rounds(summary.shops[name]))
-            comparisons[title] = (ours, theirs)
+def _format_failover(result: FailoverReport) -> str:
+    caption = f"Commit {result.commit}: {', '.join(dict.fromkeys(result.versions.values()))}."
+    return f"{_wrap(caption)}\n\n{failover.format_outcomes(result.outcomes)}"
+
+
+def _format_slow_disk(store: Report) -> str:
+    caption = (
+        f"With the delay, a sync took {store.machine.fdatasync_512_p50_ms:.1f} ms. "
+        f"{report.noise_warning(merge_rounds(store.measurements))}"
+    )
+    return f"{_wrap(caption)}\n\n{markdown.table(_HEADER, _store_rows(store, _SERVER_ROWS, ROUNDS_MIN))}"
+
+
+def _format_highlights(summary: Summary, failovers: FailoverReport) -> str:
+    """Format a few medians for the README."""
+
+    def pause(*systems: str) -> str:
+        """Format the pause of the best of these systems."""
+        trials = (failovers.outcomes[system][Fault.FREEZE] for system in systems)
+        return f"{number(min(median(outcome.pause_s for outcome in outcomes) for outcomes in trials))} s"
+
+    def store_row(title: str, row: _Row, format_rounds: Callable[[list[Measurement]], str]) -> tuple[str, str, str]:
+        ours, theirs = _store_rounds(summary.store, row)
+        _check_rounds(title, theirs, ROUNDS_MIN)
+        return title, format_rounds(ours), f"{row.peer}: {format_rounds(theirs)}"
+
+    def sales(name: str, system: str) -> str:
+        rounds = _for_system(summary.shops[name].measurements, system)
+        _check_rounds(f"{name}, {system}", rounds, ROUNDS_MIN)
+        return _format_rate(rounds)
+
+    peers_pauses = f"etcd: {pause('etcd', 'etcd-tuned')}; PostgreSQL with Patroni: {pause('patroni')}"
+    replicated, _ = web_sale.SYSTEMS["fastapi-replicated"]
     rows = [
-        (title, number(_median_rate(ours)), f"{theirs[0].system}: {number(_median_rate(theirs))}" if theirs else "")
-        for title, (ours, theirs) in comparisons.items()
-        if ours
+        ("**pause after losing the leader's machine**", pause("kvstore"), peers_pauses),
+        store_row(_GETS.name, _GETS, _format_rate_and_p99),
+        store_row(_PUTS.name, _PUTS, _format_rate_and_p99),
+        store_row("a single put", _LONE_PUT, _format_p50),
+        ("sales with tax, invoice and emails", sales("sale-whole", sale.OURS), ""),
+        ("sales without them", sales("sale-bare", sale.OURS), f"{replicated}: {sales('sale-bare', replicated)}"),
     ]
     machine = summary.store.machine
     caption = _wrap(f"Three nodes with fsync share {machine.cores} cores ({machine.cpu}) with their clients.")
-    return f"{caption}\n\n{markdown.table(('per second', 'kvstore', 'compared with'), rows)}"
+    header = ("median", "kvstore", f"{failovers.versions['etcd']}, or PostgreSQL")
+    return f"{caption}\n\n{markdown.table(header, rows)}"
+
+
+def _format_rate(rounds: Sequence[Measurement]) -> str:
+    return f"{number(_median_rate(rounds))}/s"
+
+
+def _format_rate_and_p99(rounds: Sequence[Measurement]) -> str:
+    return f"{_format_rate(rounds)}, p99 {number(median(measurement.p99_ms or 0 for measurement in rounds))} ms"
+
+
+def _format_p50(rounds: Sequence[Measurement]) -> str:
+    return f"{number(median(measurement.p50_ms or 0 for measurement in rounds))} ms"
 
 
 def _median_rate(rounds: Sequence[Measurement]) -> float:
@@ -146,13 +204,15 @@ def _store_rounds(store: Report, row: _Row) -> tuple[list[Measurement], list[Mea
     return ours, [msgspec.structs.replace(measurement, system=row.peer) for measurement in theirs]
 
 
+def _store_rows(store: Report, rows: Sequence[_Row], rounds_min: int) -> Iterator[tuple[str, str, str, str]]:
+    for row in rows:
+        ours, theirs = _store_rounds(store, row)
+        if ours:
+            yield _cells(row.name, ours, theirs, rounds_min, _format_rate_and_p99)
+
+
 def _shop_rows(name: str, run: Comparison, rounds_min: int) -> Iterator[tuple[str, str, str, str]]:
-    for variant, ours, theirs in _shop_rounds(run):
-        yield _cells(f"**{name}{variant}**: {run.switched_on}", ours, theirs, rounds_min)
-
-
-def _shop_rounds(run: Comparison) -> Iterator[tuple[str, list[Measurement], list[Measurement]]]:
-    """Yield each variant of our shop, such as ", cache off", with its rounds and those of its fastest peer.
+    """Yield a row for each variant of our shop, such as ", cache off", and each of its peers.
 
     Peers are recognised by the absence of a leader process.
     """
@@ -163,29 +223,34 @@ def _shop_rounds(run: Comparison) -> Iterator[tuple[str, list[Measurement], list
             peers = [
                 rounds for other, rounds in shops.items() if other.endswith(variant) and not _leader_cpu_us(rounds[0])
             ]
-            yield variant, ours, max(peers, key=_median_rate, default=[])
+            for theirs in peers or [[]]:
+                yield _cells(f"**{name}{variant}**: {run.switched_on}", ours, theirs, rounds_min, _format_rate)
+
+
+def _check_rounds(name: str, rounds: Sequence[object], rounds_min: int) -> None:
+    if len(rounds) < rounds_min:
+        raise BenchError(
+            f"'{name}' has {len(rounds)} rounds, too few to publish. Measure it with --rounds {rounds_min}"
+        )
 
 
 def _cells(
-    name: str, ours: list[Measurement], theirs: list[Measurement], rounds_min: int, is_latency: bool = False
+    name: str,
+    ours: list[Measurement],
+    theirs: list[Measurement],
+    rounds_min: int,
+    format_rounds: Callable[[list[Measurement]], str],
 ) -> tuple[str, str, str, str]:
     """Build a table row, computing one ratio per round. Raises BenchError if there are too few rounds."""
-    unit = " ms" if is_latency else "/s"
-    our_values, their_values = (
-        [(result.p50_ms or 0.0) if is_latency else result.per_second for result in rounds] for rounds in (ours, theirs)
-    )
     if not theirs:
-        return name, number(median(our_values)) + unit, "", ""
-    if len(theirs) < rounds_min:
-        raise BenchError(
-            f"'{name}' has {len(theirs)} rounds, too few to publish. Measure it with --rounds {rounds_min}"
-        )
-    speedups = [their / our if is_latency else our / their for our, their in zip(our_values, their_values, strict=True)]
+        return name, format_rounds(ours), "", ""
+    _check_rounds(name, theirs, rounds_min)
+    speedups = [our.per_second / their.per_second for our, their in zip(ours, theirs, strict=True)]
     if median(speedups) >= 1:
         verdict = f"{compare.format_spread(speedups)} times as fast"
     else:
         verdict = f"**{compare.format_spread([1 / speedup for speedup in speedups])} times slower**"
-    return name, number(median(our_values)) + unit, f"{theirs[0].system}: {number(median(their_values))}{unit}", verdict
+    return name, format_rounds(ours), f"{theirs[0].system}: {format_rounds(theirs)}", verdict
 
 
 def _wrap(text: str) -> str:

@@ -9,7 +9,9 @@ import pytest
 from bench.commands import report, sale, tables
 from bench.commands.compare import Comparison
 from bench.common.results import ROUNDS_MIN, BenchError, Measurement
+from bench.failover.trial import Fault
 from bench.peers import etcd
+from bench.peers.web import sale as web_sale
 from bench.sale.shop import check_counts
 from services.admin.audit.run import Report
 
@@ -49,19 +51,26 @@ def test_published_ratio_needs_five_rounds_and_shows_its_range() -> None:
         ratios(4)
 
 
-def test_readme_shows_median_rates_and_the_fastest_peer() -> None:
-    def rounds(system: str, *rates: int) -> list[Measurement]:
+def test_readme_shows_medians_the_best_etcd_and_replicated_postgresql() -> None:
+    def rounds(system: str, middle: int, *points: tuple[str, int]) -> list[Measurement]:
         return [
             Measurement(
-                system=system, workload="put", connections=256, seconds=1, operations=1, per_second=rate,
-                cpu_us_per_op={"leader": 1} if system == sale.OURS else {},
+                system=system, workload=workload, connections=connections, seconds=1, operations=1, per_second=rate,
+                p99_ms=rate / 10,
             )
-            for rate in rates
+            for workload, connections in points or [("sale", 1)]
+            for rate in (1, 2, middle, 5000, 6000)
         ]  # fmt: skip
 
-    store = Mock(measurements=rounds(report.OURS, 100, 200, 900) + rounds(etcd.SYSTEM, 300))
-    sales = Mock(measurements=rounds(sale.OURS, 400) + rounds("slow", 500) + rounds("fast", 600))
-    table = tables._format_highlights(tables.Summary(store=store, shops={"sale-bare": sales}))
+    points = ("put", 1), ("put", 256), ("get", 64)
+    store = Mock(measurements=rounds(report.OURS, 200, *points) + rounds(etcd.SYSTEM, 300, *points))
+    single, replicated = (name for name, _ in web_sale.SYSTEMS.values())
+    sales = Mock(measurements=rounds(sale.OURS, 400) + rounds(replicated, 500) + rounds(single, 600))
+    pauses_s = {"kvstore": 1, "etcd": 3, "etcd-tuned": 2, "patroni": 20}
+    outcomes = {system: {Fault.FREEZE: [Mock(pause_s=pause_s)]} for system, pause_s in pauses_s.items()}
+    summary = tables.Summary(store=store, shops={"sale-whole": sales, "sale-bare": sales})
+    table = tables._format_highlights(summary, Mock(outcomes=outcomes, versions={"etcd": "etcd 3.4"}))
     page = " ".join(tables.with_table(tables.README.read_text(encoding="utf-8"), "figures", table).split())
-    assert "| put, pre-encoded, 256 connections | 200 | etcd: 300 |" in page
-    assert "without them | 400 | fast: 600 |" in page
+    assert "| 1.00 s | etcd: 2.00 s; PostgreSQL with Patroni: 20.0 s |" in page
+    assert "| put, 256 connections | 200/s, p99 20.0 ms | etcd: 300/s, p99 30.0 ms |" in page
+    assert "without them | 400/s | FastAPI + asyncpg + PostgreSQL (3 nodes): 500/s |" in page

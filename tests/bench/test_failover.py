@@ -58,7 +58,6 @@ class HangingSystem(Store):
         yield Client(lambda _: asyncio.Future[None](), asyncio.Future[Counter[int]])
 
 
-@pytest.mark.slow
 def test_lost_and_repeated_writes_are_detected(tmp_path: Path) -> None:
     outcome = measure(FaultyStore(), Fault.KILL, tmp_path, Timing(steady_s=0.1, jitter_s=0))
     assert (outcome.lost, outcome.repeated, outcome.failed) == (1, 1, 1)

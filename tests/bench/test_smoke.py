@@ -94,6 +94,13 @@ def test_throughput_is_measured(results: Results, command: str) -> None:
     assert min(rates, default=0) > 0
 
 
+@needs("strace")
+def test_sync_delay_reaches_the_nodes(tmp_path: Path) -> None:
+    options = f"{_MINIMAL_OPTIONS['core']} --workloads put --sync-delay 20 --window 2 --rounds 1"
+    run_bench(tmp_path, f"core {options} --json results.json")
+    assert min(measurement["p50_ms"] for measurement in read_json(tmp_path / "results.json")["measurements"]) > 20
+
+
 @needs_cgroups()
 def test_leader_is_measured_under_each_workload(tmp_path: Path) -> None:
     run_bench(tmp_path, "scale-out --leader --share 0.5 --products 10 --window 0.5 --rounds 1 --json results.json")
@@ -146,7 +153,14 @@ def test_report_presents_the_results_of_other_commands(results: Results, tmp_pat
         shutil.copy(results(command), tmp_path / f"{name}.json")
     run_bench(tmp_path, "report --from-json . --out .")
     page = (tmp_path / "report.md").read_text(encoding="utf-8")
-    for row in ("visits", "whole sales", "put, pre-encoded, 256", "get, 64 asyncio", "put, one blocking"):
+    for row in (
+        "visits",
+        "whole sales",
+        "put, 256",
+        "get, 1 connection, during",
+        "get, 64 asyncio",
+        "put, one blocking",
+    ):
         (rate,) = re.findall(rf"^\| \**{row}[^|]*\| +([\d,.]+)/s", page, re.MULTILINE)
         assert float(rate.replace(",", "")) > 0
     assert {plot.name for plot in tmp_path.glob("*.svg")} == {"throughput.svg", "cpu.svg"}
