@@ -18,6 +18,7 @@ import errno
 import logging
 import os
 import re
+import sys
 import threading
 from collections.abc import AsyncGenerator, Callable
 from typing import TYPE_CHECKING, Any
@@ -245,7 +246,10 @@ class EmbeddedClient(DualClient):
         )
         log = LibraryLog()
         shares = allocate_shares(current_limit())
-        node = build_node(options, Environment(SystemClock(), rng, scheduler, _NoNetwork(), files, shares), log)
+        env = Environment(
+            SystemClock(), rng, scheduler, _NoNetwork(), files, shares, gil_wait_s=sys.getswitchinterval()
+        )
+        node = build_node(options, env, log)
         node.on_fatal = lambda error: log.error("the embedded store has failed", code=error.code, message=error.message)
         try:
             await node.start()

@@ -174,6 +174,7 @@ class Environment(Struct):
     - `shares`: how many files and connections each component may have open.
     - `tls`: the node's TLS configuration, or None if connections are unencrypted.
     - `resident_bytes`: returns the process's resident memory, or None if unknown.
+    - `gil_wait_s`: how long an embedding program's threads may keep the GIL after one of the node's system calls.
     """
 
     clock: Clock
@@ -184,6 +185,7 @@ class Environment(Struct):
     shares: Shares = DEFAULT_SHARES
     tls: Tls | None = None
     resident_bytes: Callable[[], int | None] = lambda: None
+    gil_wait_s: float = 0.0
 
 
 # --- connections with optional TLS ------------------------------------------------------------------------------------

@@ -126,7 +126,7 @@ class LogSync:
         started_at = clock.monotonic()
         work()
         elapsed_s = clock.monotonic() - started_at
-        return elapsed_s, elapsed_s - (clock.cpu_wait_s() - cpu_wait_before_s)
+        return elapsed_s, max(0.0, elapsed_s - (clock.cpu_wait_s() - cpu_wait_before_s))
 
     def _record_latency(self, elapsed_s: float, disk_s: float) -> None:
         self._meter.observe(elapsed_s)
@@ -136,7 +136,8 @@ class LogSync:
         self.median_s = sorted(self._recent_durations_s)[2]
         if elapsed_s > BLOCKING_SYNC_S:
             self.slow_at = self._env.clock.monotonic()
-        weight = SLOWNESS_MAX if disk_s > VERY_SLOW_SYNC_S else min(disk_s / SLOW_SYNC_S - 1, SLOW_WEIGHT)
+        slow_s = max(SLOW_SYNC_S, self._env.gil_wait_s)  # waiting for the GIL looks like waiting for the disk
+        weight = SLOWNESS_MAX if disk_s > VERY_SLOW_SYNC_S else min(disk_s / slow_s - 1, SLOW_WEIGHT)
         self._slowness = min(max(0.0, self._slowness + weight), SLOWNESS_MAX)
         self._uses_thread = self._slowness > 0 if self._uses_thread else self._slowness == SLOWNESS_MAX
 

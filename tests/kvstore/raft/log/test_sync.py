@@ -39,8 +39,8 @@ class Harness:
         self.errors: list[BaseException] = []
         network = FakeNetwork(VirtualTime())
         self.wal = Wal.open(self.files, "/wal", node_id="1", segment_bytes=SEGMENT_BYTES)
-        env = Environment(self, random.Random(1), self, network.host("a"), self.files)
-        self.sync = LogSync(env, self.wal, self._on_synced, self.errors.append, Meter(), lambda: self.is_disk_busy)
+        self.env = Environment(self, random.Random(1), self, network.host("a"), self.files)
+        self.sync = LogSync(self.env, self.wal, self._on_synced, self.errors.append, Meter(), lambda: self.is_disk_busy)
         real_sync = FaultyFile.sync
 
         def slow_sync(file: FaultyFile) -> None:
@@ -157,6 +157,23 @@ def test_average_duration_decides_on_thread(harness: Harness, durations_ms: list
         harness.sync_s = duration_ms / 1000
         harness.append_and_sync()
     assert harness.sync.running == uses_thread
+
+
+def test_gil_wait_of_embedded_store_is_not_mistaken_for_slow_disk(harness: Harness) -> None:
+    harness.env.gil_wait_s = 0.005
+    harness.sync_s = 0.004
+    for _ in range(3 * SLOWNESS_MAX):
+        harness.append_and_sync()
+    assert harness.thread_jobs == []
+
+
+def test_cpu_wait_just_before_a_sync_does_not_hide_slow_disk(harness: Harness, monkeypatch: pytest.MonkeyPatch) -> None:
+    harness.become_slow()
+    monkeypatch.setattr(harness, "cpu_wait_s", iter([0.0, 1.0]).__next__)
+    harness.append_and_sync()
+    harness.finish_thread()
+    harness.append_and_sync()
+    assert harness.sync.running
 
 
 def test_sync_is_skipped_if_nothing_changed(harness: Harness) -> None:
