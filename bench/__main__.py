@@ -9,7 +9,7 @@ from rich.console import Console
 from bench import micro
 from bench.commands import catalogue, compare, core, crowd, failover, redis_gateway, sale, scale_out, summary, visit
 from bench.commands.core import Options
-from bench.common.arguments import absolute_path, between
+from bench.common.arguments import absolute_path, between, subset_of
 from bench.common.exits import exit_code
 from bench.common.results import ROUNDS_MIN, Report
 from bench.store.workloads import Kind
@@ -31,7 +31,10 @@ def main() -> int:
         "--endpoints", default="", help="use these running nodes (host:port,…) instead of starting a cluster"
     )
     core_parser.add_argument(
-        "--workloads", default=",".join(Kind), help="comma-separated workloads (default: %(default)s)"
+        "--workloads",
+        type=subset_of(tuple(Kind)),
+        default=",".join(Kind),
+        help="comma-separated workloads (default: %(default)s)",
     )
     core_parser.add_argument("--rounds", type=int, default=ROUNDS_MIN, help="rounds per system (default: %(default)s)")
     core_parser.add_argument("--window", type=float, help="seconds per measurement")
@@ -92,7 +95,7 @@ def main() -> int:
             warmup_s=1.0 if options.quick else 2.0,
             keys=options.keys,
             generators=options.generators,
-            kinds=tuple(Kind(kind) for kind in options.workloads.split(",")),
+            kinds=tuple(Kind(kind) for kind in options.workloads),
             sync_delay_ms=options.sync_delay,
             scratch=options.scratch,
             json=options.json,

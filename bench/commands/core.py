@@ -166,9 +166,10 @@ class _Runner:
 
     def _log_and_label(self, round_index: int, result: Measurement) -> Measurement:
         pipeline = f" x {result.pipeline}" if result.pipeline > 1 else ""
+        background = "".join(f"; {kind} p50 {p50_ms:.2f} ms" for kind, (p50_ms, _) in result.latencies_ms.items())
         self._console.print(
             f"{time.strftime('%H:%M:%S')} round {round_index + 1}: {result.system}, {result.workload}, "
-            f"{result.connections}{pipeline}: {result.per_second:,.0f}/s, p50 {result.p50_ms or 0:.2f} ms",
+            f"{result.connections}{pipeline}: {result.per_second:,.0f}/s, p50 {result.p50_ms or 0:.2f} ms{background}",
             highlight=False,
             style="dim",
         )

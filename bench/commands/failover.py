@@ -100,7 +100,17 @@ def check_our_writes(outcomes: Mapping[str, Mapping[Fault, Sequence[Outcome]]]) 
 
 
 def format_outcomes(outcomes: Mapping[str, Mapping[Fault, Sequence[Outcome]]]) -> str:
-    header = ("fault", "system", "pause, s: median (range)", "slowest write, s", "writes", "failed", "lost", "repeated")
+    header = (
+        "fault",
+        "system",
+        "rounds",
+        "pause, s: median (range)",
+        "slowest write, s",
+        "writes",
+        "failed",
+        "lost",
+        "repeated",
+    )
     rows = [(fault, name, *_format_rounds(outcomes[name][fault])) for fault in Fault for name in outcomes]
     return markdown.table(header, rows)
 
@@ -108,6 +118,7 @@ def format_outcomes(outcomes: Mapping[str, Mapping[Fault, Sequence[Outcome]]]) -
 def _format_rounds(rounds: Sequence[Outcome]) -> tuple[str, ...]:
     pauses_s = [outcome.pause_s for outcome in rounds]
     return (
+        str(len(rounds)),
         f"{median(pauses_s):.2f} ({min(pauses_s):.2f} to {max(pauses_s):.2f})",
         f"{max(outcome.slowest_s for outcome in rounds):.2f}",
         f"{sum(len(outcome.acknowledged_s) + outcome.failed for outcome in rounds):,}",

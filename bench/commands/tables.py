@@ -178,7 +178,10 @@ def _format_rate(rounds: Sequence[Measurement]) -> str:
 
 
 def _format_rate_and_p99(rounds: Sequence[Measurement]) -> str:
-    return f"{_format_rate(rounds)}, p99 {number(median(measurement.p99_ms or 0 for measurement in rounds))} ms"
+    text = f"{_format_rate(rounds)}, p99 {number(median(measurement.p99_ms or 0 for measurement in rounds))} ms"
+    for kind in rounds[0].latencies_ms:
+        text += f" ({kind}s: {number(median(measurement.latencies_ms[kind][1] for measurement in rounds))} ms)"
+    return text
 
 
 def _format_p50(rounds: Sequence[Measurement]) -> str:

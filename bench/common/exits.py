@@ -14,10 +14,12 @@ from tests.support.rig.process import ProcessError
 def exit_code(measure: Callable[[], int], console: Console) -> int:
     """Call `measure` and return its exit code, or 2 after printing an error, or 130 on Ctrl-C or SIGTERM."""
     try:
-        # Treat SIGTERM like Ctrl-C, so that child processes are always stopped.
+        # Treat these signals like Ctrl-C, so that child processes are always stopped.
         signal.signal(signal.SIGTERM, _raise_interrupt)
+        if signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN:  # respect nohup
+            signal.signal(signal.SIGHUP, _raise_interrupt)
         return measure()
-    except (BenchError, KvError, ProcessError) as error:
+    except (BenchError, KvError, ProcessError, FileNotFoundError) as error:
         console.print(f"[red]bench:[/red] {error}", highlight=False, soft_wrap=True)
         return 2
     except ModuleNotFoundError as error:

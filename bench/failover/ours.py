@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from collections import Counter
 from collections.abc import AsyncIterator
 from contextlib import ExitStack, asynccontextmanager, closing
@@ -17,6 +18,7 @@ from bench.sale.connections import ConnectionPool
 from bench.sale.measure import Run, count_webhooks, provider_auth, running
 from bench.sale.orders import Order, synthetic
 from bench.sale.shop import OurShop
+from kvstore.protocol import defaults
 from services.admin.audit.orders.orders import ORDERS
 from services.orders.records.orders import decode_order
 from tests.support.patience import PATIENCE_S
@@ -70,10 +72,13 @@ class Shop(_OurSystem):
     async def connect(self) -> AsyncIterator[Client]:
         async def buy(number: int) -> None:
             order = Order(number, self._demand.orders[number % len(self._demand.orders)].lines)
+            started_at = time.monotonic()
             try:
                 await Buyers(pool, self._setup.ring, iter([order]), 1, polls=False, two_requests=False).buy()
             except BenchError as error:
                 raise WriteFailed from error
+            if time.monotonic() - started_at > defaults.TIMEOUT_S:  # buyers retry for longer than the other clients
+                raise WriteFailed
 
         with closing(ConnectionPool(self._setup.port, WRITERS)) as pool:
             yield Client(buy, self._audit_paid_orders)

@@ -35,7 +35,7 @@ class _RetryingWriter:
         self.address = addresses[0]
         self._addresses = addresses
         self._attempt = attempt
-        self._errors = (OSError, *errors)  # includes TimeoutError
+        self._errors: tuple[type[Exception], ...] = (OSError, *errors)  # includes TimeoutError
 
     async def write(self, number: int) -> None:
         clock = asyncio.get_running_loop().time

@@ -65,7 +65,7 @@ def measure(
         before, busy_before = _cpu_seconds(pids_by_role), machine.busy_seconds()
         _sleep_until(end)
         after, busy_after = _cpu_seconds(pids_by_role), machine.busy_seconds()
-        samples = {child.spec: child.finish() for child in children}
+        samples = {child.spec: sorted(child.finish()) for child in children}
     latencies_ns = sorted(latency for spec in samples if not spec.per_second for latency in samples[spec])
     if not latencies_ns:
         raise BenchError(f"no {point.kind} request completed within {load.window_s:.1f} s")
@@ -82,6 +82,11 @@ def measure(
         p50_ms=percentile(latencies_ns, 0.5) / 1e6,
         p99_ms=percentile(latencies_ns, 0.99) / 1e6,
         p999_ms=percentile(latencies_ns, 0.999) / 1e6,
+        latencies_ms={
+            spec.kind: (percentile(latencies, 0.5) / 1e6, percentile(latencies, 0.99) / 1e6)
+            for spec, latencies in samples.items()
+            if spec.per_second and latencies
+        },
         cpu_us_per_op={name: seconds * 1e6 / operations for name, seconds in cpu_s.items()},
         # This can be computed only if the servers' processes are known.
         others_cores=max(0.0, busy_after - busy_before - sum(cpu_s.values())) / load.window_s if pids else None,
@@ -89,7 +94,7 @@ def measure(
 
 
 def _specs(address: str, point: Point, load: Load, run: int) -> Iterator[Spec]:
-    """Yield the settings of each generator. One with a fixed rate is background load, and is not measured."""
+    """Yield the settings of each generator. One with a fixed rate is background load, which is reported separately."""
     # Divide the connections evenly, with at least one per generator.
     count = min(load.generators, point.connections)
     shares = [point.connections // count + (index < point.connections % count) for index in range(count)]
