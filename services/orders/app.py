@@ -25,9 +25,9 @@ from services.orders.api.fulfilment import FulfilmentEndpoints
 from services.orders.api.home import HomeApi
 from services.orders.api.import_export import ImportExportApi
 from services.orders.api.invoices import InvoiceApi
+from services.orders.api.limited_releases import LimitedReleaseApi
 from services.orders.api.orders import OrderEndpoints
 from services.orders.api.payments import PaymentEndpoints, WebhookEndpoints
-from services.orders.api.places import PlaceApi
 from services.orders.api.prices_and_coupons import PriceApi
 from services.orders.api.products import CategoryApi, ProductApi, SearchApi, SkuApi
 from services.orders.api.queue import StoredQueue
@@ -43,13 +43,13 @@ from services.orders.catalogue.search.search import ProductSearch
 from services.orders.catalogue.stock_counts import StockCounts
 from services.orders.checkout.cart_bodies import Quotes
 from services.orders.checkout.carts import Carts
-from services.orders.checkout.limited_releases import LimitedReleases
 from services.orders.checkout.placement import OrderPlacement
-from services.orders.checkout.waitlists import Waitlists
 from services.orders.emails.follower import NotificationFollower
 from services.orders.emails.sending import OrderEmails
 from services.orders.fulfilment.restore_confirmation import finish_confirmations
 from services.orders.invoices.issuing import check_invoice_dates
+from services.orders.limited_releases.eligibility import LimitedReleases
+from services.orders.limited_releases.waitlists import Waitlists
 from services.orders.migrations import MIGRATIONS
 from services.orders.order.contacts import verify_guest
 from services.orders.order.order_store import OrderStore
@@ -151,9 +151,9 @@ def create_app(
     pay_within_ms = int(settings.pay_within_s * 1000)
     has_emails = settings.mailer is not None
     waitlists = Waitlists(store)
-    releases = LimitedReleases(store, waitlists, has_emails=has_emails)
+    limited_releases = LimitedReleases(store, waitlists, has_emails=has_emails)
     placement = OrderPlacement(
-        store, catalogue, pricing, pay_within_ms, settings.limits, methods, releases, has_emails=has_emails
+        store, catalogue, pricing, pay_within_ms, settings.limits, methods, limited_releases, has_emails=has_emails
     )
     keys = FetchedKeys(store, settings.users_url)
     tokens = Tokens(keys)
@@ -190,7 +190,7 @@ def create_app(
     api.add(ImportExportApi(store), tag="Import and export")
     api.add(PriceApi(store, pricing, methods), tag="Tax, shipping and coupons")
     api.add(CartApi(store, carts, catalogue, Quotes(store, pricing, settings.limits)), tag="Carts")
-    api.add(PlaceApi(catalogue, releases, pay_within_ms), tag="Carts")
+    api.add(LimitedReleaseApi(catalogue, limited_releases, pay_within_ms), tag="Carts")
     audit = AuditLog(store, Service.ORDERS)
     index = OrderIndex(store)
     feed = EventFeed(store, tokens, streams)

@@ -33,7 +33,7 @@ from services.orders.records.products import (
     total_key,
     unescape_sku,
 )
-from services.orders.records.releases import ORDER_MIGRATIONS, RELEASE_3_2, RELEASE_3_3, RELEASE_3_4
+from services.orders.records.software_releases import ORDER_MIGRATIONS, RELEASE_3_2, RELEASE_3_3, RELEASE_3_4
 from services.orders.records.unpaid_counts import LONG_RESERVATION_LINES_MAX, reservation_counts
 from services.orders.rules import refund_rules
 from services.orders.rules.draft import REFUND_JOB, Draft

@@ -33,8 +33,8 @@ from services.orders.migrations import MIGRATIONS
 from services.orders.payments.payment_jobs import PROVIDER_MISSING
 from services.orders.records.orders import decode_order
 from services.orders.records.products import adjustments_prefix, on_hand_key
-from services.orders.records.releases import RELEASE_3_2
 from services.orders.records.settings import STORE_ALERTS, read_owner
+from services.orders.records.software_releases import RELEASE_3_2
 from services.shared.queue.counters import Counters
 from services.shared.store.owners import Service
 from services.shared.store.records import revision_of

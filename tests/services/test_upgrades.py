@@ -17,9 +17,9 @@ import kvstore
 from services.admin.audit.run import audit
 from services.orders.migrations import MIGRATIONS
 from services.orders.order.order_store import OrderStore
-from services.orders.records import releases
+from services.orders.records import software_releases
 from services.orders.records.orders import decode_order
-from services.orders.records.releases import RELEASE_3_2, OrderMigration
+from services.orders.records.software_releases import RELEASE_3_2, OrderMigration
 from services.shared.problems import Problem
 from services.shared.store import migrations
 from services.shared.store.migrations import Conversion, Migration, Migrations, Position, Release, UpgradeState
@@ -236,7 +236,7 @@ async def test_orders_are_converted_when_placed_or_changed(
 
     store = paid_shop.shop.store
     migration = OrderMigration(RELEASE_3_2.number + 1, "release", RELEASE_3_2, partial(replace, was_released=True))
-    monkeypatch.setattr(releases, "ORDER_MIGRATIONS", [migration])
+    monkeypatch.setattr(software_releases, "ORDER_MIGRATIONS", [migration])
     await store.delete(RELEASE_3_2.approval_key)
     await store.put(MIGRATIONS.position_key, encode(Position(RELEASE_3_2.number - 1)))
     cancelled, flagged, _ = [(await paid_shop.place_order({"cup": 1}))["id"] for _ in range(3)]

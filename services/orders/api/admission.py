@@ -17,11 +17,11 @@ from aiohttp import web
 from cachetools import TTLCache
 
 import kvstore
+from services.contracts.limited_releases import PLACES_PATH
 from services.contracts.orders import LINES_MAX, LineItem
-from services.contracts.places import PLACES_PATH
 from services.orders.api.queue import StoredQueue
-from services.orders.checkout.limited_releases import check_started
-from services.orders.checkout.waitlists import Waitlists
+from services.orders.limited_releases.eligibility import check_started
+from services.orders.limited_releases.waitlists import Waitlists
 from services.shared.api.endpoints import Endpoint
 from services.shared.http.admission import GATE, Overloaded, Stage
 from services.shared.http.client_addresses import client_of

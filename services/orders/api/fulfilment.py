@@ -19,8 +19,8 @@ from services.orders.order.order_store import OrderStore
 from services.orders.providers.methods import PaymentMethods
 from services.orders.providers.provider import AMOUNT_MAX
 from services.orders.records.orders import Return, Shipment
-from services.orders.records.releases import RELEASE_3_2
 from services.orders.records.restores import read_restore
+from services.orders.records.software_releases import RELEASE_3_2
 from services.orders.rules import fulfilment_rules
 from services.orders.rules.actions import lines_to_pack
 from services.orders.rules.bodies import encode_order_body, part_body, redact_part

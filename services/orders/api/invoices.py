@@ -37,7 +37,7 @@ from services.orders.records.invoices import (
     document_key,
 )
 from services.orders.records.prices import BUMP_PRICE_VERSION
-from services.orders.records.releases import RELEASE_3_3
+from services.orders.records.software_releases import RELEASE_3_3
 from services.orders.rules.draft import Draft
 from services.shared.api.endpoints import Access, Call, Condition, Query, get, post, put
 from services.shared.api.etags import check_match, etag, etag_response

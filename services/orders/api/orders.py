@@ -40,11 +40,11 @@ from services.orders.api.event_stream import EventFeed
 from services.orders.api.payments import WaitQuery
 from services.orders.api.queue import ticket_claim
 from services.orders.checkout.guest_carts import GuestCart
-from services.orders.checkout.limited_releases import PLACE_PROBLEMS
 from services.orders.checkout.placement import GuestOrderInput, OrderInput, OrderPlacement
 from services.orders.fulfilment.blocked_customers import block_keys
 from services.orders.invoices.buyers import preserve_buyer
 from services.orders.invoices.issuing import read_summaries
+from services.orders.limited_releases.eligibility import ELIGIBILITY_PROBLEMS
 from services.orders.order.contacts import guest_id, guest_id_for_ip, read_ship_to, signed_token
 from services.orders.order.order_store import OrderStore, may_see, order_not_found
 from services.orders.payments.long_polling import PaymentResults
@@ -72,8 +72,8 @@ from services.orders.records.orders import (
     unreported_key,
 )
 from services.orders.records.products import decode_item, item_key
-from services.orders.records.releases import RELEASE_3_2
 from services.orders.records.restores import Restore, read_restore
+from services.orders.records.software_releases import RELEASE_3_2
 from services.orders.records.texts import decrypt_strings
 from services.orders.rules import cancellation_rules, contact_rules, fulfilment_rules, withdrawal_rules
 from services.orders.rules.actions import build_overview
@@ -108,7 +108,7 @@ _PLACEMENT_PROBLEMS: Final = (
     "amount_too_small", "too_many_declines", "payment_needs_account", "unusable_value",
     "email_not_verified", *QuoteProblem,
     "too_many_releases", "release_needs_account", "release_needs_online_payment", "release_waiting", "place_too_small",
-    *PLACE_PROBLEMS,
+    *ELIGIBILITY_PROBLEMS,
 )  # fmt: skip
 
 

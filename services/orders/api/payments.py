@@ -48,7 +48,7 @@ from services.orders.providers.provider import AMOUNT_MAX, InvalidWebhook, News,
 from services.orders.records.orders import Grant, Payment, Refund, Reservation, part_key
 from services.orders.records.prices import coupon_key, decode_coupon
 from services.orders.records.products import Currency
-from services.orders.records.releases import RELEASE_3_4
+from services.orders.records.software_releases import RELEASE_3_4
 from services.orders.records.unpaid_counts import ReservationLimitExceeded
 from services.orders.rules import payment_rules, refund_rules
 from services.orders.rules.bodies import part_body, redact_part

@@ -14,9 +14,9 @@ from msgspec.structs import replace
 import kvstore
 from services.orders.catalogue.catalogue import Catalogue
 from services.orders.catalogue.writes import StoredProduct
-from services.orders.checkout.waitlists import Waitlists
-from services.orders.records.places import WAITLISTS
-from services.orders.records.products import RELEASE_STARTS, release_start_key
+from services.orders.limited_releases.waitlists import Waitlists
+from services.orders.records.limited_releases import WAITLISTS
+from services.orders.records.products import SALE_STARTS, sale_start_key
 from services.shared.api.endpoints import Call, post
 from services.shared.http.client_addresses import client_of
 from services.shared.http.responses import json_response
@@ -42,7 +42,7 @@ def _reads() -> list[kvstore.Range]:
     return [
         kvstore.Range(COUNTERS_KEY),
         kvstore.Range(WAITLISTS, kvstore.prefix_end(WAITLISTS), limit=1, keys_only=True),
-        kvstore.Range(release_start_key(timestamp(now_ms()), 0), kvstore.prefix_end(RELEASE_STARTS), limit=_STARTS_MAX),
+        kvstore.Range(sale_start_key(timestamp(now_ms()), 0), kvstore.prefix_end(SALE_STARTS), limit=_STARTS_MAX),
     ]
 
 

@@ -25,8 +25,8 @@ from services.orders.order.contacts import read_contacts
 from services.orders.order.order_store import OrderStore
 from services.orders.records.damage import report_damage
 from services.orders.records.orders import order_key
-from services.orders.records.releases import RELEASE_3_2
 from services.orders.records.restores import Restore, read_restore
+from services.orders.records.software_releases import RELEASE_3_2
 from services.orders.rules import fulfilment_rules
 from services.orders.rules.actions import build_packing_slip, lines_to_pack
 from services.orders.rules.draft import Draft, FullOrder

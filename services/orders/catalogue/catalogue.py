@@ -48,7 +48,7 @@ from services.orders.records.products import (
     total_key,
     unescape_sku,
 )
-from services.orders.records.releases import RELEASE_3_3, RELEASE_3_4
+from services.orders.records.software_releases import RELEASE_3_3, RELEASE_3_4
 from services.orders.records.stock import read_in_flight
 from services.shared.api.etags import etag
 from services.shared.api.paging import Page, PageQuery, read_page

@@ -27,8 +27,8 @@ from services.contracts.catalogue.products import (
 )
 from services.contracts.catalogue.unit_prices import NetQuantity
 from services.contracts.currencies import MINOR_DIGITS
+from services.contracts.limited_releases import PLACE_UNITS_MAX
 from services.contracts.metadata import Metadata, merge_metadata
-from services.contracts.places import RELEASE_LIMIT_MAX
 from services.contracts.prices import STANDARD_CLASS
 from services.orders.catalogue.prior_prices import with_history
 from services.orders.records.products import Currency, Price, Product, ProductImage, TaxClass, Variant
@@ -206,8 +206,8 @@ def _start_time(data: ProductInput, before: Product | None, *, is_limited: bool)
 
 def _check_limited_release(product: Product) -> None:
     limits = {variant.customer_limit if variant.is_counted else 0 for variant in product.variants if variant.is_active}
-    if len(limits) > 1 or not all(1 <= limit <= RELEASE_LIMIT_MAX for limit in limits):
-        detail = f"Track the stock of all variants, and give them the same customer_limit from 1 to {RELEASE_LIMIT_MAX}"
+    if len(limits) > 1 or not all(1 <= limit <= PLACE_UNITS_MAX for limit in limits):
+        detail = f"Track the stock of all variants, and give them the same customer_limit from 1 to {PLACE_UNITS_MAX}"
         raise Problem("invalid_release", f"{detail}, or turn off is_limited_release")
 
 

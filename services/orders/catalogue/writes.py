@@ -36,7 +36,7 @@ from services.orders.records.products import (
     item_key,
     on_hand_key,
     product_key,
-    release_start_key,
+    sale_start_key,
     total_key,
 )
 from services.orders.records.public_events import EVENT_LOG, product_event, stock_changed
@@ -136,10 +136,10 @@ def _write_handle(write: ProductWrite, old: Product | None) -> None:
 def _write_release_start(write: ProductWrite, old: Product | None) -> None:
     product = write.product
     if old is not None and old.starts_at and old.starts_at != product.starts_at:
-        write.operations.append(kvstore.Delete(release_start_key(old.starts_at, old.id)))
+        write.operations.append(kvstore.Delete(sale_start_key(old.starts_at, old.id)))
     if product.starts_at:
         starts = {sku: item.starts_at for sku, item in _items(product).items() if item.is_active}
-        write.operations.append(kvstore.Put(release_start_key(product.starts_at, product.id), encode(starts)))
+        write.operations.append(kvstore.Put(sale_start_key(product.starts_at, product.id), encode(starts)))
 
 
 def _write_items(write: ProductWrite, old: Product | None, reused_revisions: Mapping[str, int]) -> list[str]:

@@ -32,7 +32,7 @@ from services.contracts.carts import CartState
 from services.contracts.orders import LINES_MAX, LineItem
 from services.contracts.states import ABORTED_ORDER_STATES
 from services.orders.catalogue.catalogue import product_not_found
-from services.orders.checkout.limited_releases import check_started
+from services.orders.limited_releases.eligibility import check_started
 from services.orders.records.orders import decode_order, order_key
 from services.orders.records.products import Item, decode_item, item_key
 from services.shared.api.paging import Page, PageQuery, read_page

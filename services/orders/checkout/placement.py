@@ -11,7 +11,7 @@ The transaction commits only if these conditions hold (its *comparisons*):
 - each SKU's `Item`, the price tables and the coupons are unchanged. These are cached, and if the cache was stale they
   are reloaded and the order is priced again;
 - the customer has placed no other order in the meantime, if a product has a `customer_limit`;
-- for a limited release instead, the buyer's place and mailbox are unchanged (`limited_releases.py`);
+- for a limited release instead, the buyer's place and mailbox are unchanged (`limited_releases/`);
 - the cart is unchanged, if the order is placed from one.
 
 It writes:
@@ -63,19 +63,20 @@ from services.orders.checkout.carts import (
 )
 from services.orders.checkout.customer_limit import CustomerLimits
 from services.orders.checkout.guest_carts import GuestCart
-from services.orders.checkout.limited_releases import (
+from services.orders.checkout.unpaid_budget import reservation_for, reservation_limits
+from services.orders.fulfilment.blocked_customers import block_keys
+from services.orders.limited_releases.eligibility import (
     LimitedReleases,
     check_started,
     limit_exceeded,
+    limited_pay_within_ms,
     limited_release_of,
-    release_pay_within_ms,
 )
-from services.orders.checkout.unpaid_budget import reservation_for, reservation_limits
-from services.orders.fulfilment.blocked_customers import block_keys
 from services.orders.order.contacts import uses_verified_email
 from services.orders.prices.pricing import Code, MethodId, Pricing, Shopper
 from services.orders.prices.tables_and_coupons import Terms, coupon_exhausted
 from services.orders.providers.methods import PaymentMethods
+from services.orders.records.limited_releases import BOUGHT
 from services.orders.records.orders import (
     PLACED_SEQ,
     TOTAL_MAX,
@@ -89,10 +90,9 @@ from services.orders.records.orders import (
     decode_order,
     order_key,
 )
-from services.orders.records.places import BOUGHT
 from services.orders.records.prices import redeem_coupon
 from services.orders.records.products import Currency, Item, reserved_key
-from services.orders.records.releases import upgrade_order
+from services.orders.records.software_releases import upgrade_order
 from services.orders.records.stock import alert_if_reserved
 from services.orders.records.texts import with_metadata
 from services.orders.records.unpaid_counts import ReservationLimitExceeded
@@ -258,7 +258,7 @@ class OrderPlacement:
         pay_within_ms: int,
         limits: Limits,
         methods: PaymentMethods,
-        releases: LimitedReleases,
+        limited_releases: LimitedReleases,
         *,
         has_emails: bool = False,
     ) -> None:
@@ -269,7 +269,7 @@ class OrderPlacement:
         self._pay_within_ms = pay_within_ms
         self._limits = limits
         self._methods = methods
-        self._releases = releases
+        self._limited_releases = limited_releases
         self._has_emails = has_emails
         self._customer_limits = CustomerLimits(store, methods)
         self._ids = IdGenerator()
@@ -486,7 +486,7 @@ class OrderPlacement:
         trace = tracing.sampled_traceparent()
         if trace:
             tracing.set_attribute("order.id", order_id)
-        release = limited_release_of([product for product, _ in goods])
+        limited_release = limited_release_of([product for product, _ in goods])
         return Order(
             id=order_id,
             number=order_number(order_id),
@@ -496,7 +496,7 @@ class OrderPlacement:
             lines=tuple(lines),
             total=total,
             created_ms=now,
-            expires_ms=now + (release_pay_within_ms(self._pay_within_ms) if release else self._pay_within_ms),
+            expires_ms=now + (limited_pay_within_ms(self._pay_within_ms) if limited_release else self._pay_within_ms),
             updated_ms=now,
             stock=StockHeld.RESERVED if total else StockHeld.ALLOCATED,
             events=PLACED_SEQ,
@@ -508,7 +508,7 @@ class OrderPlacement:
             is_invoiced=terms.tables.is_invoicing,
             is_mailed=self._has_emails and body.contact is not UNSET,
             is_proved=request.is_proved,
-            limited_release=release,
+            limited_release=limited_release,
         )
 
     # --- 3. check -----------------------------------------------------------------------------------------------------
@@ -574,9 +574,11 @@ class OrderPlacement:
             writes += [kvstore.Add(reserved_key(sku), units) for sku, units in order.units.items()]
 
         if order.limited_release is not None:
-            unchanged, release_writes = await self._releases.use_place(request.caller, order, request.response_key)
+            unchanged, limited_writes = await self._limited_releases.use_place(
+                request.caller, order, request.response_key
+            )
             compare += unchanged
-            writes += release_writes
+            writes += limited_writes
 
         if (cart := loaded.requested.cart) is not None:
             compare.append(cart.unchanged)

@@ -38,9 +38,9 @@ from services.orders.order.contacts import confirmation_code, min_token_version,
 from services.orders.order.order_store import OrderStore
 from services.orders.records.orders import Order, ShipTo, address_key, decode_order, first_events, order_key
 from services.orders.records.public_events import DueEmail
-from services.orders.records.releases import RELEASE_3_3
 from services.orders.records.restores import RESTORE_RETRY_DELAY_MS, Restore, read_restore
 from services.orders.records.settings import read_owner
+from services.orders.records.software_releases import RELEASE_3_3
 from services.orders.records.texts import decrypt_text
 from services.orders.rules.contact_rules import flag_rejected_email
 from services.orders.rules.draft import FullOrder, build_full_order

@@ -30,8 +30,8 @@ from services.contracts.states import OrderState
 from services.orders.records.damage import decode_intact, report_damage
 from services.orders.records.id_indexes import order_id_at, state_index_prefixes
 from services.orders.records.orders import decode_order, order_key
-from services.orders.records.releases import upgrade_order
 from services.orders.records.restores import RESTORE_KEY, LostInterval, Restore, read_stored_restore
+from services.orders.records.software_releases import upgrade_order
 from services.shared.store.records import encode, revision_of
 
 CONFIRMATION_KEY: Final = b"orders/restore-confirmation"

@@ -25,6 +25,7 @@ from kvstore.unstable import JobRun
 from services.contracts.email_addresses import base_address
 from services.contracts.states import RefundState
 from services.orders.order.contacts import read_ship_to
+from services.orders.records.limited_releases import read_demand, waitlist_write
 from services.orders.records.orders import (
     DECODERS,
     Order,
@@ -36,10 +37,9 @@ from services.orders.records.orders import (
     order_key,
     part_key,
 )
-from services.orders.records.places import read_demand, waitlist_write
 from services.orders.records.prices import COUPON_USES, coupon_key, customer_uses_key, decode_coupon, uses_key
 from services.orders.records.products import decode_item, item_key, on_hand_key
-from services.orders.records.releases import upgrade_order
+from services.orders.records.software_releases import upgrade_order
 from services.orders.records.stock import alert_if_reserved
 from services.orders.records.unpaid_counts import ReservationLimitExceeded
 from services.orders.rules import staff_permissions

@@ -69,8 +69,8 @@ from services.orders.providers.provider import (
 )
 from services.orders.providers.rate_limit import RateLimiter
 from services.orders.records.orders import Payment
-from services.orders.records.releases import RELEASE_3_3
 from services.orders.records.restores import LIST_PAYMENTS_JOB, RESTORE_RETRY_DELAY_MS, read_restore
+from services.orders.records.software_releases import RELEASE_3_3
 from services.orders.rules import cancellation_rules, payment_rules, reconciliation_rules, refund_rules
 from services.orders.rules.draft import (
     EXPIRY_JOB,

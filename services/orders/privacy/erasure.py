@@ -34,8 +34,8 @@ from services.orders.checkout.carts import active_carts_prefix, cart_key, user_c
 from services.orders.invoices.buyers import preserve_buyer
 from services.orders.invoices.issuing import FORGET_BUYER, read_summaries
 from services.orders.order.order_store import OrderStore
+from services.orders.records.limited_releases import decode_place, place_writes, user_places_prefix
 from services.orders.records.orders import Attention, Order, address_key, decode_order, order_key, user_orders_prefix
-from services.orders.records.places import decode_place, place_writes, user_places_prefix
 from services.orders.records.public_events import EVENT_LOG
 from services.orders.rules.draft import FORGET_ORDER_JOB, Draft
 from services.orders.staff.notes import forget_notes

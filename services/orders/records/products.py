@@ -56,7 +56,7 @@ PRODUCTS_CHANGED: Final = b"orders/product-changed"  # sorts just before `PRODUC
 HANDLES: Final = b"orders/handle/"
 FORMER_HANDLES: Final = b"orders/former-handle/"
 ITEMS: Final = b"orders/item/"
-RELEASE_STARTS: Final = b"orders/release-start/"
+SALE_STARTS: Final = b"orders/release-start/"
 CATEGORIES: Final = b"orders/category/"
 PICTURES: Final = b"orders/picture/"
 STOCK: Final = b"orders/stock/"
@@ -148,7 +148,7 @@ class Product(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
     - `options`: the attributes that distinguish variants, such as size. Without options there is a single variant.
     - `is_active`: false for drafts and archived products, which only staff can see and nobody can order.
     - `changed_by`: the staff member who last saved it, or 0 for an operator command, which is not audited.
-    - `is_limited_release`: buyers need a place (`places.py`), and `customer_limit` includes their paid orders.
+    - `is_limited_release`: buyers need a place (`limited_releases/`), and `customer_limit` includes their paid orders.
     - `starts_at`: the `Timestamp` from which a limited release can be bought.
     """
 
@@ -269,8 +269,8 @@ def former_handle_key(handle: str) -> bytes:
     return FORMER_HANDLES + handle.encode()
 
 
-def release_start_key(starts_at: str, product_id: int) -> bytes:
-    return b"%b%b/%016d" % (RELEASE_STARTS, starts_at.encode(), product_id)
+def sale_start_key(starts_at: str, product_id: int) -> bytes:
+    return b"%b%b/%016d" % (SALE_STARTS, starts_at.encode(), product_id)
 
 
 def category_key(category_id: int) -> bytes:

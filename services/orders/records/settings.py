@@ -28,7 +28,7 @@ from services.contracts.addresses import EU_COUNTRIES
 from services.contracts.shop import Alarm, OwnerMailsBody, PageLink, ShopBody, TextBody
 from services.orders.records.invoices import SETTINGS_KEY, decode_settings
 from services.orders.records.prices import TABLES_KEY, StoredTables, decode_tables
-from services.orders.records.releases import RELEASE_3_2
+from services.orders.records.software_releases import RELEASE_3_2
 from services.shared.events.records import UNKNOWN_GRANT, Grant
 from services.shared.language import shop_language
 from services.shared.store.ids import now_ms, timestamp

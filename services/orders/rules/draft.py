@@ -22,7 +22,7 @@ On behalf of every rule, a draft:
 - records statistics (`movements.py`), and requests invoices and credit notes;
 - releases the coupon when the order expires, loses its reservation, or is cancelled unpaid or by the shop;
 - updates the reservation counters (`unpaid_counts.py`) and logs declined cards (`declined_cards.py`);
-- deducts expired or cancelled units from the customer's count for a limited release (`places.py`);
+- deducts expired or cancelled units from the customer's count for a limited release (`bought_writes`);
 - encrypts free text (`texts.py`);
 - removes an erased customer's personal data once no goods or money are due (`forget_contact`).
 
@@ -55,6 +55,7 @@ from services.contracts.states import (
 )
 from services.orders.records.declined_cards import UNRESOLVED_STATES, record_decline
 from services.orders.records.invoices import PENDING_DOCUMENTS, REISSUES_MAX, buyer_key, issue_job, required_documents
+from services.orders.records.limited_releases import bought_writes
 from services.orders.records.movements import record_movement
 from services.orders.records.orders import (
     DECODERS,
@@ -92,7 +93,6 @@ from services.orders.records.orders import (
     unreported_key,
     user_order_key,
 )
-from services.orders.records.places import bought_writes
 from services.orders.records.prices import redeem_coupon, release_coupon
 from services.orders.records.public_events import (
     EVENT_LOG,

@@ -15,8 +15,8 @@ from services.pages.presentation.order_view import order_path
 from services.pages.presentation.wording import N_, REFUSALS
 from services.pages.serving.rendering import View
 from services.pages.serving.routing import Page
+from services.pages.shop.limited_releases import checkout_url, is_waiting_for_stock, superseded_skus
 from services.pages.shop.paying import unpaid_order
-from services.pages.shop.places import checkout_url, is_waiting_for_stock, superseded_skus
 from services.pages.visitor.backend import Refusal, invalid_field
 from services.pages.visitor.cookie import cart_fits
 from services.pages.visitor.visit import Visit

@@ -34,6 +34,7 @@ from services.pages.shop.cart import (
     served_countries,
     show_cart,
 )
+from services.pages.shop.limited_releases import checkout_url, limited_lines, read_held_place, url_without_place
 from services.pages.shop.paying import (
     order_and_wait,
     payment_options,
@@ -42,7 +43,6 @@ from services.pages.shop.paying import (
     unpaid_order,
     url_after_payment,
 )
-from services.pages.shop.places import checkout_url, limited_lines, read_held_place, url_without_place
 from services.pages.visitor.backend import Refusal, Reply
 from services.pages.visitor.visit import ADDRESS_FIELDS, Visit
 from services.shared.api import paging

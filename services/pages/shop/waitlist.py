@@ -13,13 +13,13 @@ from aiohttp import web
 from msgspec.structs import replace
 
 from services.contracts.carts import CartLineBody, LineProblem
+from services.contracts.limited_releases import PLACE_POLL_S, PLACES_PATH, PlaceBody, PlaceStatus
 from services.contracts.orders import LineItem
-from services.contracts.places import PLACE_POLL_S, PLACES_PATH, PlaceBody, PlaceStatus
 from services.pages.serving.queue_page import QUEUE_PAGE, Place, PlaceState
 from services.pages.serving.rendering import View
 from services.pages.serving.routing import Page, redirect
 from services.pages.shop.cart import read_cart, show_cart
-from services.pages.shop.places import WAITLIST_PATH, limited_lines, place_token
+from services.pages.shop.limited_releases import WAITLIST_PATH, limited_lines, place_token
 from services.pages.visitor.backend import Refusal
 from services.pages.visitor.visit import Visit
 from services.shared.http.admission import Stage

@@ -22,7 +22,7 @@ from demo.shoppers.accounts import ADDRESS, Account
 from demo.shoppers.client import Refused, RetryTimeout, ServiceClient, UnexpectedResponse
 from demo.shoppers.ledger import Ledger
 from demo.shoppers.simulation import Simulation
-from services.contracts.places import PLACES_PATH
+from services.contracts.limited_releases import PLACES_PATH
 from tests.campaigns.runner import run_concurrently
 
 _FIRST_ACCOUNT_NUMBER: Final = 10_000  # the numbers determine the IP addresses, which the shoppers must not share

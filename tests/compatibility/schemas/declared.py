@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from typing import Final
 
-from services.orders.records.releases import RELEASE_3_4
+from services.orders.records.software_releases import RELEASE_3_4
 from services.shared.store.migrations import Release
 
 # Written only once the gate is enabled. For example: "orders.records.orders.Order.gift_note": RELEASE_3_4
 GATED: Final[dict[str, Release]] = {
     "job.payment.is_best_effort": RELEASE_3_4,
     "key.orders/limited/mailbox/": RELEASE_3_4,
-    "orders.records.places.Mailbox": RELEASE_3_4,
+    "orders.records.limited_releases.Mailbox": RELEASE_3_4,
     "key.orders/release-start/": RELEASE_3_4,
     "orders.records.products.Item.starts_at": RELEASE_3_4,
     "orders.records.products.Product.starts_at": RELEASE_3_4,

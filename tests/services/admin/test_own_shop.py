@@ -19,7 +19,7 @@ from demo.sandbox import PROVIDERS
 from services.admin.own_shop.__main__ import _build_commands, check_payments
 from services.admin.own_shop.layout import CLIENT_PORT_OFFSET, read_settings
 from services.orders.migrations import MIGRATIONS
-from services.orders.records.releases import RELEASE_3_4
+from services.orders.records.software_releases import RELEASE_3_4
 from services.shared.local_shop import LocalStore
 from services.shared.private_files import ADMIN
 from services.shared.serving.serve import CannotServe

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 import kvstore
-from services.orders.records.places import PLACES, Place, decode_place, place_writes
+from services.orders.records.limited_releases import PLACES, Place, decode_place, place_writes
 from tests.support.shop.paid_shop import PaidShop
 
 

@@ -39,7 +39,7 @@ def _install() -> None:
     vars(orders).update(Order=Order, decode_order=msgspec.json.Decoder(Order).decode)
 
     from services.orders.migrations import MIGRATIONS
-    from services.orders.records.releases import ORDER_MIGRATIONS, OrderMigration
+    from services.orders.records.software_releases import ORDER_MIGRATIONS, OrderMigration
     from services.users.migrations import MIGRATIONS as USER_MIGRATIONS
 
     _add_release(USER_MIGRATIONS)

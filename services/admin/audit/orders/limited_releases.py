@@ -8,13 +8,13 @@ from typing import Final
 from services.admin.audit.findings import declare
 from services.admin.audit.orders.order_case import OrderRecords
 from services.admin.audit.view import View
-from services.orders.records.places import BOUGHT, MAILBOXES, decode_mailbox
+from services.orders.records.limited_releases import BOUGHT, MAILBOXES, decode_mailbox
 
 RELEASE_COUNT: Final = declare("release_count", "The counters of limited releases match each customer's orders.")
 RELEASE_LIMIT: Final = declare("release_limit", "No customer has more units of a limited release than its limit.")
 
 
-class ReleaseCounts:
+class LimitedReleaseCounts:
     """Totals each customer's units. Staff may change a limit, so the highest one among the orders applies."""
 
     def __init__(self) -> None:

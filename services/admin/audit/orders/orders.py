@@ -22,7 +22,7 @@ from services.admin.audit.orders import (  # noqa: F401  # imported to register 
 )
 from services.admin.audit.orders.customers import CardTestingDetector, UnpaidCounts
 from services.admin.audit.orders.invoices import DocumentPass
-from services.admin.audit.orders.limited_releases import ReleaseCounts
+from services.admin.audit.orders.limited_releases import LimitedReleaseCounts
 from services.admin.audit.orders.order_case import ORDER_CHECKS, DurableJobs, OrderRecords
 from services.admin.audit.orders.order_indexes import (
     ATTENTION,
@@ -82,7 +82,7 @@ class OrderPass:
         self.expected_stock = ExpectedStock()
         self.coupon_uses = CouponUses()
         self.unpaid_counts = UnpaidCounts()
-        self.release_counts = ReleaseCounts()
+        self.limited_release_counts = LimitedReleaseCounts()
         self._card_testing = CardTestingDetector(view.findings, declined_cards)
         self.documents = DocumentPass(view, jobs)
         self.index_entries = IndexEntries()
@@ -190,7 +190,7 @@ class OrderPass:
         self.expected_stock.add(case)
         self.coupon_uses.add(case)
         self.unpaid_counts.add(case)
-        self.release_counts.add(case)
+        self.limited_release_counts.add(case)
         self._card_testing.add(case)
         self.index_entries.add(case)
         self.staff_index.add(case)

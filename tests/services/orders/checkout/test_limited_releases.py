@@ -14,10 +14,10 @@ import pytest
 from aiohttp import ClientResponse
 
 import kvstore
-from services.contracts.places import RELEASE_LIMIT_MAX, PlaceStatus
+from services.contracts.limited_releases import PLACE_UNITS_MAX, PlaceStatus
 from services.orders.catalogue.import_export.export import export
-from services.orders.checkout import mailbox_limits, place_rules, waitlists
-from services.orders.records import places
+from services.orders.limited_releases import mailbox_limits, waitlist_rules, waitlists
+from services.orders.records import limited_releases
 from services.shared.auth.tokens import Role
 from services.shared.store.migrations import Release
 from tests.services.orders.catalogue.import_export.files import read_products, remark_codes, run_import
@@ -145,9 +145,9 @@ async def test_mailbox_counts_the_live_orders_of_its_aliases(paid_shop: PaidShop
     await paid_shop.control_sandbox(f"charges/{charge.id}/pay-late")
     await paid_shop.wait_for_order(late, state="expired", refunded=late["total"])
     assert await order(paid_shop, first) == "release_limit"
-    [record] = (await store.range(prefix=places.MAILBOXES)).records
+    [record] = (await store.range(prefix=limited_releases.MAILBOXES)).records
     assert record.lease
-    assert len(places.decode_mailbox(record.value).order_ids) == 1
+    assert len(limited_releases.decode_mailbox(record.value).order_ids) == 1
 
 
 async def test_mailbox_has_one_place_at_a_time(
@@ -270,7 +270,7 @@ async def test_transfer_from_before_the_switch_takes_no_held_unit(paid_shop: Pai
 
 
 async def test_nobody_overtakes(paid_shop: PaidShop, store: kvstore.Client, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(place_rules, "_WAITERS_MIN", 0)
+    monkeypatch.setattr(waitlist_rules, "_WAITERS_MIN", 0)
     await release_shoe(paid_shop, 1)
     slow, absent, patient, bot = await customers(paid_shop, 4)
     assert [await ask(paid_shop, person) for person in (slow, absent)] == ["held 1", "waiting 1"]
@@ -301,12 +301,12 @@ async def test_account_has_one_place_which_is_not_extended(paid_shop: PaidShop, 
     ada, ben = await customers(paid_shop, 2)
     assert [await ask(paid_shop, ada, quantity=units) for units in (1, 2)] == ["held 1", "held 2"]
     assert await ask(paid_shop, ben, quantity=2) == "waiting 2"
-    before = (await store.range(prefix=places.PLACES)).records
+    before = (await store.range(prefix=limited_releases.PLACES)).records
     assert {await ask(paid_shop, ada, quantity=units) for units in (1, 2, 3)} == {"held 2"}
-    assert (await store.range(prefix=places.PLACES)).records == before
+    assert (await store.range(prefix=limited_releases.PLACES)).records == before
     assert await ask(paid_shop, ada, "M") == "held 1"
     assert await ask(paid_shop, ben, quantity=2) == "held 2"
-    assert (await store.range(prefix=places.HELD)).count == 3
+    assert (await store.range(prefix=limited_releases.HELD)).count == 3
 
 
 async def test_place_lapses_and_a_free_unit_can_still_be_bought(
@@ -314,7 +314,7 @@ async def test_place_lapses_and_a_free_unit_can_still_be_bought(
 ) -> None:
     await release_shoe(paid_shop, 1)
     with monkeypatch.context() as patch:
-        patch.setattr(places, "_GRACE_S", 1 - places.PLACE_TTL_S[PlaceStatus.HELD])
+        patch.setattr(limited_releases, "_GRACE_S", 1 - limited_releases.PLACE_TTL_S[PlaceStatus.HELD])
         assert await ask(paid_shop, paid_shop.buyer) == "held 1"
     await wait_for_places(store)
     assert await order(paid_shop, paid_shop.buyer) == "placed"
@@ -326,12 +326,14 @@ async def test_retry_takes_no_second_place(paid_shop: PaidShop, store: kvstore.C
     assert (await paid_shop.shop.on_hand("S"), await read_places(store)) == (4, [])
 
 
-@pytest.mark.parametrize("quantity", [1, RELEASE_LIMIT_MAX])
+@pytest.mark.parametrize("quantity", [1, PLACE_UNITS_MAX])
 async def test_two_processes_grant_each_unit_once(paid_shop: PaidShop, store: kvstore.Client, quantity: int) -> None:
     await release_shoe(paid_shop, 1000, limit=quantity)
     processes = [waitlists.Waitlists(store) for _ in range(2)]
     winners = 1000 // quantity
-    requests = (processes[user % 2].ask(places.Place(user, 1, "S", quantity)) for user in range(winners + 200))
+    requests = (
+        processes[user % 2].ask(limited_releases.Place(user, 1, "S", quantity)) for user in range(winners + 200)
+    )
     granted = await asyncio.gather(*requests)
     stored = await read_places(store)
     assert Counter(granted) == Counter(stored)
@@ -341,17 +343,17 @@ async def test_two_processes_grant_each_unit_once(paid_shop: PaidShop, store: kv
 
 async def test_largest_round_fits_a_transaction(paid_shop: PaidShop, store: kvstore.Client) -> None:
     size = waitlists._ROUND_SIZE
-    await release_shoe(paid_shop, 2 * size * RELEASE_LIMIT_MAX, limit=RELEASE_LIMIT_MAX)
+    await release_shoe(paid_shop, 2 * size * PLACE_UNITS_MAX, limit=PLACE_UNITS_MAX)
     process = waitlists.Waitlists(store)
 
-    async def ask_for(sku: str) -> list[places.Place | None]:
+    async def ask_for(sku: str) -> list[limited_releases.Place | None]:
         return await asyncio.gather(
-            *(process.ask(places.Place(user, 1, sku, RELEASE_LIMIT_MAX)) for user in range(size))
+            *(process.ask(limited_releases.Place(user, 1, sku, PLACE_UNITS_MAX)) for user in range(size))
         )
 
     await ask_for("M")
-    waiters = (places.Place(user, 1, "S", RELEASE_LIMIT_MAX, number=user) for user in range(1000, 1000 + size))
-    await store.txn(success=[write for waiter in waiters for write in places.place_writes(None, waiter)])
+    waiters = (limited_releases.Place(user, 1, "S", PLACE_UNITS_MAX, number=user) for user in range(1000, 1000 + size))
+    await store.txn(success=[write for waiter in waiters for write in limited_releases.place_writes(None, waiter)])
     assert all(place and place.status is PlaceStatus.HELD for place in await ask_for("S"))
 
 
@@ -359,7 +361,7 @@ async def test_places_share_no_units_after_a_sku_has_moved(paid_shop: PaidShop, 
     await release_shoe(paid_shop, 2)
     process = waitlists.Waitlists(store)
     for product_id, sku in ((1, "S"), (2, "S"), (1, "M")):
-        await process.ask(places.Place(paid_shop.buyer.id, product_id, sku, 1))
+        await process.ask(limited_releases.Place(paid_shop.buyer.id, product_id, sku, 1))
     assert [await ask(paid_shop, person) for person in await customers(paid_shop, 2)] == ["held 1", "waiting 1"]
 
 
@@ -397,7 +399,7 @@ async def test_restore_keeps_counts_and_places(tmp_path: Path, cheap_hashes: Non
             replace(person, token=bearer_header(key, sub=str(person.id), role="customer").removeprefix("Bearer "))
             for person in (winner, waiter)
         )
-        assert all(record.lease for record in (await store.range(prefix=places.HELD)).records)
+        assert all(record.lease for record in (await store.range(prefix=limited_releases.HELD)).records)
         assert await order(paid_shop, winner) == "release_limit"
         assert await order(paid_shop, waiter) == "release_waiting"
         await lapse_oldest_place(store)

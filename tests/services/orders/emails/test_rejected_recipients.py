@@ -11,7 +11,7 @@ import pytest
 import kvstore
 from kvstore import unstable
 from services.orders.migrations import MIGRATIONS
-from services.orders.records.releases import RELEASE_3_2
+from services.orders.records.software_releases import RELEASE_3_2
 from services.shared.emails.mailers import EmailMessage
 from services.shared.emails.smtp import SmtpMailer
 from services.shared.store import migrations

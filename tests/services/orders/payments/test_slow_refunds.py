@@ -14,7 +14,7 @@ from services.orders.migrations import MIGRATIONS
 from services.orders.order import order_store
 from services.orders.payments import payment_jobs
 from services.orders.providers.provider import DeclineCode, Declined, Pending
-from services.orders.records.releases import RELEASE_3_2
+from services.orders.records.software_releases import RELEASE_3_2
 from services.shared.store import migrations
 from services.shared.store.ids import now_ms
 from services.shared.store.owners import Service

@@ -9,8 +9,8 @@ from unittest.mock import AsyncMock
 import pytest
 from playwright.async_api import Browser, expect
 
-from services.orders.checkout import place_rules, waitlists
-from services.orders.checkout.limited_releases import LimitedReleases
+from services.orders.limited_releases import waitlist_rules, waitlists
+from services.orders.limited_releases.eligibility import LimitedReleases
 from services.pages.serving.queue_page import STATUS_PATH
 from services.pages.shop import waitlist
 from services.shared.http.client_addresses import PROXIES, Proxies
@@ -101,7 +101,7 @@ async def test_two_limited_items_are_rejected_before_typing(pages: Pages) -> Non
 
 
 async def test_late_buyer_goes_to_the_back(pages: Pages, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(place_rules, "_WAITERS_MAX", 1)
+    monkeypatch.setattr(waitlist_rules, "_WAITERS_MAX", 1)
     late = await buy_now(await pages.customer(), "S")
     waiter, turned_away = [await buy_now(await pages.customer(), "S", status=503) for _ in range(2)]
     assert (place_of(waiter)["state"], place_of(turned_away)["state"]) == ("waiting", "closed")

@@ -11,7 +11,7 @@ import time_machine
 from aiohttp import ClientResponse
 
 from services.orders.app import Settings
-from services.orders.records.releases import RELEASE_3_4
+from services.orders.records.software_releases import RELEASE_3_4
 from services.shared.http.client_addresses import PROXIES, Proxies
 from services.shared.http.limits import Allowance
 from services.shared.queue.member import QUEUE

@@ -10,8 +10,8 @@ from services.orders.fulfilment.restore_confirmation import advance_confirmation
 from services.orders.migrations import MIGRATIONS
 from services.orders.order.order_store import OrderStore
 from services.orders.records.orders import order_key
-from services.orders.records.releases import RELEASE_3_2
 from services.orders.records.restores import RESTORE_KEY, LostInterval, Restore
+from services.orders.records.software_releases import RELEASE_3_2
 from services.pages.visitor.visit import Visit
 from services.shared.auth.tokens import Role, Scope
 from services.shared.store import migrations

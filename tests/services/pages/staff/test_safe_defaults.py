@@ -7,7 +7,7 @@ from unittest.mock import AsyncMock
 
 import pytest
 
-from services.orders.records.releases import RELEASE_3_2
+from services.orders.records.software_releases import RELEASE_3_2
 from tests.services.pages.conftest import Pages
 from tests.services.pages.staff.test_refunds import open_paid_order
 from tests.services.pages.visitor import ADDRESS

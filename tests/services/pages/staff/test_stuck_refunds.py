@@ -16,7 +16,7 @@ from services.orders.migrations import MIGRATIONS
 from services.orders.order.order_store import OrderStore
 from services.orders.providers.credit import StoreCredit
 from services.orders.providers.provider import ProviderUnknown, Refund
-from services.orders.records.releases import RELEASE_3_3
+from services.orders.records.software_releases import RELEASE_3_3
 from services.shared.auth.tokens import Role
 from services.shared.store import migrations
 from services.shared.store.owners import Service

@@ -11,19 +11,26 @@ from collections.abc import Sequence
 from typing import Final
 
 import kvstore
-from services.contracts.places import PLACE_POLL_S, PlaceStatus
-from services.orders.checkout.mailbox_limits import StoredMailbox, read_mailbox
-from services.orders.checkout.waitlists import Waitlists
+from services.contracts.limited_releases import PLACE_POLL_S, PlaceStatus
+from services.orders.limited_releases.mailbox_limits import StoredMailbox, read_mailbox
+from services.orders.limited_releases.waitlists import Waitlists
+from services.orders.records.limited_releases import (
+    Place,
+    bought_key,
+    bought_writes,
+    decode_place,
+    place_key,
+    place_writes,
+)
 from services.orders.records.orders import LimitedRelease, Order
-from services.orders.records.places import Place, bought_key, bought_writes, decode_place, place_key, place_writes
 from services.orders.records.products import Item, available_units, on_hand_key
-from services.orders.records.releases import RELEASE_3_4
+from services.orders.records.software_releases import RELEASE_3_4
 from services.shared.auth.tokens import Caller
 from services.shared.problems import Problem
 from services.shared.store.ids import now_ms, parse_timestamp
 from services.shared.store.records import encode
 
-PLACE_PROBLEMS: Final = (
+ELIGIBILITY_PROBLEMS: Final = (
     "release_not_started",
     "release_needs_verified_email",
     "release_limit",
@@ -44,7 +51,7 @@ def limited_release_of(items: Sequence[Item]) -> LimitedRelease | None:
     return LimitedRelease(limited[0].product_id, limited[0].sku, limited[0].customer_limit) if limited else None
 
 
-def release_pay_within_ms(usual_ms: int) -> int:
+def limited_pay_within_ms(usual_ms: int) -> int:
     """Return the time allowed for paying an order with a limited release, given that for other orders."""
     return min(usual_ms, _PAY_WITHIN_MAX_MS)
 
@@ -74,7 +81,7 @@ class LimitedReleases:
         return None if record is None else decode_place(record.value)
 
     async def take_place(self, caller: Caller, release: LimitedRelease, quantity: int) -> Place:
-        """Return the caller's new or existing place. Raises `Problem`: `insufficient_stock`, `PLACE_PROBLEMS`."""
+        """Return the caller's new or existing place. Raises `Problem`: `insufficient_stock`, `ELIGIBILITY_PROBLEMS`."""
         mailbox = await self._check_mailbox(caller, release, quantity)
         bought = await self._store.get(bought_key(caller.user_id, release.product_id))
         if (int(bought.value) if bought else 0) + quantity > release.limit:

@@ -14,8 +14,15 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 import kvstore
+from services.orders.records.limited_releases import (
+    MAILBOXES,
+    Mailbox,
+    counted_units,
+    decode_mailbox,
+    mailbox_write,
+    place_key,
+)
 from services.orders.records.orders import LimitedRelease, decode_order, order_key
-from services.orders.records.places import MAILBOXES, Mailbox, counted_units, decode_mailbox, mailbox_write, place_key
 from services.shared.problems import Problem
 from services.shared.store.ids import now_ms
 from services.shared.store.owners import Service

@@ -1,4 +1,4 @@
-"""The order service's releases, which gate new writes, and the migrations of orders that run while the shop sells.
+"""The software releases, which gate new writes, and the migrations of orders that run while the shop sells.
 
 They are separate from `services/orders/migrations.py`, because that module imports the code that needs them.
 """

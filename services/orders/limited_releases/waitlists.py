@@ -1,4 +1,4 @@
-"""Commits the rounds of `place_rules.py`, and publishes how far each waitlist has moved.
+"""Commits the rounds of `waitlist_rules.py`, and publishes how far each waitlist has moved.
 
 A process commits one round at a time for each variant, with all the requests that have arrived meanwhile. Conflicts
 therefore depend on the number of processes, not on the crowd.
@@ -16,8 +16,8 @@ import structlog
 from msgspec.structs import replace
 
 import kvstore
-from services.orders.checkout.place_rules import Round
-from services.orders.records.places import (
+from services.orders.limited_releases.waitlist_rules import Round
+from services.orders.records.limited_releases import (
     WAITLISTS,
     Place,
     decode_place,

@@ -1,4 +1,4 @@
-"""The records of limited releases. See `checkout/place_rules.py` for how places are granted.
+"""The records of limited releases. See `limited_releases/waitlist_rules.py` for how places are granted.
 
 | key, after `orders/limited/` | holds |
 |---|---|
@@ -25,7 +25,7 @@ import msgspec
 from msgspec import Struct
 
 import kvstore
-from services.contracts.places import PlaceStatus
+from services.contracts.limited_releases import PlaceStatus
 from services.contracts.states import ABORTED_ORDER_STATES
 from services.orders.records.orders import Order
 from services.orders.records.products import available_units, decode_item, escape_sku, item_key, on_hand_key

@@ -10,7 +10,7 @@ from msgspec import Struct
 from services.shared.store.ids import Timestamp
 
 PLACES_PATH: Final = "/v1/places"
-RELEASE_LIMIT_MAX: Final = 10  # the highest `customer_limit`, because each unit that is set aside is a record
+PLACE_UNITS_MAX: Final = 10  # the highest `customer_limit`, because each unit that is set aside is a record
 PLACE_POLL_S: Final = 15  # gives a waiting customer several chances to notice that they were called
 
 

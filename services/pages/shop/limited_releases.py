@@ -7,7 +7,7 @@ from collections.abc import Iterable
 from typing import Final
 
 from services.contracts.carts import CartBody, CartLineBody, LineProblem, QuoteBody
-from services.contracts.places import PLACES_PATH, PlaceBody, PlaceStatus
+from services.contracts.limited_releases import PLACES_PATH, PlaceBody, PlaceStatus
 from services.pages.presentation.wording import N_, REFUSALS
 from services.pages.visitor.visit import Visit
 

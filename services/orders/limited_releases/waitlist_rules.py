@@ -18,8 +18,15 @@ from typing import Final
 from msgspec.structs import replace
 
 import kvstore
-from services.contracts.places import PlaceStatus
-from services.orders.records.places import PLACE_TTL_S, Demand, Place, decode_place, place_writes, waitlist_write
+from services.contracts.limited_releases import PlaceStatus
+from services.orders.records.limited_releases import (
+    PLACE_TTL_S,
+    Demand,
+    Place,
+    decode_place,
+    place_writes,
+    waitlist_write,
+)
 
 _WAITERS_PER_UNIT: Final = 2  # enough to sell out even if two thirds of the people leave
 _WAITERS_MIN: Final = 30  # so that a few accounts cannot close the waitlist for the last unit

@@ -1,0 +1,4 @@
+"""Limited releases: products that a customer can order only with a *place*, which holds units or waits for them.
+
+Start with `waitlist_rules.py`. The keys are in `records/limited_releases.py`.
+"""
