@@ -154,7 +154,7 @@ class OwnerMailKind(StrEnum):
     CANCELLATIONS = "cancellations"
     RETURNS = "returns"
     ATTENTION = "attention"
-    ALARMS = "alarms"
+    ALERTS = "alarms"
 
 
 class OwnerMailsBody(Struct, frozen=True):
@@ -184,10 +184,14 @@ class Alarm(StrEnum):
     UNMATCHED_WITHDRAWAL = "unmatched_withdrawal"
 
 
+# Use this name in code, because an alarm is the store's. The class keeps the name that the API has published.
+AlertKind = Alarm
+
+
 class AlarmBody(Struct, frozen=True):
     """An alert, and when it was last raised."""
 
-    alarm: Alarm
+    alarm: AlertKind
     raised_at: Timestamp
 
 

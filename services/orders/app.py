@@ -61,7 +61,7 @@ from services.orders.privacy.erasure_reports import ErasureReports
 from services.orders.privacy.export import ExportEndpoints
 from services.orders.providers.loading import ProviderFactory
 from services.orders.providers.methods import PaymentMethods
-from services.orders.records.alerts import put_store_alert
+from services.orders.records.alerts import put_store_alarm
 from services.orders.records.backups import watch_backups
 from services.orders.records.public_events import EVENT_LOG
 from services.orders.records.restores import read_restore, watch_for_restores
@@ -242,7 +242,7 @@ def create_app(
         partial(IncidentGauge(app[METRICS].registry).update, store, Service.ORDERS),
     )
     app.cleanup_ctx.append(background_task(partial(incident_tracker(store).run, store, Service.ORDERS, *checks)))
-    app.cleanup_ctx.append(background_task(partial(watch_alarms, store, Service.ORDERS, put_store_alert)))
+    app.cleanup_ctx.append(background_task(partial(watch_alarms, store, Service.ORDERS, put_store_alarm)))
     app.cleanup_ctx.append(background_task(partial(keep_unlocked, store, Service.ORDERS, read_restore)))
     app.cleanup_ctx.append(background_task(keys.run))
     app.cleanup_ctx.append(background_task(reports.run))

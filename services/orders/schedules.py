@@ -13,12 +13,12 @@ import structlog
 from msgspec.structs import replace
 
 import kvstore
-from services.contracts.shop import Alarm
+from services.contracts.shop import AlertKind
 from services.orders.emails.owner import BURST_SIZE, DIGEST_INTERVAL_MS, decode_unsent
 from services.orders.payments.lost_webhooks import CHANGES_JOB, POLL_INTERVAL_MS, POLLING_MARKERS, rewound_cursor
 from services.orders.payments.reconciliation_rounds import RECONCILE_JOB, ROUND_INTERVAL_MS, ROUNDS
 from services.orders.records.damage import decode_intact
-from services.orders.records.settings import STORE_ALERTS, UNSENT_KEY, alert_key, decode_alert
+from services.orders.records.settings import STORE_ALARMS, UNSENT_KEY, alert_key, decode_alert
 from services.shared.store.clocks import END_OF_TIME_MS, is_misdated, latest_plausible_ms, wait_for_correct_clock
 from services.shared.store.ids import now_ms
 from services.shared.store.owners import Service, use_reserve
@@ -53,8 +53,8 @@ async def reset_misdated_schedules(store: kvstore.Client) -> None:
 
 
 async def _redate_alerts(store: kvstore.Client) -> None:
-    records = [record for record in await store.get_many(map(alert_key, Alarm)) if record is not None]
-    records += (await store.range(prefix=STORE_ALERTS)).records
+    records = [record for record in await store.get_many(map(alert_key, AlertKind)) if record is not None]
+    records += (await store.range(prefix=STORE_ALARMS)).records
     for record in records:
         for alert in await decode_intact(store, [record], decode_alert):
             if is_misdated(alert.raised_ms, now_ms()):

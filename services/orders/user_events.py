@@ -9,7 +9,7 @@
 | `account.erased` | `erased-user/{id}`, which guards new orders and notes, and an erasure job (`erasure.py`) |
 | `guest.erased`, `contact.erased` | an erasure job for one order, which is idempotent and needs no marker |
 | `contact.corrected` | a job that checks whether a restore has undone the correction |
-| `email.surge`, `store.alarm`, `service.incident` | an alert for the owner |
+| `email.surge`, `store.alarm`, `service.incident` | an email to the owner |
 
 Rules:
 
@@ -40,7 +40,7 @@ from services.contracts import events
 from services.contracts.api_keys import ApiKeyState
 from services.orders.fulfilment.blocked_customers import apply_block_event
 from services.orders.privacy.erasure import FORGET_CUSTOMER_JOB
-from services.orders.records.alerts import Alarm, put_alert, put_store_alert, user_incident_writes
+from services.orders.records.alerts import AlertKind, put_alert, put_store_alarm, user_incident_writes
 from services.orders.records.restores import RESTORE_KEY, LostInterval, read_restore, restore_from_record
 from services.orders.records.settings import OWNER_KEY, StoredOwner
 from services.orders.rules.contact_rules import CHECK_CORRECTION_JOB
@@ -130,9 +130,9 @@ class UserEventEndpoints:
             if isinstance(data, events.RoleChanged) and not _has_received(position, event.id):
                 await self._apply_role_change(txn, data)
             if isinstance(data, events.EmailSurge) and not _has_received(position, event.id):
-                write(txn, [put_alert(Alarm.ACCOUNT_EMAILS), use_reserve(Service.ORDERS)])
+                write(txn, [put_alert(AlertKind.ACCOUNT_EMAILS), use_reserve(Service.ORDERS)])
             if isinstance(data, events.StoreAlarm) and not _has_received(position, event.id):
-                write(txn, [put_store_alert(data.kind), use_reserve(Service.ORDERS)])
+                write(txn, [put_store_alarm(data.kind), use_reserve(Service.ORDERS)])
             if isinstance(data, events.ServiceIncident) and not _has_received(position, event.id):
                 write(txn, user_incident_writes(data.kind))
             if after != NO_EVENT and not is_event_id(after):
@@ -232,7 +232,7 @@ class UserEventEndpoints:
             # No emails are sent for a damaged record, and `emails/follower.py` reports it.
             with suppress(*DECODE_ERRORS):
                 if should_revoke(decode_redacted(StoredOwner, record.value).grant):
-                    write(txn, [kvstore.Delete(OWNER_KEY), put_alert(Alarm.OWNER_EMAIL_REMOVED)])
+                    write(txn, [kvstore.Delete(OWNER_KEY), put_alert(AlertKind.OWNER_EMAIL_REMOVED)])
 
 
 def _has_received(position: str, event_id: str) -> bool:

@@ -33,7 +33,7 @@ from services.orders.migrations import MIGRATIONS
 from services.orders.payments.payment_jobs import PROVIDER_MISSING
 from services.orders.records.orders import decode_order
 from services.orders.records.products import adjustments_prefix, on_hand_key
-from services.orders.records.settings import STORE_ALERTS, read_owner
+from services.orders.records.settings import STORE_ALARMS, read_owner
 from services.orders.records.software_releases import RELEASE_3_2
 from services.shared.queue.counters import Counters
 from services.shared.store.owners import Service
@@ -287,7 +287,7 @@ async def _check_records_since_3_2_0(paid_shop: PaidShop, manifest: Manifest) ->
     exported = [entry["order"]["id"] for entry in packing_list["data"] if entry["export_status"] == "exported"]
     assert exported == [manifest.orders["exported"]]
     assert (await read_owner(store)).language == ""
-    assert await store.get(STORE_ALERTS + b"quota_nearly_used")  # the auditor decodes it
+    assert await store.get(STORE_ALARMS + b"quota_nearly_used")  # the auditor decodes it
     counters = msgspec.json.decode((await store.get(COUNTERS_KEY)).value, type=Counters)
     assert (counters.issued, counters.serving, counters.demand["cup"].tickets) == (3, 3, 3)
 

@@ -15,7 +15,7 @@ from services.admin.audit.run import audit
 from services.contracts.orders import LineItem, RefundLine
 from services.orders.migrations import MIGRATIONS
 from services.orders.order.order_store import OrderStore
-from services.orders.records.alerts import Alarm, recent_alerts
+from services.orders.records.alerts import AlertKind, recent_alerts
 from services.orders.records.orders import decode_order, order_key, part_key
 from services.orders.rules import fulfilment_rules, refund_rules
 from services.orders.rules.draft import PAYMENT_JOB, Draft, job_subject
@@ -286,7 +286,7 @@ async def test_damaged_order_is_skipped_then_converted_once_repaired(paid_shop: 
     await store.put(payment.key, b"{")
     await MIGRATIONS.run(client_for(store, "worker"))
     await MIGRATIONS.check(store)
-    assert Alarm.DAMAGED_RECORD in await recent_alerts(store)
+    assert AlertKind.DAMAGED_RECORD in await recent_alerts(store)
     await store.put(payment.key, payment.value)
     paid_shop.start_patient_worker()  # sees the unmigrated order, and must not count the dispute twice
     poll = jobs.put(Service.ORDERS, PAYMENT_JOB, job_subject(order["id"], 1), once=True)

@@ -31,7 +31,7 @@ from services.orders.payments.lost_webhooks import POLL_INTERVAL_MS, ensure_poll
 from services.orders.payments.reconciliation_rounds import ensure_reconciliation_jobs
 from services.orders.providers.provider import LIST_MAX
 from services.orders.records import backups
-from services.orders.records.alerts import incident_alerts, recent_alerts, recent_store_alerts
+from services.orders.records.alerts import open_incident_names, recent_alerts, recent_store_alarms
 from services.orders.records.settings import StoredOwner, owner_write
 from services.orders.worker_watchdog import WorkerWatchdog
 from services.shared.emails.smtp import SmtpMailer
@@ -130,7 +130,7 @@ class Month:
         await self._watchdog.check()
         for client in (self._service_store, self._worker_store):
             await tracker.incident_tracker(client).save(client, Service.ORDERS)
-        for read_alerts in (incident_alerts, recent_alerts, recent_store_alerts):
+        for read_alerts in (open_incident_names, recent_alerts, recent_store_alarms):
             assert not await read_alerts(self._store), f"in hour {self.hour}"
         assert not (await self._store.range(prefix=QUEUE.parked_prefix)).records
         assert (await self._shop.shop.orders.get("/uptime")).ok

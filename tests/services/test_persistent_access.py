@@ -13,7 +13,7 @@ from aiohttp import ClientResponse
 import kvstore
 from services.admin.audit.run import audit
 from services.contracts import events
-from services.orders.records.alerts import Alarm, recent_alerts
+from services.orders.records.alerts import AlertKind, recent_alerts
 from services.orders.records.settings import read_owner
 from services.shared.auth.tokens import RECENT_SIGN_IN_S, Role
 from services.shared.events.records import SubscriberKeys, subscriptions_prefix
@@ -157,7 +157,7 @@ async def test_demoted_admin_stops_receiving_owner_emails(shop: Shop) -> None:
     for person in (first, last):
         response = await shop.orders.put("/v1/shop/owner-mails", json={"email": person.email}, headers=person.headers)
         assert response.status == 200
-    for departing_admin, address, alerts in ((first, last.email, []), (last, "", [Alarm.OWNER_EMAIL_REMOVED])):
+    for departing_admin, address, alerts in ((first, last.email, []), (last, "", [AlertKind.OWNER_EMAIL_REMOVED])):
         assert (await set_role(shop, admin, departing_admin.id, "staff")).status == 200
         await shop.wait_for_user_events()
         assert (await read_owner(shop.store)).email == address

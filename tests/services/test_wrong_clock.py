@@ -10,7 +10,7 @@ import pytest
 import time_machine
 
 import kvstore
-from services.contracts.shop import Alarm
+from services.contracts.shop import AlertKind
 from services.orders import schedules
 from services.orders.payments import reconciliation_rounds
 from services.orders.payments.inbox import INBOX_TTL_S, Inbox
@@ -22,7 +22,7 @@ from services.orders.payments.reconciliation_rounds import (
     reconcile_page,
 )
 from services.orders.providers.provider import ChangesPage
-from services.orders.records.alerts import put_alert, put_store_alert, recent_alerts, recent_store_alerts
+from services.orders.records.alerts import put_alert, put_store_alarm, recent_alerts, recent_store_alarms
 from services.orders.records.public_events import EVENT_LOG, shop_notice_entries
 from services.orders.records.settings import StoredOwner, owner_write
 from services.shared.events import log
@@ -53,7 +53,7 @@ async def due_jobs(store: kvstore.Client, within_ms: int = 0) -> list[kvstore.Re
 async def test_owner_emails_resume_and_old_alerts_end(store: kvstore.Client) -> None:
     await store.txn(success=[await owner_write(store, StoredOwner("owner@example.com"))])
     with clock_ahead(YEAR_S):
-        await store.txn(success=[put_alert(Alarm.DISK_FULL), put_store_alert("quota")])
+        await store.txn(success=[put_alert(AlertKind.DISK_FULL), put_store_alarm("quota")])
         assert await pop_summaries(store)
     await store.txn(success=[EVENT_LOG.append(("order.updated", "", {}), *shop_notice_entries(7, ["ship"]))])
     await schedules.reset_misdated_schedules(store)
@@ -61,8 +61,8 @@ async def test_owner_emails_resume_and_old_alerts_end(store: kvstore.Client) -> 
     assert await pop_summaries(store) == []
     with clock_ahead(4 * DAY_S):
         assert not await recent_alerts(store)
-        assert not await recent_store_alerts(store)
-        await store.txn(success=[put_alert(Alarm.DISK_FULL)])
+        assert not await recent_store_alarms(store)
+        await store.txn(success=[put_alert(AlertKind.DISK_FULL)])
         assert [summary["alarms"] for summary in await pop_summaries(store)] == [["disk_full"]]
 
 

@@ -6,7 +6,7 @@ from typing import Final
 
 from services.admin.audit.findings import declare
 from services.admin.audit.view import View
-from services.contracts.shop import Alarm, logo_hash
+from services.contracts.shop import AlertKind, logo_hash
 from services.orders.emails.owner import decode_unsent
 from services.orders.fulfilment.blocked_customers import BLOCK_MARKERS, decode_block
 from services.orders.payments.unknown_payments import UNKNOWN_PAYMENTS, decode_unknown
@@ -18,7 +18,7 @@ from services.orders.records.restores import RESTORE_KEY, decode_restore
 from services.orders.records.settings import (
     IDENTITY_KEY,
     LOGO_KEY,
-    STORE_ALERTS,
+    STORE_ALARMS,
     TEXTS,
     TITLES,
     UNSENT_KEY,
@@ -50,9 +50,9 @@ async def check_shop(view: View) -> None:
         view.decode(decode_text, record)
     async for record in view.scan(TITLES):
         view.decode(decode_title, record)
-    for record in filter(None, await view.get([alert_key(alarm) for alarm in Alarm])):
+    for record in filter(None, await view.get([alert_key(kind) for kind in AlertKind])):
         view.decode(decode_alert, record)
-    async for record in view.scan(STORE_ALERTS):
+    async for record in view.scan(STORE_ALARMS):
         view.decode(decode_alert, record)
     for record in filter(None, await view.get([BACKUP_KEY])):
         view.decode(decode_backup, record)

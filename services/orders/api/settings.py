@@ -356,7 +356,7 @@ class ShopApi:
     async def list_alarms(self, call: Call) -> web.Response:
         """List alerts from the last three days, except for repaired backups and disks"""
         alerts = await unresolved_alerts(self._store)
-        return json_response(encode([AlarmBody(alarm, timestamp(at_ms)) for alarm, at_ms in alerts.items()]))
+        return json_response(encode([AlarmBody(kind, timestamp(at_ms)) for kind, at_ms in alerts.items()]))
 
     @get("/v1/shop/backup", {200: BackupBody}, access=Access.STAFF)
     async def get_backup(self, call: Call) -> web.Response:

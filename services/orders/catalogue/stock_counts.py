@@ -21,7 +21,7 @@ from msgspec import Meta, Struct
 import kvstore
 from services.contracts.catalogue.products import Sku
 from services.orders.catalogue.writes import adjustment_operations
-from services.orders.records.alerts import Alarm, put_alert
+from services.orders.records.alerts import AlertKind, put_alert
 from services.orders.records.products import Adjustment, adjustment_key, item_key, on_hand_key, shrinkage_key, total_key
 from services.shared.http.bodies import RequestBody
 from services.shared.problems import field_problem
@@ -117,7 +117,7 @@ class StockCounts:
         writes = adjustment_operations(*adjustments, allow_negative=True) if adjustments else []
         writes += (kvstore.Add(shrinkage_key(adjustment.sku), max(0, -adjustment.delta)) for adjustment in adjustments)
         if any(result.on_hand < 0 for result in results):
-            writes.append(put_alert(Alarm.STOCK_SHORT))
+            writes.append(put_alert(AlertKind.STOCK_SHORT))
         else:  # if a concurrent sale causes a shortage, the retry raises the alert
             compare += (_has_on_hand(adj.sku, -adj.delta) for adj in adjustments if adj.delta < 0)
         change = Change(target="stock", after={"deltas": {adj.sku: adj.delta for adj in adjustments}})

@@ -25,7 +25,7 @@ import kvstore
 from services.contracts.email_addresses import base_address
 from services.contracts.states import OrderState
 from services.orders.checkout.unpaid_budget import BUDGET_KEY, budget_from_record
-from services.orders.records.alerts import Alarm, raise_alert
+from services.orders.records.alerts import AlertKind, raise_alert
 from services.orders.records.orders import Order
 from services.orders.rules.draft import FullOrder
 from services.orders.rules.notifications import OrderEmail
@@ -79,7 +79,7 @@ class EmailBudget:
         compare = [kvstore.Compare(key, kvstore.Target.VERSION, kvstore.Relation.LESS, limits[key]) for key in limits]
         result = await self._store.txn(compare, [kvstore.Put(key, b"", lease=lease) for key in limits])
         if not result.succeeded:
-            await raise_alert(self._store, Alarm.UNPAID_MAILS)
+            await raise_alert(self._store, AlertKind.UNPAID_MAILS)
         return result.succeeded
 
     async def _mailbox_key(self, email: str, period_ms: int) -> bytes:

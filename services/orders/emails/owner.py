@@ -1,4 +1,4 @@
-"""Builds the shop owner's digests of notifications (`rules/notifications.py`) and alerts.
+"""Builds the shop owner's digests of notifications (`rules/notifications.py`), alerts, incidents and alarms.
 
 Digests add no writes to a sale. `follower.py` collects notifications from the event log into a single `PendingDigest`
 record. When the rate limit allows, one compare-and-set empties that record and enqueues the email.
@@ -18,10 +18,10 @@ from msgspec import Struct
 import kvstore
 from kvstore import unstable
 from services.contracts.orders import HoldReason, Step
-from services.contracts.shop import Alarm, OwnerMailKind
+from services.contracts.shop import AlertKind, OwnerMailKind
 from services.orders.emails.template_values import OWNER_SUMMARY, format_money
 from services.orders.order.order_store import OrderStore
-from services.orders.records.alerts import incident_alerts, recent_alerts, recent_store_alerts
+from services.orders.records.alerts import open_incident_names, recent_alerts, recent_store_alarms
 from services.orders.records.damage import report_damage
 from services.orders.records.orders import Attention, order_key
 from services.orders.rules.notifications import CANCELLED, WITHDRAWAL, new_shop_notices
@@ -35,7 +35,7 @@ DIGEST_INTERVAL_MS: Final = 600_000  # 144 emails a day, however many orders an 
 BURST_SIZE: Final = 5
 _ORDERS_PER_HEADING_MAX: Final = 10  # the rest are visible in the back office
 _DAY_MS: Final = 24 * 3600_000
-_DEAD_LETTER_ALERT: Final = "parked_jobs"  # a pseudo-alert, raised while any dead letter exists
+_DEAD_LETTERS: Final = "parked_jobs"  # reported while any dead letter exists
 
 _ATTENTION_HEADING: Final = "attention"
 # Notices listed in `_KIND_BY_HEADING` get their own heading. The rest go under the "held" or "attention" heading.
@@ -63,7 +63,7 @@ class PendingDigest(Struct, tag_field="v", tag=1):
 
     - `after`: the key of the last log record read. This is also the cursor for customer emails.
     - `rested_ms`: when the full burst is available again. Each email adds `DIGEST_INTERVAL_MS`.
-    - `told_ms`: when each alert was last sent.
+    - `told_ms`: when each alert, incident or alarm was last sent.
     """
 
     after: str = ""
@@ -95,14 +95,14 @@ async def flush_digest(
     now = now_ms()
     if unsent.rested_ms - now > (BURST_SIZE - 1) * DIGEST_INTERVAL_MS:
         return []
-    alert_times = await _raised_alerts(store) if OwnerMailKind.ALARMS in kinds else {}
-    alerts = [name for name, at_ms in alert_times.items() if at_ms >= unsent.told_ms.get(name, 0) + _DAY_MS]
-    if not (alerts or unsent.news):
+    times_ms = await _problem_times(store) if OwnerMailKind.ALERTS in kinds else {}
+    problems = [name for name, at_ms in times_ms.items() if at_ms >= unsent.told_ms.get(name, 0) + _DAY_MS]
+    if not (problems or unsent.news):
         return []
     subject = f"{OWNER_SUMMARY}-{now}"
-    job = jobs.put(Service.ORDERS, jobs.EMAIL_JOB, subject, mail=OWNER_SUMMARY, news=unsent.news, alarms=alerts)
+    job = jobs.put(Service.ORDERS, jobs.EMAIL_JOB, subject, mail=OWNER_SUMMARY, news=unsent.news, alarms=problems)
     unsent.news, unsent.rested_ms = {}, max(unsent.rested_ms, now) + DIGEST_INTERVAL_MS
-    unsent.told_ms |= dict.fromkeys(alerts, now)
+    unsent.told_ms |= dict.fromkeys(problems, now)
     return [job]
 
 
@@ -115,15 +115,15 @@ def _heading(notice: str) -> str:
     )
 
 
-async def _raised_alerts(store: kvstore.Client) -> dict[str, int]:
+async def _problem_times(store: kvstore.Client) -> dict[str, int]:
     try:
-        alert_times = {alarm.value: at_ms for alarm, at_ms in (await recent_alerts(store)).items()}
-        alert_times |= {f"store:{kind}": at_ms for kind, at_ms in (await recent_store_alerts(store)).items()}
+        times_ms = {kind.value: at_ms for kind, at_ms in (await recent_alerts(store)).items()}
+        times_ms |= {f"store:{kind}": at_ms for kind, at_ms in (await recent_store_alarms(store)).items()}
     except DECODE_ERRORS:  # must not block customer emails; the auditor identifies the record
-        alert_times = {Alarm.DAMAGED_RECORD.value: now_ms()}
-    alert_times |= dict.fromkeys(await incident_alerts(store), now_ms())
+        times_ms = {AlertKind.DAMAGED_RECORD.value: now_ms()}
+    times_ms |= dict.fromkeys(await open_incident_names(store), now_ms())
     dead_letters = await store.range(prefix=jobs.queue_of(Service.ORDERS).parked_prefix, limit=1, keys_only=True)
-    return alert_times | {_DEAD_LETTER_ALERT: now_ms()} if dead_letters.records else alert_times
+    return times_ms | {_DEAD_LETTERS: now_ms()} if dead_letters.records else times_ms
 
 
 async def summary_values(store: kvstore.Client, job: unstable.Job, language: str, shop_url: str) -> dict[str, Any]:

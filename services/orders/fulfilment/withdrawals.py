@@ -8,7 +8,7 @@ from services.contracts.email_addresses import base_address
 from services.contracts.withdrawals import WithdrawalSource
 from services.orders.order.contacts import read_ship_to
 from services.orders.order.order_store import OrderStore
-from services.orders.records.alerts import Alarm, put_alert
+from services.orders.records.alerts import AlertKind, put_alert
 from services.orders.records.withdrawals import Declaration, declaration_key
 from services.orders.rules.draft import Draft
 from services.orders.rules.withdrawal_rules import record_unconfirmed
@@ -48,4 +48,4 @@ async def match_withdrawal(store: kvstore.Client, orders: OrderStore, run: unsta
         except Problem as problem:
             if problem.code != "too_many_withdrawals":
                 raise
-    await run.finish(success=[put_alert(Alarm.UNMATCHED_WITHDRAWAL)])
+    await run.finish(success=[put_alert(AlertKind.UNMATCHED_WITHDRAWAL)])

@@ -35,7 +35,7 @@ from aiohttp import web
 
 import kvstore
 from services.contracts.orders import PaymentFlow, is_guest
-from services.orders.records.alerts import Alarm, raise_alert
+from services.orders.records.alerts import AlertKind, raise_alert
 from services.orders.records.damage import decode_intact
 from services.orders.records.declined_cards import (
     DECLINE_WINDOW_MS,
@@ -244,7 +244,7 @@ class CardLimit:
                         len(recent_times_ms) == self._alert_threshold
                         and now_ms() - recent_times_ms[0] < DECLINE_WINDOW_MS
                     ):
-                        await raise_alert(self._store, Alarm.DECLINED_CARDS)
+                        await raise_alert(self._store, AlertKind.DECLINED_CARDS)
         except kvstore.KvError as error:
             log.warning("watch on declined cards failed", code=error.code)
 

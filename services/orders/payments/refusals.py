@@ -1,6 +1,6 @@
 """Reports an incident when a provider keeps refusing to create payments, for a reason that its adapter does not know.
 
-A visitor might be able to cause such refusals. Unlike the failures in `incidents.py`, they therefore only alert the
+A visitor might be able to cause such refusals. Unlike the failures in `incidents.py`, they therefore only notify the
 owner, and must never fail `/uptime` or count against a worker.
 """
 
@@ -13,7 +13,7 @@ from services.orders.providers.provider import ProviderRefused, Result
 from services.shared.incidents.kinds import IncidentKind
 from services.shared.incidents.tracker import incident_tracker
 
-_ORDERS_TO_ALERT: Final = 3  # one or two orders may just be unusual, and each further one is a lost sale
+_ORDERS_FOR_INCIDENT: Final = 3  # one or two orders may just be unusual, and each further one is a lost sale
 
 
 class RefusalCounter:
@@ -30,7 +30,7 @@ class RefusalCounter:
             self._tracker.record_success(IncidentKind.PAYMENT_REQUESTS_REJECTED, provider)
         elif result.is_unexpected:
             order_ids = self._order_ids.setdefault(provider, set())
-            if len(order_ids) < _ORDERS_TO_ALERT:
+            if len(order_ids) < _ORDERS_FOR_INCIDENT:
                 order_ids.add(order_id)
-            if len(order_ids) == _ORDERS_TO_ALERT:
+            if len(order_ids) == _ORDERS_FOR_INCIDENT:
                 self._tracker.record_failure(IncidentKind.PAYMENT_REQUESTS_REJECTED, provider)

@@ -19,7 +19,7 @@ from msgspec.structs import replace
 import kvstore
 from kvstore import Again
 from kvstore.unstable import JobRun
-from services.contracts.shop import Alarm, UnknownPaymentBody
+from services.contracts.shop import AlertKind, UnknownPaymentBody
 from services.orders.providers.provider import (
     Books,
     ChargeEntry,
@@ -136,7 +136,7 @@ class UnknownPayments:
                 number = order_number(order_id)
                 body = UnknownPaymentBody(order_id, number, attempt, provider, charge.id, amount, charge.currency)
                 write = kvstore.Put(key, encode(body), lease=kvstore.lease_for(_TTL_S))
-                await raise_alert(self._store, Alarm.UNKNOWN_PAYMENT)
+                await raise_alert(self._store, AlertKind.UNKNOWN_PAYMENT)
             for payment in await decode_intact(self._store, [record], decode_payment):
                 if payment.refunded != charge.refunded + charge.charged_back:
                     write = jobs.put(Service.ORDERS, PAYMENT_JOB, job_subject(order_id, attempt), once=True)

@@ -352,7 +352,7 @@ Result = Succeeded | Declined | RequiresAction | Pending
 
 
 class AccountFault(StrEnum):
-    """A problem with the shop's account at the provider. Pass it as an error's `account_fault` to alert the owner.
+    """A problem with the shop's account at the provider. Pass it as an error's `account_fault` to open an incident.
 
     Never use it for an error that a customer can cause, such as an invalid amount or email address.
     """
@@ -383,7 +383,7 @@ class ProviderRefused(Exception):
     may succeed later. Otherwise the rejection is final.
 
     Set `is_unexpected` on a final rejection that neither the customer's input nor an `account_fault` explains. The
-    owner is alerted if the payments of several orders in a row cannot be created for such a reason.
+    owner is notified if the payments of several orders in a row cannot be created for such a reason.
     """
 
     def __init__(

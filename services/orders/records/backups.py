@@ -16,7 +16,7 @@ import structlog
 from msgspec import Struct
 
 import kvstore
-from services.contracts.shop import Alarm, BackupBody
+from services.contracts.shop import AlertKind, BackupBody
 from services.orders.records.alerts import raise_alert, recent_alerts
 from services.orders.records.damage import decode_intact
 from services.shared.store.alarms import BACKUP_ALARMS, with_rollback, without_repaired_backup
@@ -52,8 +52,8 @@ def is_nearly_full(free_bytes: float, total_bytes: float) -> bool:
     return free_bytes < min(total_bytes / 10, 10 * 2**30)
 
 
-async def read_backup(store: kvstore.Client) -> tuple[BackupBody, set[Alarm]]:
-    """Return the backup status and the active alarms. Raises `KvError`."""
+async def read_backup(store: kvstore.Client) -> tuple[BackupBody, set[AlertKind]]:
+    """Return the backup status and the alerts that apply now. Raises `KvError`."""
     record = await store.get(BACKUP_KEY)
     stats = (await store.report()).statistics
     alarms = with_rollback(set((await store.status()).alarms), stats)
@@ -62,37 +62,37 @@ async def read_backup(store: kvstore.Client) -> tuple[BackupBody, set[Alarm]]:
     is_late = record is not None and stats.get("backup_follower_age_seconds", math.inf) > _BACKUP_AGE_MAX_S
     is_full = is_nearly_full(stats.get("disk_free_bytes", 0), stats.get("disk_total_bytes", 0))
     problems = {
-        Alarm.BACKUP_FAILED: stored.has_failed or is_late or bool(BACKUP_ALARMS & alarms),
-        Alarm.BACKUP_ON_SAME_DISK: stored.is_on_same_disk and stored.has_directory,
-        Alarm.DISK_FULL: stored.is_disk_full or is_full,
+        AlertKind.BACKUP_FAILED: stored.has_failed or is_late or bool(BACKUP_ALARMS & alarms),
+        AlertKind.BACKUP_ON_SAME_DISK: stored.is_on_same_disk and stored.has_directory,
+        AlertKind.DISK_FULL: stored.is_disk_full or is_full,
     }
     # A single-machine shop restores only its continuous backup, so a manual one must not hide that it has stalled.
     age_s = stats.get("backup_age_seconds" if record is None else "backup_follower_age_seconds")
-    body = BackupBody(age_s, problems[Alarm.BACKUP_FAILED], stored.is_on_same_disk)
-    return body, {alarm for alarm, is_active in problems.items() if is_active}
+    body = BackupBody(age_s, problems[AlertKind.BACKUP_FAILED], stored.is_on_same_disk)
+    return body, {kind for kind, is_active in problems.items() if is_active}
 
 
-async def unresolved_alerts(store: kvstore.Client) -> dict[Alarm, int]:
+async def unresolved_alerts(store: kvstore.Client) -> dict[AlertKind, int]:
     """Return `recent_alerts` without those about a backup or a disk that has been repaired. Raises `KvError`.
 
     Their records are kept, because the owner's email may not have been sent yet.
     """
     alerts = await recent_alerts(store)
     _, problems = await read_backup(store)
-    repaired = {Alarm.BACKUP_FAILED, Alarm.BACKUP_ON_SAME_DISK, Alarm.DISK_FULL} - problems
-    if abs(now_ms() - alerts.get(Alarm.DISK_FULL, 0)) < _DISK_ALERT_VISIBLE_MS:
-        repaired.discard(Alarm.DISK_FULL)  # another process may see the disk of a different node
-    return {alarm: at_ms for alarm, at_ms in alerts.items() if alarm not in repaired}
+    repaired = {AlertKind.BACKUP_FAILED, AlertKind.BACKUP_ON_SAME_DISK, AlertKind.DISK_FULL} - problems
+    if abs(now_ms() - alerts.get(AlertKind.DISK_FULL, 0)) < _DISK_ALERT_VISIBLE_MS:
+        repaired.discard(AlertKind.DISK_FULL)  # another process may see the disk of a different node
+    return {kind: at_ms for kind, at_ms in alerts.items() if kind not in repaired}
 
 
 async def watch_backups(store: kvstore.Client) -> None:
-    previous: set[Alarm] = set()
+    previous: set[AlertKind] = set()
     while True:
         await asyncio.sleep(_CHECK_INTERVAL_S)
         try:
             _, problems = await read_backup(store)
-            for alarm in problems & previous:
-                await raise_alert(store, alarm)
+            for kind in problems & previous:
+                await raise_alert(store, kind)
             previous = problems
         except kvstore.KvError as error:
             log.warning("failed to check backup status", code=error.code)

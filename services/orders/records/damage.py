@@ -14,7 +14,7 @@ from typing import TypeVar
 import structlog
 
 import kvstore
-from services.orders.records.alerts import Alarm, raise_alert
+from services.orders.records.alerts import AlertKind, raise_alert
 from services.shared.store.sealing import DECODE_ERRORS
 
 T = TypeVar("T")
@@ -24,7 +24,7 @@ log = structlog.get_logger("services.orders")
 
 async def report_damage(store: kvstore.Client, key: bytes) -> None:
     log.error("skipping a damaged record", record=key.decode(errors="replace"))
-    await raise_alert(store, Alarm.DAMAGED_RECORD)
+    await raise_alert(store, AlertKind.DAMAGED_RECORD)
 
 
 async def decode_intact(

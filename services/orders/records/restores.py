@@ -28,7 +28,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 import kvstore
-from services.contracts.shop import Alarm
+from services.contracts.shop import AlertKind
 from services.orders.records.alerts import raise_alert
 from services.orders.records.public_events import EVENT_LOG
 from services.shared.store.ids import first_id, now_ms
@@ -127,7 +127,7 @@ async def watch_for_restores(store: kvstore.Client) -> None:
         try:
             restore, unchanged = await read_stored_restore(store)
             if restore.is_open:
-                await raise_alert(store, Alarm.RESTORED)
+                await raise_alert(store, AlertKind.RESTORED)
             if iteration % _CHECKS_PER_REWRITE == 0:
                 await store.txn([unchanged], [kvstore.Put(RESTORE_KEY, encode(restore))])
         except kvstore.KvError as error:

@@ -25,7 +25,7 @@ from msgspec.structs import astuple, replace
 
 import kvstore
 from services.contracts.addresses import EU_COUNTRIES
-from services.contracts.shop import Alarm, OwnerMailsBody, PageLink, ShopBody, TextBody
+from services.contracts.shop import AlertKind, OwnerMailsBody, PageLink, ShopBody, TextBody
 from services.orders.records.invoices import SETTINGS_KEY, decode_settings
 from services.orders.records.prices import TABLES_KEY, StoredTables, decode_tables
 from services.orders.records.software_releases import RELEASE_3_2
@@ -43,7 +43,7 @@ TITLES: Final = b"orders/shop/title/"
 TEST_EMAIL_KEY: Final = b"orders/shop/test-mail"
 OWNER_KEY: Final = b"orders/shop/owner"
 UNSENT_KEY: Final = b"orders/shop/unsent"
-STORE_ALERTS: Final = b"orders/shop/store-alarm/"
+STORE_ALARMS: Final = b"orders/shop/store-alarm/"
 USER_INCIDENTS: Final = b"orders/shop/user-incident/"
 
 
@@ -93,8 +93,8 @@ decode_title = msgspec.json.Decoder(StoredTitle).decode
 decode_test_email = msgspec.json.Decoder(StoredTestEmail).decode
 
 
-def alert_key(alarm: Alarm) -> bytes:
-    return f"orders/shop/alarm/{alarm}".encode()
+def alert_key(kind: AlertKind) -> bytes:
+    return f"orders/shop/alarm/{kind}".encode()
 
 
 def texts_prefix(name: str) -> bytes:

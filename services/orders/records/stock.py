@@ -33,7 +33,7 @@ import structlog
 
 import kvstore
 from services.contracts.states import OrderState
-from services.orders.records.alerts import Alarm, raise_alert
+from services.orders.records.alerts import AlertKind, raise_alert
 from services.orders.records.damage import decode_intact
 from services.orders.records.orders import STATE_INDEX, Order
 from services.orders.records.products import on_hand_key, reserved_key, total_key
@@ -104,7 +104,7 @@ async def alert_if_reserved(store: kvstore.Client, requested: Mapping[str, int])
         async with asyncio.timeout(_ALERT_TIMEOUT_S):
             counters = await read_stock_counters(store, list(requested), on_hand_key, reserved_key, product_count_key)
             if any(on_hand < requested[sku] <= on_hand + sum(held) for sku, (on_hand, *held) in counters.items()):
-                await raise_alert(store, Alarm.UNPAID_ORDERS)
+                await raise_alert(store, AlertKind.UNPAID_ORDERS)
     except (kvstore.KvError, TimeoutError) as error:
         log.warning("failed to check reserved stock", error=type(error).__name__)
 

@@ -28,7 +28,7 @@ from msgspec.structs import replace
 
 import kvstore
 from services.contracts.api_keys import API_KEY_IDS, ApiKeyBody, ApiKeyState
-from services.orders.records.alerts import Alarm, put_alert
+from services.orders.records.alerts import AlertKind, put_alert
 from services.orders.records.damage import decode_intact
 from services.shared.auth.ended_sessions import EndedSessions
 from services.shared.auth.tokens import API_KEY_PREFIX, TOKEN_TTL_S, Caller, Role, Scope, token_problem
@@ -104,7 +104,7 @@ class ApiKeys:
             return Attempt(
                 Response(201, encode(_body(key))),
                 [has_room, kvstore.absent(_KEY_FORMAT % key_id)],
-                [kvstore.Put(_KEY_FORMAT % key_id, encode(key)), put_alert(Alarm.API_KEY_CREATED)],
+                [kvstore.Put(_KEY_FORMAT % key_id, encode(key)), put_alert(AlertKind.API_KEY_CREATED)],
                 change=Change(target=f"api-keys/{key_id}", after={"name": name, "scopes": key.scopes}),
             )
 

@@ -10,7 +10,7 @@ from typing import Final, NamedTuple
 from urllib.parse import quote
 
 from services.contracts.orders import OrderListBody, StatisticsBody, WaitsFor
-from services.contracts.shop import Alarm, AlarmBody, BackupBody, RestoreBody
+from services.contracts.shop import AlarmBody, AlertKind, BackupBody, RestoreBody
 from services.pages.presentation.wording import N_, WORK_LISTS
 from services.pages.serving.rendering import View
 from services.pages.serving.routing import Access, Page
@@ -130,7 +130,7 @@ async def show_overview(visit: Visit) -> View:
         visit.orders.get("/v1/shop/alarms", list[AlarmBody]),
         asyncio.gather(_read_store_alarms(visit), _read_incidents(visit), _read_upgrades(visit)),
     )
-    if any(alert.alarm is Alarm.BACKUP_FAILED for alert in alerts):
+    if any(alert.alarm is AlertKind.BACKUP_FAILED for alert in alerts):
         store_alarms -= BACKUP_ALARMS  # they have the same message
     revenue: Counter[str] = Counter()
     for interval in statistics.intervals:

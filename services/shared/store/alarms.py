@@ -89,8 +89,8 @@ def without_repaired_backup(alarms: set[str], statistics: dict[str, float]) -> s
     return alarms - {"backup_failed"} if has_newer_backup and failure_age_s > _BACKUP_FAILURE_VISIBLE_S else alarms
 
 
-async def watch_alarms(store: kvstore.Client, service: Service, alert: Callable[[str], kvstore.Operation]) -> None:
-    """Commit `alert(kind)` for each kind of alarm that persists, and repeat it hourly. Runs until cancelled."""
+async def watch_alarms(store: kvstore.Client, service: Service, report: Callable[[str], kvstore.Operation]) -> None:
+    """Commit `report(kind)` for each kind of alarm that persists, and repeat it hourly. Runs until cancelled."""
     previous_kinds: set[str] = set()
     repeat_at: dict[str, float] = {}
     while True:
@@ -101,7 +101,7 @@ async def watch_alarms(store: kvstore.Client, service: Service, alert: Callable[
             for kind in sorted(kinds & previous_kinds):
                 if time.monotonic() >= repeat_at.get(kind, -math.inf):
                     log.error("store alarm", alarm=kind)
-                    await store.txn(success=[alert(kind), use_reserve(service)])
+                    await store.txn(success=[report(kind), use_reserve(service)])
                     repeat_at[kind] = time.monotonic() + REPEAT_INTERVAL_S
             previous_kinds = kinds
         except kvstore.KvError as error:

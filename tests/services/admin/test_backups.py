@@ -43,7 +43,7 @@ from services.admin.own_shop.layout import (
     replaced_directories,
 )
 from services.admin.permissions import SHOP_BACKUP
-from services.contracts.shop import Alarm
+from services.contracts.shop import AlertKind
 from services.orders.records import backups
 from services.orders.records.alerts import recent_alerts
 from services.orders.records.backups import BACKUP_KEY, StoredBackup, read_backup, watch_backups
@@ -494,24 +494,24 @@ def test_missing_key_is_reported_and_nothing_is_overwritten(machine: Machine) ->
 
 
 async def test_each_backup_problem_raises_an_alert(store: kvstore.Client, monkeypatch: pytest.MonkeyPatch) -> None:
-    async def problems(**state: bool) -> set[Alarm]:
+    async def problems(**state: bool) -> set[AlertKind]:
         await store.put(BACKUP_KEY, encode(StoredBackup(**state)))
         return (await read_backup(store))[1]
 
     monkeypatch.setattr(backups, "_CHECK_INTERVAL_S", 0.01)
     monkeypatch.setattr(backups, "is_nearly_full", lambda free, total: False)
     assert (await read_backup(store))[1] == set()
-    assert await problems() == {Alarm.BACKUP_FAILED}  # the follower has never reported
+    assert await problems() == {AlertKind.BACKUP_FAILED}  # the follower has never reported
     await store.note_backup(1, following=True)
     assert await problems(is_on_same_disk=True) == set()
-    assert await problems(is_on_same_disk=True, has_directory=True) == {Alarm.BACKUP_ON_SAME_DISK}
-    assert await problems(has_failed=True) == {Alarm.BACKUP_FAILED}
-    assert await problems(is_disk_full=True) == {Alarm.DISK_FULL}
+    assert await problems(is_on_same_disk=True, has_directory=True) == {AlertKind.BACKUP_ON_SAME_DISK}
+    assert await problems(has_failed=True) == {AlertKind.BACKUP_FAILED}
+    assert await problems(is_disk_full=True) == {AlertKind.DISK_FULL}
     await store.note_backup(1, age_s=121, following=True)
-    assert await problems() == {Alarm.BACKUP_FAILED}
-    async with store.watch(alert_key(Alarm.BACKUP_FAILED)) as alerts, run_in_background(watch_backups(store)):
+    assert await problems() == {AlertKind.BACKUP_FAILED}
+    async with store.watch(alert_key(AlertKind.BACKUP_FAILED)) as alerts, run_in_background(watch_backups(store)):
         await asyncio.wait_for(anext(alerts), PATIENCE_S)
-    assert list(await recent_alerts(store)) == [Alarm.BACKUP_FAILED]
+    assert list(await recent_alerts(store)) == [AlertKind.BACKUP_FAILED]
 
 
 async def test_manual_backup_does_not_hide_the_age_of_the_continuous_one(store: kvstore.Client) -> None:

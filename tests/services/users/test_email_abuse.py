@@ -6,7 +6,7 @@ import pytest
 
 from services.admin.audit.run import audit
 from services.contracts.email_addresses import email_or_none
-from services.orders.records.alerts import Alarm, recent_alerts
+from services.orders.records.alerts import AlertKind, recent_alerts
 from services.users import email_jobs
 from services.users.email_jobs import NOTICE_PASSWORD, email_job
 from services.users.throttle import EMAILS_PER_ACCOUNT, NOTICES_PER_MAILBOX
@@ -89,7 +89,7 @@ async def test_many_emails_to_different_mailboxes_raise_an_alert(shop: Shop, mon
         assert (await shop.users.post("/v1/email-verifications", headers=headers)).status == 202
         await shop.outbox.next("email-verification")
         await shop.wait_for_user_events()
-    assert list(await recent_alerts(shop.store)) == [Alarm.ACCOUNT_EMAILS]
+    assert list(await recent_alerts(shop.store)) == [AlertKind.ACCOUNT_EMAILS]
     assert (await audit(shop.store)).violations == []
 
 

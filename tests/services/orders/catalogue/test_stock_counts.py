@@ -9,7 +9,7 @@ from unittest.mock import patch
 from aiohttp import ClientResponse
 
 from services.admin.audit.run import audit
-from services.orders.records.alerts import Alarm, recent_alerts
+from services.orders.records.alerts import AlertKind, recent_alerts
 from services.shared.store.audit_log import AuditLog
 from tests.services.orders.fulfilment.test_holds import SALE
 from tests.support.shop.paid_shop import PaidShop
@@ -99,7 +99,7 @@ async def test_count_neither_overwrites_nor_repeats_a_concurrent_change(paid_sho
             await race(post_counts(paid_shop, {"sku": "cup", "on_shelf": on_shelf}), competing_action)
         ).status == 200
         assert await paid_shop.stock_levels("cup") == expected
-    assert list(await recent_alerts(paid_shop.shop.store)) == [Alarm.STOCK_SHORT]
+    assert list(await recent_alerts(paid_shop.shop.store)) == [AlertKind.STOCK_SHORT]
     assert (await audit(paid_shop.shop.store, paid_shop.books)).violations == []
 
 

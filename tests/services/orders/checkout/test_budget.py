@@ -16,7 +16,7 @@ from msgspec.structs import asdict
 import kvstore
 from services.admin.audit.run import audit
 from services.contracts.currencies import MINOR_DIGITS
-from services.contracts.shop import Alarm, Budget
+from services.contracts.shop import AlertKind, Budget
 from services.orders.checkout import placement
 from services.orders.migrations import MIGRATIONS
 from services.orders.order.order_store import OrderStore
@@ -353,7 +353,7 @@ async def test_owner_is_alerted_when_unpaid_orders_exhaust_stock(
         else:
             product = await paid_shop.get(f"/v1/products/{sku}")
             await paid_shop.get(f"/v1/catalogue/products/{product['product_id']}")
-        return Alarm.UNPAID_ORDERS in await recent_alerts(store)
+        return AlertKind.UNPAID_ORDERS in await recent_alerts(store)
 
     await stock_products(paid_shop, 2, 1)
     sold = await place_order(paid_shop, {"p0": 1}, CARD)

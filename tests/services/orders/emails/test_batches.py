@@ -15,7 +15,7 @@ from msgspec.structs import replace
 
 import kvstore
 from kvstore import unstable
-from services.contracts.shop import Alarm, ShopCache
+from services.contracts.shop import AlertKind, ShopCache
 from services.orders.emails import follower
 from services.orders.emails.follower import BATCH_SIZE, NotificationFollower
 from services.orders.emails.sending import DUPLICATES_MAX, OrderEmails, email_job
@@ -215,7 +215,10 @@ async def test_damaged_record_alerts_without_blocking_or_repeating_emails(
     await store.txn(success=[damaged])
     await append_events(store, 1, range(2, 4))
     await catch_up(store)
-    assert (await enqueued_versions(store), list(await recent_alerts(store))) == ([0, 1, 2, 3], [Alarm.DAMAGED_RECORD])
+    assert (await enqueued_versions(store), list(await recent_alerts(store))) == (
+        [0, 1, 2, 3],
+        [AlertKind.DAMAGED_RECORD],
+    )
 
 
 async def test_small_batches_keep_all_connections_busy(store: kvstore.Client, order_id: int) -> None:

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 import kvstore
-from services.contracts.shop import Alarm
+from services.contracts.shop import AlertKind
 from services.orders.emails import budget, sending
 from services.orders.records.alerts import recent_alerts
 from services.orders.records.orders import Order
@@ -49,7 +49,7 @@ async def paid_shop(
 
 async def wait_for_alert(store: kvstore.Client) -> None:
     await wait_for_count(store, b"orders/shop/alarm/", 1)
-    assert list(await recent_alerts(store)) == [Alarm.UNPAID_MAILS]
+    assert list(await recent_alerts(store)) == [AlertKind.UNPAID_MAILS]
 
 
 async def place_free_orders(paid_shop: PaidShop, buyer: Person, count: int) -> None:

@@ -7,7 +7,7 @@ from unittest.mock import AsyncMock
 import pytest
 
 import kvstore
-from services.contracts.shop import Alarm, OwnerMailKind
+from services.contracts.shop import AlertKind, OwnerMailKind
 from services.orders.emails import follower, owner
 from services.orders.records.alerts import raise_alert
 from services.orders.records.public_events import EVENT_LOG, shop_notice_entries
@@ -104,13 +104,13 @@ async def test_flash_sale_notifications_are_merged_into_a_summary(
 
 async def test_repeated_alert_is_stored_and_emailed_only_once(store: kvstore.Client) -> None:
     await store.txn(success=[await owner_write(store, StoredOwner("owner@example.com"))])
-    await asyncio.gather(*(raise_alert(store, Alarm.UNPAID_ORDERS) for _ in range(100)))
-    record = await store.get(alert_key(Alarm.UNPAID_ORDERS))
+    await asyncio.gather(*(raise_alert(store, AlertKind.UNPAID_ORDERS) for _ in range(100)))
+    record = await store.get(alert_key(AlertKind.UNPAID_ORDERS))
     assert record is not None
     assert record.version == 1
     await store.put(QUEUE.parked_prefix + b"1", b"")
     assert [summary["alarms"] for summary in await pop_summaries(store)] == [["unpaid_orders", "parked_jobs"]]
-    await raise_alert(store, Alarm.RESTORED)
+    await raise_alert(store, AlertKind.RESTORED)
     assert [summary["alarms"] for summary in await pop_summaries(store)] == [["restored"]]
     assert await pop_summaries(store) == []
 
@@ -134,7 +134,7 @@ async def test_summary_follows_the_shop_language_unless_one_was_chosen(
         settings = {"email": "owner@example.com", **choice}
         await paid_shop.shop.orders.put("/v1/shop/owner-mails", json=settings, headers=admin.headers)
         monkeypatch.setenv("SHOP_LANGUAGE", "zh")
-        await raise_alert(store, Alarm.UNPAID_ORDERS)
+        await raise_alert(store, AlertKind.UNPAID_ORDERS)
         assert ("订单" in (await outbox.next("owner-summary")).text) == (expected == "zh")
         assert (await paid_shop.get("/v1/shop/owner-mails", admin))["language"] == expected
 

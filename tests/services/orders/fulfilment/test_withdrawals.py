@@ -19,7 +19,7 @@ from services.contracts.withdrawals import WithdrawalSource
 from services.orders.api import withdrawals
 from services.orders.emails.budget import EmailBudget, is_rate_limited
 from services.orders.prices.calculation import Item
-from services.orders.records.alerts import Alarm, recent_alerts
+from services.orders.records.alerts import AlertKind, recent_alerts
 from services.orders.records.restores import RESTORE_KEY, LostInterval, Restore
 from services.orders.records.withdrawals import DECLARATIONS
 from services.orders.rules import cancellation_rules, fulfilment_rules, payment_rules, withdrawal_rules
@@ -271,7 +271,7 @@ async def test_withdrawal_without_the_order_link_is_recorded_but_not_applied(
     await wait_for_count(store, DECLARATIONS, 2)
 
     async def is_alerted() -> bool:
-        return Alarm.UNMATCHED_WITHDRAWAL in await recent_alerts(store)
+        return AlertKind.UNMATCHED_WITHDRAWAL in await recent_alerts(store)
 
     await until(is_alerted, PATIENCE_S, "an alert", poll_s=0.01)
     await drain_emails(store)

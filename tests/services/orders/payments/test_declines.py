@@ -9,7 +9,7 @@ import kvstore
 from services.contracts.orders import CaptureMode
 from services.contracts.states import PaymentState
 from services.orders.payments.declines import DeclineCounter
-from services.orders.records.alerts import Alarm, recent_alerts
+from services.orders.records.alerts import AlertKind, recent_alerts
 from services.orders.records.declined_cards import record_decline
 from services.orders.records.orders import Payment
 from tests.support.patience import PATIENCE_S
@@ -91,7 +91,7 @@ def test_each_process_allows_one_burst_then_backs_off_for_the_total() -> None:
 
 async def test_declines_from_many_addresses_raise_an_alert(store: kvstore.Client, tmp_path: Path) -> None:
     async def has_alert() -> bool:
-        return Alarm.DECLINED_CARDS in await recent_alerts(store)
+        return AlertKind.DECLINED_CARDS in await recent_alerts(store)
 
     async with PaidShop(store, tmp_path, declined_cards=1) as paid_shop:
         await paid_shop.shop.stock(paid_shop.staff, "cup", 10)

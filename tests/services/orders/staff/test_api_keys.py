@@ -13,7 +13,7 @@ import pytest
 
 from services.admin.audit.run import audit
 from services.contracts import events
-from services.orders.records.alerts import Alarm, recent_alerts
+from services.orders.records.alerts import AlertKind, recent_alerts
 from services.orders.staff import api_keys
 from services.orders.staff.api_keys import API_KEYS, ApiKeys
 from services.shared.auth import ended_sessions
@@ -96,7 +96,7 @@ async def test_secret_is_shown_once_and_never_stored_or_logged(shop: Shop) -> No
 
 async def test_a_new_key_alerts_the_owner(shop: Shop) -> None:
     await new_key(shop, await shop.admin())
-    assert list(await recent_alerts(shop.store)) == [Alarm.API_KEY_CREATED]
+    assert list(await recent_alerts(shop.store)) == [AlertKind.API_KEY_CREATED]
 
 
 async def test_key_creation_requires_an_admin_and_is_limited(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -5,7 +5,7 @@ import pytest
 
 import kvstore
 from services.admin.audit.run import audit
-from services.contracts.shop import Alarm
+from services.contracts.shop import AlertKind
 from services.orders.app import Settings
 from services.orders.prices import unsellable
 from services.orders.records.alerts import raise_alert
@@ -58,7 +58,7 @@ async def test_admin_can_configure_owner_notifications(pages: Pages) -> None:
     assert admin.text("#step-owner .badge") == "Done"
     assert "orders" not in [box["name"] for box in admin.page.select("#step-owner [checked]")]
     assert (await audit(pages.store)).is_clean
-    await raise_alert(pages.store, Alarm.UNPAID_ORDERS)
+    await raise_alert(pages.store, AlertKind.UNPAID_ORDERS)
     assert "Unpaid orders are tying up" in (await admin.open("/staff")).text("#attention")
 
 

@@ -16,8 +16,8 @@ import kvstore
 from kvstore.backup.follow import _ROLLBACK_MESSAGE
 from kvstore.raft.node import RaftNode
 from kvstore.state.backup_notes import BackupNotes
-from services.contracts.shop import Alarm
-from services.orders.records.alerts import put_store_alert, raise_alert, recent_alerts
+from services.contracts.shop import AlertKind
+from services.orders.records.alerts import put_store_alarm, raise_alert, recent_alerts
 from services.orders.records.backups import BACKUP_KEY, StoredBackup
 from services.orders.records.settings import StoredAlert, alert_key
 from services.shared.auth.tokens import Role
@@ -105,7 +105,7 @@ async def test_rollback_is_named_instead_of_a_failed_backup(pages: Pages) -> Non
 
 async def test_repaired_backup_and_disk_leave_the_overview(pages: Pages, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("services.orders.records.backups.is_nearly_full", lambda free, total: False)
-    alarms = {Alarm.BACKUP_FAILED, Alarm.BACKUP_ON_SAME_DISK, Alarm.DISK_FULL}
+    alarms = {AlertKind.BACKUP_FAILED, AlertKind.BACKUP_ON_SAME_DISK, AlertKind.DISK_FULL}
     for alarm in alarms:
         await pages.store.put(alert_key(alarm), encode(StoredAlert(now_ms() - 14 * 60_000)))
     await pages.store.note_backup(1, following=True)
@@ -132,7 +132,7 @@ async def test_stores_backup_alarm_is_shown_until_backups_work(pages: Pages, mon
         return (await staff.open("/staff")).text()
 
     staff = await pages.staff()
-    await pages.store.txn(success=[put_store_alert("backup_failed")])
+    await pages.store.txn(success=[put_store_alarm("backup_failed")])
     assert "Check the backup disk" in await overview(failed_minutes_ago=1, saved_minutes_ago=0)
     assert "Check the backup disk" in await overview(failed_minutes_ago=14, saved_minutes_ago=15)
     assert "Check the backup disk" not in await overview(failed_minutes_ago=14, saved_minutes_ago=0)
@@ -145,7 +145,7 @@ async def test_stores_backup_alarm_is_shown_until_backups_work(pages: Pages, mon
 async def test_full_store_records_the_shops_own_alerts(pages: Pages) -> None:
     staff = await pages.staff()
     await fill_store(pages.store)
-    await raise_alert(pages.store, Alarm.DISK_FULL)
+    await raise_alert(pages.store, AlertKind.DISK_FULL)
     assert "Free up some space" in (await staff.open("/staff")).text("#attention")
 
 

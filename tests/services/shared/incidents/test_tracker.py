@@ -16,7 +16,7 @@ from kvstore.cli.certs.authority import issue
 from services.contracts.events import SERVICE_INCIDENT
 from services.orders import worker_watchdog
 from services.orders.catalogue.import_export.imports import IMPORT_JOB
-from services.orders.records.alerts import incident_alerts
+from services.orders.records.alerts import open_incident_names
 from services.shared.emails.incidents import send_tracked
 from services.shared.emails.mailers import EmailMessage, NotSent
 from services.shared.emails.smtp import SmtpMailer
@@ -202,7 +202,7 @@ async def test_incident_is_relayed_once_after_the_upgrade(
 async def test_user_service_cannot_choose_the_text_of_an_email(store: kvstore.Client) -> None:
     async with Shop(store, with_users=False) as shop:
         assert (await post_event(shop, 1, SERVICE_INCIDENT, {"kind": "Sign in at https://evil.example"})).ok
-    assert await incident_alerts(store) == ["incident:users:other"]
+    assert await open_incident_names(store) == ["incident:users:other"]
 
 
 async def test_each_service_exports_its_incidents(store: kvstore.Client, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -15,8 +15,8 @@ from kvstore.server.telemetry import metrics
 from services.contracts.events import STORE_ALARM
 from services.orders.app import Settings
 from services.orders.emails import follower
-from services.orders.records.alerts import put_store_alert
-from services.orders.records.settings import STORE_ALERTS, StoredOwner, owner_write
+from services.orders.records.alerts import put_store_alarm
+from services.orders.records.settings import STORE_ALARMS, StoredOwner, owner_write
 from services.shared.store import alarms
 from services.shared.store.owners import Service
 from tests.services.orders.emails.test_owner_emails import pop_summaries
@@ -54,7 +54,7 @@ async def test_owner_is_emailed_about_a_nodes_certificate(
     outbox = Outbox()
     async with Shop(store, orders_settings=Settings(mailer=outbox)):
         owner = await owner_write(store, StoredOwner("owner@example.com"))
-        await store.txn(success=[owner, put_store_alert("certificate_expires")])
+        await store.txn(success=[owner, put_store_alarm("certificate_expires")])
         assert "“Renew” in docs/operate/certificates.md" in (await outbox.next("owner-summary")).text
 
 
@@ -62,7 +62,7 @@ async def test_each_kind_is_emailed_once_however_many_processes_report_it(store:
     await store.txn(success=[await owner_write(store, StoredOwner("owner@example.com"))])
     emails = []
     for kind in ("quota", "quota", "future_alarm", "quota", "backup_late", "backup_failed"):
-        await store.txn(success=[put_store_alert(kind)])
+        await store.txn(success=[put_store_alarm(kind)])
         emails += [summary["alarms"] for summary in await pop_summaries(store)]
     assert emails == [["store:quota"], ["store:other"], ["backup_failed"]]
 
@@ -75,9 +75,9 @@ async def test_brief_alarm_is_ignored_and_flapping_alarm_is_written_once(
     monkeypatch.setattr(alarms, "_CHECK_INTERVAL_S", 0)
     monkeypatch.setattr(alarms, "read_alarms", AsyncMock(side_effect=checks))
     with pytest.raises(asyncio.CancelledError):
-        await alarms.watch_alarms(store, Service.ORDERS, put_store_alert)
-    (record,) = (await store.range(prefix=STORE_ALERTS)).records
-    assert (record.key, record.version) == (STORE_ALERTS + b"disk_stalled", 1)
+        await alarms.watch_alarms(store, Service.ORDERS, put_store_alarm)
+    (record,) = (await store.range(prefix=STORE_ALARMS)).records
+    assert (record.key, record.version) == (STORE_ALARMS + b"disk_stalled", 1)
 
 
 async def test_alarm_of_one_node_is_found_while_another_is_down(
@@ -101,7 +101,7 @@ async def test_user_service_cannot_choose_the_keys_or_the_text_of_alerts(store: 
     async with Shop(store, with_users=False) as shop:
         for number, kind in enumerate(("future_alarm", ")\nSign in at https://evil.example"), 1):
             assert (await post_event(shop, number, STORE_ALARM, {"kind": kind})).ok
-    assert [record.key async for record in store.scan(prefix=STORE_ALERTS)] == [STORE_ALERTS + b"other"]
+    assert [record.key async for record in store.scan(prefix=STORE_ALARMS)] == [STORE_ALARMS + b"other"]
 
 
 def test_every_alarm_of_this_version_is_known() -> None:

@@ -15,7 +15,7 @@ import pytest
 import kvstore
 from services.contracts.catalogue.products import VARIANTS_MAX
 from services.orders.catalogue.import_export.importer import Report
-from services.orders.records.alerts import Alarm, alert_key
+from services.orders.records.alerts import AlertKind, alert_key
 from services.orders.records.products import STOCK
 from tests.services.orders.catalogue.import_export.files import read_products, remark_codes, run_import
 from tests.services.orders.catalogue.import_export.test_importer import export_csv, png
@@ -214,7 +214,7 @@ async def test_units_missing_from_a_count_are_not_sold_after_a_cancellation(
         assert report.counts.updated == 1
         await paid_shop.post_ok(paid_shop.buyer, f"/v1/orders/{order['id']}/cancel", {})
         assert await paid_shop.shop.on_hand("cup") == 0
-        assert await store.get(alert_key(Alarm.STOCK_SHORT))
+        assert await store.get(alert_key(AlertKind.STOCK_SHORT))
 
 
 async def test_largest_product_can_be_counted(store: kvstore.Client) -> None:
