@@ -262,7 +262,8 @@ def _require_current_backup(node_dir: Path, restore_info: dict[str, Any]) -> Non
     raise kvstore.StartupError(
         f"the backups end at {restore_info['time']}, but the shop ran until {written_at}. Restoring would lose all "
         "orders and changes in between, including paid orders, so nothing was changed. Save those orders first (see "
-        '"Damaged database" in docs/shop/start.md), then add ALLOW_DATA_LOSS=1 (on a server: --allow-data-loss)',
+        '"Damaged database" in docs/shop/troubleshooting.md), then add ALLOW_DATA_LOSS=1 '
+        "(on a server: --allow-data-loss)",
         code="backup_incomplete",
     )
 

@@ -5,8 +5,8 @@
 The back office shows an alert for up to `ALERT_VISIBLE_MS`, and the owner is emailed at most once a day per kind
 (`emails/owner.py`). Unlike `put_alert`, `raise_alert` also logs it.
 
-A new kind needs a message in `ALERTS` (`services/pages/presentation/wording.py`). The email uses a generic sentence
-unless the `owner-summary` template defines a specific one.
+A new kind needs a message in `ALERTS` (`services/pages/presentation/wording.py`) and a row in
+docs/shop/troubleshooting.md. The email uses a generic sentence unless the `owner-summary` template has its own.
 
 The store's *alarms* are not alerts, because their kinds are open-ended and the pages reject an unknown `AlertKind`.
 They are recorded only for the email. The back office reads them from the nodes, which works without a commit.

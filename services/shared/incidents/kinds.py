@@ -38,11 +38,11 @@ OUTAGES: Final = frozenset(
 INCIDENT_ADVICE: Final[dict[str, str]] = {
     IncidentKind.PAYMENTS_REFUSED: (
         "Customers cannot pay, because the payment provider refuses new payments. In its dashboard, check that your "
-        "account is activated and that the API key may create payments. Then start a payment to clear this alert."
+        "account is activated and that the API key may create payments. Then start a payment to clear this incident."
     ),
     IncidentKind.PAYMENT_REQUESTS_REJECTED: (
         "Customers may be unable to pay, because the payment provider has rejected several orders in a row. The "
-        "worker’s log has the reason. The next payment that starts successfully clears this alert."
+        "worker’s log has the reason. The next payment that starts successfully clears this incident."
     ),
     IncidentKind.PROVIDER_KEY_REJECTED: (
         "Payments and refunds have stopped, because the payment provider rejects the API key. Create a new key in its "
@@ -54,7 +54,7 @@ INCIDENT_ADVICE: Final[dict[str, str]] = {
     ),
     IncidentKind.PROVIDER_EVENTS_UNREADABLE: (
         "The shop cannot read the payment provider’s events, so it may miss fraud warnings and chargebacks. In the "
-        "provider’s dashboard, check that the API key may read events. Do not ship orders until this alert clears."
+        "provider’s dashboard, check that the API key may read events. Do not ship orders until this incident clears."
     ),
     IncidentKind.PROVIDER_FAILING: (
         "Customers cannot pay, because requests to the payment provider keep failing. Check its status page, the API "
@@ -62,7 +62,7 @@ INCIDENT_ADVICE: Final[dict[str, str]] = {
     ),
     IncidentKind.WORKER_STALLED: (
         "Payments, refunds and invoices are waiting, because the worker has stopped or hangs. Restart the shop. If "
-        "this alert stays, read the worker’s log."
+        "this incident stays, read the worker’s log."
     ),
     IncidentKind.MACHINE_FAILING: (
         "A machine cannot use the payment provider or the mail server, so some payments or emails are delayed. Check "

@@ -68,7 +68,7 @@ class Owner:
 
     async def expect_recovery(self) -> None:
         async def is_clear() -> bool:
-            return "Shop alerts" not in (await self.overview.open()).text("#attention")
+            return "Incidents" not in (await self.overview.open()).text("#attention")
 
         await until(is_clear, PATIENCE_S, "an overview without incidents")
         await self.expect_uptime(200)

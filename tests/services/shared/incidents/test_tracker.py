@@ -57,7 +57,7 @@ async def save_and_read(store: kvstore.Client, observer: IncidentTracker | None 
 
 
 def test_every_kind_has_advice_and_is_documented() -> None:
-    page = (ROOT / "docs/shop/start.md").read_text(encoding="utf-8")
+    page = (ROOT / "docs/shop/troubleshooting.md").read_text(encoding="utf-8")
     assert not [kind for kind in IncidentKind if kind not in INCIDENT_ADVICE or f"`{kind}`" not in page]
 
 
