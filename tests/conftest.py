@@ -55,7 +55,9 @@ os.environ["SSL_CERT_FILE"] = str(Path(__file__).parent / "support/fakes/nobody.
 # Rendering a rich traceback with all its local variables takes 0.25 s.
 structlog.dev.ConsoleRenderer.get_active().exception_formatter = structlog.dev.plain_traceback
 # Show the compared values when an assertion in these helpers fails.
-pytest.register_assert_rewrite("tests.kvstore.state.access.permissions_model", "tests.services.orders")
+pytest.register_assert_rewrite(
+    "tests.campaigns.simulation.subprocesses", "tests.cluster", "tests.kvstore", "tests.repository", "tests.services"
+)
 
 # Files that take over about 20 s. Parallel runs start them first, so that the workers finish at about the same time.
 _SLOWEST_FILES = (

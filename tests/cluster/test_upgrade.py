@@ -6,7 +6,6 @@
 from __future__ import annotations
 
 import asyncio
-import itertools
 import os
 from pathlib import Path
 from random import Random
@@ -18,8 +17,9 @@ from kvstore import Client, OutcomeUnknown, Refused, Unavailable
 from kvstore.backup.format import FORMAT, BackupWriter, Header
 from kvstore.protocol import model, versions
 from kvstore.protocol.model import Record
+from tests.cluster.load import WRITE_INTERVAL_S, Load
+from tests.cluster.operations import cluster_versions, wait_for_version
 from tests.support import patience
-from tests.support.length import length
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import CLI_MODULE, Cluster, run_command, until
 from tests.support.rig.damage import TableDamage
@@ -29,9 +29,6 @@ NEXT_VERSION = versions.VERSION + 1
 CHECKOUT_2_0_0 = os.environ.get("KVSTORE_2_0_0", "")
 CLUSTER_VERSION_2_0_0 = 13
 SCRUB_INTERVAL_S = 1
-WRITER_COUNT = 4
-# Keeps the writers from saturating the CPU.
-WRITE_INTERVAL_S = length(short=0.01, long=0.0)
 # The cluster stays open to anonymous clients, so every node decodes these writes from the log and then rejects them.
 EXPECTED_ERRORS = {
     model.SetAccess: "admin_key_needed",
@@ -112,44 +109,6 @@ class ReleaseCluster(MixedCluster):
 
         # Retry, because the leader may change on a busy machine.
         await until(is_installed, PATIENCE_S, f"{name} to install a snapshot from {sender}")
-
-
-async def cluster_versions(cluster: Cluster) -> set[int]:
-    statuses = [await cluster.status(name, timeout_s=PATIENCE_S) for name in cluster.nodes]
-    return {status.cluster_version if status else 0 for status in statuses}
-
-
-async def wait_for_version(cluster: Cluster, version: int) -> None:
-    async def is_reached() -> bool:
-        return await cluster_versions(cluster) == {version}
-
-    await until(is_reached, PATIENCE_S, f"all nodes to reach cluster version {version}")
-
-
-class Load:
-    def __init__(self, kv: Client) -> None:
-        self._kv = kv
-        self._numbers = itertools.count()
-        self.acknowledged: list[int] = []
-        self.tasks = [asyncio.ensure_future(self._write()) for _ in range(WRITER_COUNT)]
-
-    async def _write(self) -> None:
-        while True:
-            number = next(self._numbers)
-            await self._kv.put(b"load/%d" % number, b"%d" % number, timeout=PATIENCE_S)
-            self.acknowledged.append(number)
-            await asyncio.sleep(WRITE_INTERVAL_S)
-
-    async def stop(self) -> None:
-        for task in self.tasks:
-            task.cancel()
-        results = await asyncio.gather(*self.tasks, return_exceptions=True)
-        assert all(isinstance(result, asyncio.CancelledError) for result in results), results
-
-    async def check(self) -> None:
-        stored = {record.key: record.value async for record in self._kv.scan(prefix=b"load/", level="linearizable")}
-        lost = [number for number in self.acknowledged if stored.get(b"load/%d" % number) != b"%d" % number]
-        assert not lost, f"{len(lost)} of {len(self.acknowledged)} acknowledged writes were lost"
 
 
 def build_writes(revision: int) -> list[model.Mutation]:

@@ -45,8 +45,8 @@ from services.shared.work import jobs
 from services.users.orders_service import store_alarm_event
 from services.users.service import create_staff
 from tests.compatibility.archive import RELEASES, Manifest, pack
-from tests.kvstore.backup.test_follow import Site
-from tests.kvstore.cli.test_encrypted_backups import generate_key as new_write_key
+from tests.kvstore.backup.encryption_keys import generate_key as new_write_key
+from tests.kvstore.backup.sites import Site
 from tests.support.environment import working_directory
 from tests.support.fakes.gateway import InProcessGateway
 from tests.support.patience import PATIENCE_S

@@ -27,25 +27,11 @@ from services.orders.providers.provider import (
     Succeeded,
     Void,
 )
-from tests.support.patience import PATIENCE_S
-from tests.support.rig.cluster import until
-from tests.support.shop.psp import API_KEY, Psp, operation_key, payment_request
+from tests.support.shop.psp import API_KEY, Psp, operation_key, payment_request, wait_for_result
 
 EUR = {"amount": 100, "currency": "EUR"}
 FAILURES_BEFORE_EFFECT = (Failure.TIMEOUT_BEFORE, Failure.ERROR_BEFORE, Failure.RESET_BEFORE)
 FAILURES_AFTER_EFFECT = (Failure.TIMEOUT_AFTER, Failure.ERROR_AFTER, Failure.RESET_AFTER)
-
-
-async def wait_for_result(provider: SandboxProvider, key: str) -> Result:
-    results: list[Result] = []
-
-    async def has_result() -> bool:
-        result = await provider.find(Lookup(key))
-        results.extend([result] if result is not None else [])
-        return bool(results)
-
-    await until(has_result, PATIENCE_S, f"the result of {key}", poll_s=0.01)
-    return results[0]
 
 
 async def test_requests_without_api_key_are_rejected(tmp_path: Path) -> None:

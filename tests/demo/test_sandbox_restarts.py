@@ -29,11 +29,18 @@ from services.orders.providers.provider import (
     Void,
 )
 from services.shared.serving.serve import CannotServe
-from tests.demo.test_sandbox_psp import wait_for_result
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import until
 from tests.support.rig.shop import SandboxProcess
-from tests.support.shop.psp import API_KEY, WEBHOOK_SECRET, Psp, operation_key, payment_request, psp_options
+from tests.support.shop.psp import (
+    API_KEY,
+    WEBHOOK_SECRET,
+    Psp,
+    operation_key,
+    payment_request,
+    psp_options,
+    wait_for_result,
+)
 
 
 async def test_restart_preserves_charges_refunds_and_pending_work(tmp_path: Path) -> None:

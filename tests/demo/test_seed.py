@@ -23,7 +23,7 @@ from services.orders.records.products import decode_adjustment, decode_product
 from services.shared.problems import Problem
 from services.users.email_index import EMAILS
 from services.users.records import NEWEST_USERS, ROLES
-from tests.services.orders.catalogue.test_images import RED, add_image
+from tests.services.orders.catalogue.products import RED, add_image
 from tests.support.rig.cluster import Cluster
 from tests.support.rig.shop import command
 from tests.support.shop.indexes import check_indexes

@@ -14,7 +14,7 @@ import pytest
 from examples import tiny_client
 from examples.tiny_client import ADD, ANSWER, PUT, TXN, Client, Error
 from kvstore.protocol.errors import CODES
-from tests.kvstore.server.access.test_access import ADMIN_KEY, SECRET, running_cluster
+from tests.kvstore.server.single_node import ADMIN_KEY, SECRET, running_cluster
 from tests.support.imports import imports
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import Cluster

@@ -21,12 +21,12 @@ from kvstore.shares import ADMINS, Usage
 from kvstore.state import leases, sessions
 from kvstore.state.access.keys import NODE
 from kvstore.work import SLICE_US, pace
-from tests.kvstore.server.access.test_access import ADMIN_KEY, running_cluster
 from tests.kvstore.server.fakes import World, time_shares, virtual_environment
-from tests.kvstore.server.listeners import test_native
+from tests.kvstore.server.listeners.native_setup import Setup
 from tests.kvstore.server.reads.watch_hub_setup import FakeConnection
-from tests.kvstore.state.access.test_access import AccessNode
+from tests.kvstore.server.single_node import ADMIN_KEY, running_cluster
 from tests.kvstore.state.model import Call, error_code
+from tests.kvstore.state.node import AccessNode
 from tests.support.patience import until
 
 
@@ -224,7 +224,7 @@ async def test_reads_are_interleaved_and_admins_have_an_export_slot(tmp_path: Pa
 
 def test_connections_are_shared_between_access_keys(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(native, "CONNECTIONS_MAX", 16)
-    setup = test_native.Setup()
+    setup = Setup()
     open_counts = []
     for setup.node.next_share_owner in (2, 3, ADMINS):
         callers = [setup.connect(send_hello=False) for _ in range(8)]
@@ -237,7 +237,7 @@ def test_connections_are_shared_between_access_keys(monkeypatch: pytest.MonkeyPa
 
 def test_connection_buffers_are_shared_between_access_keys(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(native, "BUFFERS_BYTES_MAX", 1_600_000)
-    setup = test_native.Setup()
+    setup = Setup()
     open_counts = []
     partial_frame = (1_000_000).to_bytes(4, "big") + bytes(99_000)
     for setup.node.next_share_owner in (2, 3, ADMINS):

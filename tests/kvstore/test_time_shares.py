@@ -28,7 +28,7 @@ from kvstore.server.telemetry.metrics import create_registry
 from kvstore.server.writes import batcher
 from kvstore.system.timing.meters import Meter
 from kvstore.work import _JobGreenlet
-from tests.kvstore.server.listeners.test_relay import NAMES, SECRET, Cluster, use_virtual_loop
+from tests.kvstore.server.virtual_cluster import NAMES, SECRET, Cluster, use_virtual_loop
 from tests.support.fakes.gateway import InProcessSandbox, RedisClient
 
 pytestmark = pytest.mark.integration

@@ -22,15 +22,12 @@ from kvstore.redis.protocol import block_replies
 from kvstore.server.assembly import open_machine
 from kvstore.state.machine import DATA
 from kvstore.work import Slices, TooMuchWork, Work
-from tests.kvstore.redis.test_state import ROOT, Node, block
+from tests.kvstore.redis.fakes import ROOT
+from tests.kvstore.redis.node import Node, block, numbers
 from tests.kvstore.state.model import decode_results, encode_entry
 from tests.support.patience import PATIENCE_S
 
 TOO_MUCH_WORK = block_replies.REFUSED + b"ERR this needs too much time"
-
-
-def numbers(count: int, template: str = "{}") -> str:
-    return " ".join(template.format(number) for number in range(count))
 
 
 def run_sliced(job: Callable[[], Any], on_pause: Callable[[], object] = lambda: None) -> tuple[Any, int]:

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from tests.campaigns.verify.history import git
-from tests.repository.test_verify import commit
+from tests.repository.commits import commit
 from tests.support.imports import ROOT
 from tests.support.skips import needs_git
 

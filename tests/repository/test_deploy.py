@@ -37,32 +37,17 @@ from services.shared.serving.runner import SHUTDOWN_GRACE_S
 from services.shared.telemetry.metrics import Metrics
 from services.shared.work.metrics import WorkMetrics
 from services.users.api.credit import rejection_metric
+from tests.repository.deployment import DEPLOY, SECRETS, require_program
 from tests.support.fakes.virtual_time import VirtualTime
 from tests.support.imports import ROOT
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import free_ports, run_command, until
 
-DEPLOY = ROOT / "deploy"
 UNITS = DEPLOY / "systemd"
 ALERTS = DEPLOY / "prometheus" / "alerts.yaml"
 PAGES = sorted(ROOT.glob("docs/operate/deploy*.md"))
 MANIFESTS = sorted(DEPLOY.glob("kubernetes/**/*.yaml"))
 COMPOSE = DEPLOY / "container" / "compose.yaml"
-# The exact set of secrets that each program receives.
-SECRETS = {
-    "users": {"USERS_MASTER_KEY", "USERS_EVENTS_SECRET", "STORE_CREDIT_SECRET"},
-    "orders": {"ORDERS_MASTER_KEY", "USERS_EVENTS_SECRET", "STORE_CREDIT_SECRET"},
-    "worker": {"ORDERS_MASTER_KEY", "STORE_CREDIT_SECRET"},
-    "pages": {"PAGES_SECRET"},
-}
-
-
-def require_program(name: str, package: str) -> str:
-    """Return the path of a program, or skip the test if it is not installed."""
-    path = shutil.which(name)
-    if path is None:
-        pytest.skip(f"{name} is not installed: apt install {package}")
-    return path
 
 
 def run(*command: str | Path, cwd: Path) -> str:

@@ -212,6 +212,14 @@ def test_top_level_packages_do_not_import_their_dependants() -> None:
                 assert top_package(module) != "services", f"{relative_path(path)} imports {module}"
 
 
+def test_nothing_imports_a_test_module() -> None:
+    """Editing one test file must not break another."""
+    test_modules = {name: path for name, path in modules("tests", "bench").items() if path.name.startswith("test_")}
+    for path in sources("tests", "bench", "demo", "docs", "examples"):
+        imported = sorted(imported_modules(path, test_modules, with_types=True))
+        assert not imported, f"{relative_path(path)} imports {imported}; move what they share to a module of its own"
+
+
 def test_raft_server_and_state_do_io_only_through_env() -> None:
     for path in sources("kvstore/raft", "kvstore/server", "kvstore/state"):
         for module in imports(path):

@@ -15,8 +15,7 @@ from aiohttp import web
 
 from services.pages.serving import page_cache
 from services.pages.serving.rendering import IMAGE_CACHE_CONTROL
-from tests.repository.test_deploy import DEPLOY
-from tests.repository.test_proxies import ProxyHarness
+from tests.repository.deployment import DEPLOY, ProxyHarness
 
 PHOTO = "/pictures/0123456789abcdef/large"
 STYLESHEET = "/style-0123456789ab.css"

@@ -12,7 +12,7 @@ import msgpack
 from kvstore.client.transport.session import _PRE_LOG_REJECTIONS
 from kvstore.protocol import codec
 from kvstore.protocol.keys import key_bytes
-from tests.kvstore.server.access.test_access import running_cluster
+from tests.kvstore.server.single_node import running_cluster
 from tests.support.imports import ROOT
 from tests.support.patience import PATIENCE_S
 

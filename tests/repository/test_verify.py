@@ -11,6 +11,7 @@ from tests.campaigns.verify import NOT_RUN, history, page
 from tests.campaigns.verify.campaigns import Campaign
 from tests.campaigns.verify.history import git
 from tests.campaigns.verify.runner import Overrides, verify
+from tests.repository.commits import commit
 from tests.support.imports import ROOT
 from tests.support.skips import needs_git
 
@@ -25,11 +26,6 @@ def root(tmp_path: Path) -> Path:
     (tmp_path / ".gitignore").write_text((ROOT / ".gitignore").read_text())
     commit(tmp_path)
     return tmp_path
-
-
-def commit(root: Path) -> None:
-    git(root, "add", "-A")
-    git(root, "-c", "user.name=A", "-c", "user.email=a@example.com", "commit", "-qm.", "--no-gpg-sign", "--allow-empty")
 
 
 def report_rows(root: Path) -> list[list[str]]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncIterator, Iterator
 from contextlib import nullcontext
 from datetime import UTC, datetime
@@ -10,13 +11,19 @@ from unittest.mock import patch
 
 import pytest
 import time_machine
+from aiohttp import web
+from aiohttp.test_utils import TestServer
 from argon2 import PasswordHasher
 
 import kvstore
 from services.orders.app import create_app as create_orders
+from services.shared.api.endpoints import Api, Endpoint
+from services.shared.telemetry import tracing
 from services.users.app import create_app as create_users
 from tests.campaigns.security.run_options import get_run_options
+from tests.services.trace_collector import ENDPOINT_VARIABLE, Collector, StartRecording
 from tests.support.length import IS_LONG_RUN
+from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import Cluster
 from tests.support.shop.caches import cache_startup_work
 from tests.support.shop.paid_shop import PaidShop
@@ -135,3 +142,46 @@ async def paid_shop(store: kvstore.Client, tmp_path: Path) -> AsyncIterator[Paid
         await shop.shop.stock(shop.staff, "cup", 10, price=1250)
         await shop.shop.stock(shop.staff, "pot", 5, price=4000)
         yield shop
+
+
+@pytest.fixture
+def record(monkeypatch: pytest.MonkeyPatch) -> Iterator[StartRecording]:
+    """Yield a function that starts recording spans with the given environment variables."""
+
+    def start(**variables: str) -> None:
+        for name, value in {ENDPOINT_VARIABLE: "http://127.0.0.1:1", **variables}.items():
+            monkeypatch.setenv(name, value)
+        tracing.start_recording("shop")
+
+    monkeypatch.setattr(tracing, "_recorder", None)
+    yield start
+    if tracing._recorder is not None:
+        tracing._recorder.close(0)
+
+
+@pytest.fixture
+async def collector(record: StartRecording) -> AsyncIterator[Collector]:
+    receiver = Collector([], [])
+    app = web.Application()
+    app.router.add_post("/v1/traces", receiver.handle_export)
+    async with TestServer(app) as server:
+        record(**{ENDPOINT_VARIABLE: str(server.make_url("")), "OTEL_BSP_SCHEDULE_DELAY": "20"})
+        yield receiver
+        assert tracing._recorder is not None
+        await asyncio.to_thread(tracing._recorder.close, PATIENCE_S)
+
+
+@pytest.fixture
+def endpoints(monkeypatch: pytest.MonkeyPatch) -> dict[str, Endpoint]:
+    by_name: dict[str, Endpoint] = {}
+    add = Api.add
+
+    def recording_add(self: Api, owner: object, *, tag: str) -> None:
+        add(self, owner, tag=tag)
+        by_name.update({bound.endpoint.handler.__name__: bound.endpoint for bound in self.endpoints})
+
+    monkeypatch.setattr(Api, "add", recording_add)
+    store = kvstore.connect("127.0.0.1:1")  # the services do not use the store before they are started
+    create_orders(store)
+    create_users(store)
+    return by_name

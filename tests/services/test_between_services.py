@@ -7,7 +7,7 @@ import shutil
 import socket
 import time
 import uuid
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager
 from functools import partial
 from itertools import count
@@ -16,7 +16,7 @@ from typing import Any
 
 import jwt
 import pytest
-from aiohttp import ClientResponse, web
+from aiohttp import web
 from aiohttp.test_utils import RawTestServer, TestServer
 
 import kvstore
@@ -35,7 +35,7 @@ from services.orders.user_events import POSITION_KEY
 from services.shared import private_files
 from services.shared.auth import ended_sessions
 from services.shared.auth.tokens import Role
-from services.shared.events import delivery, log, rounds
+from services.shared.events import log, rounds
 from services.shared.events.delivery import Delivery
 from services.shared.events.records import Progress, SubscriberKeys, decode_progress
 from services.shared.events.sending import ALL_NETWORKS, send, webhook_session
@@ -50,41 +50,26 @@ from services.shared.events.signatures import (
 from services.shared.store.ids import now_ms
 from services.shared.store.owners import Service
 from services.shared.store.personal_data import erased_key
-from services.shared.store.records import encode
 from services.shared.store.sessions import signed_out_key
 from services.shared.work import jobs
 from services.users import orders_service
 from services.users.records import EVENTS, SESSIONS
-from tests.services.shared.events.test_delivery import run_delivery as delivering
-from tests.services.users.test_administration import block, set_role
-from tests.services.users.test_erasure import erase
+from tests.services.event_delivery import event_id, eventually, post_event, short_intervals
+from tests.services.event_delivery import run_delivery as delivering
+from tests.services.restoring import restore_backup
+from tests.services.users.accounts import block, set_role
+from tests.services.users.erasure import erase
 from tests.support.patience import PATIENCE_S
-from tests.support.rig.cluster import until
 from tests.support.shop.job_runs import create_job_run, decode_job
 from tests.support.shop.paid_shop import ADDRESS, PaidShop
 from tests.support.shop.shop import PASSWORD, Clock, Person, Shop, bearer_header, problem, sync_erased_list
 from tests.support.stores import embedded_store
 
+__all__ = ["short_intervals"]
+
 pytestmark = pytest.mark.integration
 
 CUP = {"name": "A cup", "price": 0, "currency": "EUR"}
-
-
-@pytest.fixture(autouse=True)
-def short_intervals(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(rounds, "_BACKOFF_S", 0.02)
-    monkeypatch.setattr(delivery, "PING_EVERY_S", 0.05)
-    monkeypatch.setattr(ended_sessions, "POLL_EVERY_S", 0.0)
-
-
-async def eventually(condition: Callable[[], Awaitable[Any]]) -> None:
-    await until(condition, PATIENCE_S, "the events to arrive", poll_s=0.01)
-
-
-async def restore_backup(file: Path) -> Path:
-    directory = file.with_name(f"{file.name}-{time.monotonic_ns()}")
-    assert await asyncio.to_thread(run, ["restore", str(file), "--data-dir", str(directory)]) == 0
-    return directory
 
 
 async def recover_node(survivor: Path) -> Path:
@@ -126,33 +111,6 @@ async def settled_revision(store: kvstore.Client) -> int:
 
 
 # --- the inbox --------------------------------------------------------------------------------------------------------
-
-
-def event_id(number: int) -> str:
-    return f"{number:019d}-0000-000-{number:x}"
-
-
-async def post_event(
-    shop: Shop,
-    number: int,
-    type_: str,
-    data: Any,
-    *,
-    after: str = "0",
-    secret: str = "",
-    age_s: float = 0,
-    **overrides: Any,
-) -> ClientResponse:
-    message_id = event_id(number)
-    fields = {"specversion": "1.0", "id": message_id, "source": "/users", "type": type_, "subject": "users/7"}
-    body = encode(
-        {**fields, "time": "2026-01-01T00:00:00.000Z", "sequence": message_id[:-2], "data": data, **overrides}
-    )
-    headers = {
-        **sign([secret] if secret else shop.secrets, message_id, body, time.time() - age_s),
-        "Webhook-After": after,
-    }
-    return await shop.orders.post(events.INBOX_PATH, data=body, headers=headers)
 
 
 def erasure_data(user_id: int) -> dict[str, int]:

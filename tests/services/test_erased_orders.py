@@ -6,10 +6,8 @@ A paid order's proof of delivery is hidden and retained until the claim period e
 from __future__ import annotations
 
 import json
-import uuid
 from functools import partial
 from pathlib import Path
-from typing import Any
 
 import pytest
 
@@ -19,45 +17,23 @@ from services.orders.privacy import erasure_reports
 from services.shared.store.ids import now_ms, timestamp
 from services.shared.store.owners import Service
 from services.shared.work import jobs
-from tests.services.test_between_services import eventually, restore_backup, short_intervals
+from tests.services.event_delivery import eventually, short_intervals
+from tests.services.orders.ordering import CUP, place_guest_order, ship_and_deliver
+from tests.services.orders.payments.transactions import simulate_bank_action
+from tests.services.restoring import restore_backup
 from tests.support.shop.paid_shop import ADDRESS, PaidShop
-from tests.support.shop.psp import API_KEY
 from tests.support.shop.shop import PASSWORD, Person, problem, sync_erased_list
 from tests.support.stores import embedded_store
 
+__all__ = ["short_intervals"]
+
 pytestmark = pytest.mark.integration
 
-__all__ = ["short_intervals"]
 DAY_MS = 24 * 3_600_000
-CUP = [{"sku": "cup", "quantity": 1}]
-
-
-async def place_guest_order(paid_shop: PaidShop, **payment: str) -> str:
-    """Place a guest order, make the guest the shop's current buyer, and return the order's URL path."""
-    body: dict[str, Any] = {"lines": CUP, "ship_to": ADDRESS, "contact": {"email": "ada@example.com"}}
-    body |= {"payment": payment} if payment else {}
-    key = {"Idempotency-Key": uuid.uuid4().hex}
-    placed = await (await paid_shop.shop.orders.post("/v1/guest-orders?wait=15", json=body, headers=key)).json()
-    paid_shop.buyer = Person(placed["order"]["user_id"], "", placed["token"])
-    return f"/v1/orders/{placed['order']['id']}"
-
-
-async def ship_and_deliver(paid_shop: PaidShop, path: str) -> None:
-    await paid_shop.post_ok(
-        paid_shop.staff, f"{path}/shipments", {"lines": CUP, "carrier": "Post", "tracking": "TRACK-1"}
-    )
-    await paid_shop.post_ok(paid_shop.staff, f"{path}/shipments/1/deliver")
 
 
 async def is_missing(paid_shop: PaidShop, path: str, caller: Person) -> bool:
     return (await paid_shop.shop.orders.get(path, headers=caller.headers)).status == 404
-
-
-async def simulate_bank_action(paid_shop: PaidShop, action: str, **body: object) -> None:
-    (charge,) = await paid_shop.charges()
-    url = paid_shop.psp.make_url(f"/control/charges/{charge.id}/{action}")
-    async with paid_shop.session.post(url, json=body, headers={"Authorization": f"Bearer {API_KEY}"}) as response:
-        assert response.status == 200
 
 
 async def has_dispute(paid_shop: PaidShop, path: str) -> bool:

@@ -20,17 +20,19 @@ from services.orders.records.orders import decode_order, order_key, part_key
 from services.orders.rules import fulfilment_rules, refund_rules
 from services.orders.rules.draft import PAYMENT_JOB, Draft, job_subject
 from services.shared.store import migrations
-from services.shared.store.migrations import Conversion, Migration, Migrations, Position
+from services.shared.store.migrations import Conversion, Position
 from services.shared.store.owners import Service
 from services.shared.store.personal_data import personal_data
 from services.shared.store.records import encode
 from services.shared.work import jobs
 from services.users.migrations import MIGRATIONS as USER_MIGRATIONS
 from services.users.records import User, user_key
-from tests.services.orders.fulfilment.test_holds import ids_to_pack, place_paid_order
-from tests.services.orders.payments.test_external_changes import _act_at_provider
-from tests.services.shared.store.test_full_store import QUOTA_BYTES, fill_store, free_space
-from tests.services.test_between_services import restore_backup
+from tests.services.full_store import QUOTA_BYTES, fill_store, free_space
+from tests.services.orders.fulfilment.packing import ids_to_pack
+from tests.services.orders.ordering import place_paid_order
+from tests.services.orders.payments.transactions import act_at_provider
+from tests.services.restoring import restore_backup
+from tests.services.sample_migration import NUMBERS_PREFIX, add_one, build_migrations, distinct_values, put_zeros
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import until
 from tests.support.shop.old_releases import charge_back_as_in_1_0_0, strip_grants
@@ -40,28 +42,6 @@ from tests.support.shop.shop import Shop, problem
 from tests.support.stores import embedded_store
 
 pytestmark = pytest.mark.integration
-
-NUMBERS_PREFIX = b"orders/number/"
-
-
-async def add_one(store: kvstore.Client, record: kvstore.Record) -> Conversion:
-    """Increment the value. This is deliberately not idempotent, so that a repeated conversion is visible."""
-    return Conversion([kvstore.Put(record.key, b"%d" % (int(record.value) + 1))])
-
-
-def build_migrations(convert: Any = add_one) -> Migrations:
-    return Migrations(Service.ORDERS, Migration(1, "add one", NUMBERS_PREFIX, lambda _: True, convert))
-
-
-async def put_zeros(store: kvstore.Client, count: int) -> None:
-    for start in range(0, count, 500):
-        await store.txn(
-            success=[kvstore.Put(b"%b%05d" % (NUMBERS_PREFIX, n), b"0") for n in range(count)[start:][:500]]
-        )
-
-
-async def distinct_values(store: kvstore.Client) -> set[bytes]:
-    return {record.value async for record in store.scan(prefix=NUMBERS_PREFIX)}
 
 
 async def test_concurrent_processes_convert_each_record_once(
@@ -253,7 +233,7 @@ async def create_legacy_chargebacks(paid_shop: PaidShop) -> dict[str, Any]:
     await paid_shop.pay(order)
     await paid_shop.wait_for_order(order, payment_status="paid")
     await paid_shop.stop_workers()
-    await _act_at_provider(paid_shop, "chargeback", {"amount": 2000}, api="control")
+    await act_at_provider(paid_shop, "chargeback", {"amount": 2000}, api="control")
     await charge_back_as_in_1_0_0(paid_shop.shop.store, order["id"], 1000, 1000)
     return order
 

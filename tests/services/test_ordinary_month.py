@@ -40,7 +40,7 @@ from services.shared.store.ids import now_ms
 from services.shared.store.owners import Service
 from services.shared.work.jobs import queue_of
 from services.shared.work.worker import Worker
-from tests.services.orders.emails.test_order_emails import drain_emails, place_guest_order
+from tests.services.orders.emails.mailing import drain_emails, place_guest_order
 from tests.support.fakes.fake_stripe import RETURN_URL, FakeStripe, Json, fake_stripe, signed_webhook
 from tests.support.fakes.mail_server import EmailServer
 from tests.support.shop.job_runs import create_job_run

@@ -3,12 +3,10 @@
 from __future__ import annotations
 
 import json
-import uuid
 from pathlib import Path
 from typing import Any
 
 import pytest
-from aiohttp import ClientResponse
 
 import kvstore
 from services.admin.audit.run import audit
@@ -19,47 +17,17 @@ from services.shared.auth.tokens import RECENT_SIGN_IN_S, Role
 from services.shared.events.records import SubscriberKeys, subscriptions_prefix
 from services.shared.store.ids import now_ms
 from services.shared.store.owners import Service
-from tests.services.orders.staff.test_api_keys import KEY_REQUEST, publish_user_event
-from tests.services.test_between_services import restore_backup
-from tests.services.users.test_administration import set_role
+from tests.services.event_delivery import publish_user_event
+from tests.services.orders.staff.api_keys import KEY_REQUEST
+from tests.services.restoring import restore_backup
+from tests.services.subscription_api import SUBSCRIPTION, URL, Subscriptions
+from tests.services.users.accounts import set_role
 from tests.support.imports import ROOT
 from tests.support.patience import until
 from tests.support.shop.shop import PASSWORD, Person, Shop, bearer_header, problem
 from tests.support.stores import embedded_store
 
 pytestmark = pytest.mark.integration
-
-SUBSCRIPTION = {"name": "Books"}
-URL = {"url": "https://books.example/hook"}
-
-
-class Subscriptions:
-    """A client for one service's subscription API."""
-
-    def __init__(self, shop: Shop, service: Service = Service.ORDERS) -> None:
-        self._is_users = service is Service.USERS
-        self._client = shop.users if self._is_users else shop.orders
-
-    async def request(self, admin: Person, method: str, path: str, body: Any = None, key: str = "") -> ClientResponse:
-        headers = (admin.account_headers if self._is_users else admin.headers) | {
-            "Idempotency-Key": key or uuid.uuid4().hex
-        }
-        return await self._client.request(method, f"/v1/subscriptions{path}", json=body, headers=headers)
-
-    async def request_ok(self, admin: Person, method: str, path: str, body: Any = None, key: str = "") -> Any:
-        response = await self.request(admin, method, path, body, key)
-        assert response.status < 300, await response.text()
-        return await response.json()
-
-    async def create(self, admin: Person, **fields: str) -> Any:
-        return await self.request_ok(admin, "POST", "", SUBSCRIPTION | fields)
-
-    async def rotate(self, admin: Person, subscription: Any, **body: int) -> Any:
-        return await self.request_ok(admin, "POST", f"/{subscription['id']}/rotate", body)
-
-    async def statuses(self, *subscriptions: Any) -> list[int]:
-        headers = [{"Authorization": f"Bearer {subscription['token']}"} for subscription in subscriptions]
-        return [(await self._client.get("/v1/events", headers=header)).status for header in headers]
 
 
 async def test_stolen_session_cannot_create_persistent_access(shop: Shop) -> None:

@@ -7,16 +7,13 @@ from collections.abc import AsyncIterator
 import msgspec
 import pytest
 
-import kvstore
 from demo.seed.prices import INVOICING
-from services.orders import app as orders
 from services.orders.catalogue.categories import Categories
-from services.shared.api.endpoints import Access, Api, Endpoint, EventStream
+from services.shared.api.endpoints import Access, Endpoint, EventStream
 from services.shared.api.uploads import Media
 from services.shared.auth.tokens import Role
-from services.users import app as users
-from tests.services.orders.catalogue.test_images import RED, encode, solid_image
-from tests.services.users.test_administration import block, set_role
+from tests.services.orders.catalogue.products import RED, encode, solid_image
+from tests.services.users.accounts import block, set_role
 from tests.support.shop.shop import Person, Shop, problem
 
 CUP = {"name": "A cup", "price": 0, "currency": "EUR"}
@@ -181,22 +178,6 @@ async def test_stored_response_is_not_replayed_to_demoted_staff(shop: Shop, seco
     response = await second_instance.orders.post("/v1/products/cup/stock", json=adjustment, headers=headers)
     await problem(response, 401, "invalid_token")
     assert await shop.on_hand("cup") == 6
-
-
-@pytest.fixture
-def endpoints(monkeypatch: pytest.MonkeyPatch) -> dict[str, Endpoint]:
-    by_name: dict[str, Endpoint] = {}
-    add = Api.add
-
-    def recording_add(self: Api, owner: object, *, tag: str) -> None:
-        add(self, owner, tag=tag)
-        by_name.update({bound.endpoint.handler.__name__: bound.endpoint for bound in self.endpoints})
-
-    monkeypatch.setattr(Api, "add", recording_add)
-    store = kvstore.connect("127.0.0.1:1")  # the services do not use the store before they are started
-    for app in (orders, users):
-        app.create_app(store)
-    return by_name
 
 
 def test_every_staff_write_checks_the_session(endpoints: dict[str, Endpoint]) -> None:

@@ -10,8 +10,8 @@ import pytest
 
 import kvstore
 from services.shared.store.owners import Service
-from tests.services.pages.test_traces import Collector, collector, record  # noqa: F401  # fixtures
-from tests.services.shared.events.test_provisioning import provision
+from tests.services.shared.events.subscribing import provision
+from tests.services.trace_collector import Collector
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import Cluster, free_ports, until
 from tests.support.rig.process import Process, python
@@ -25,7 +25,7 @@ SECRET = "a-secret-that-only-this-test-has"
 
 
 async def test_two_instances_keep_balances_and_traces_through_kills(
-    collector: Collector,  # noqa: F811
+    collector: Collector,
     store: kvstore.Client,
     tmp_path: Path,
 ) -> None:

@@ -26,8 +26,8 @@ from services.shared.store.migrations import Conversion, Migration, Migrations, 
 from services.shared.store.owners import Service
 from services.shared.store.records import encode
 from services.users.migrations import MIGRATIONS as USER_MIGRATIONS
-from tests.services.shared.store.test_full_store import JUNK_PREFIX, QUOTA_BYTES, free_space
-from tests.services.test_migrations import NUMBERS_PREFIX, add_one, build_migrations, distinct_values, put_zeros
+from tests.services.full_store import JUNK_PREFIX, QUOTA_BYTES, free_space
+from tests.services.sample_migration import NUMBERS_PREFIX, add_one, build_migrations, distinct_values, put_zeros
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import until
 from tests.support.shop.paid_shop import PaidShop

@@ -3,11 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-import time
 from unittest.mock import AsyncMock, Mock, patch
 
 import pytest
-import time_machine
 
 import kvstore
 from services.contracts.shop import AlertKind
@@ -30,20 +28,15 @@ from services.shared.store.ids import IdGenerator, first_id, now_ms
 from services.shared.store.owners import Service
 from services.shared.work import jobs
 from services.users.authentication.signing_keys import RETIRED_KEY_TTL_S, SigningKeys
-from tests.services.orders.emails.test_owner_emails import pop_summaries
+from tests.services.clocks import DAY_S, YEAR_S, clock_ahead
+from tests.services.orders.emails.mailing import pop_summaries
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import until
 from tests.support.shop.job_runs import create_job_run, decode_job
 from tests.support.shop.paid_shop import PaidShop
 from tests.support.shop.shop import Shop
 
-DAY_S = 24 * 3600
-YEAR_S = 365 * DAY_S
 QUEUE = jobs.queue_of(Service.ORDERS)
-
-
-def clock_ahead(seconds: float) -> time_machine.travel:
-    return time_machine.travel(time.time() + seconds)
 
 
 async def due_jobs(store: kvstore.Client, within_ms: int = 0) -> list[kvstore.Record]:

@@ -2,7 +2,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from tests.cluster.membership.test_growth import join_as_voter, run_cli, wait_for_exit
+from tests.cluster.operations import join_as_voter, run_cli, wait_for_exit
 from tests.support.rig.cluster import Cluster
 
 

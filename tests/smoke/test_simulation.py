@@ -1,7 +1,7 @@
 from __future__ import annotations
 
 from tests.campaigns.simulation.report.outcome import Options
-from tests.campaigns.simulation.test_slice import CAMPAIGN_SCRIPT, format_violations, read_result, start
+from tests.campaigns.simulation.subprocesses import CAMPAIGN_SCRIPT, format_violations, read_result, start
 
 
 def test_short_simulation_finds_no_violation() -> None:

@@ -7,6 +7,8 @@ import shutil
 
 from playwright.sync_api import ViewportSize
 
+from tests.support.patience import PATIENCE_S
+
 NO_CHROMIUM = "Chromium was not found. Install it (Debian: apt install chromium), or set CHROMIUM to its path"
 WIDE, NARROW = ViewportSize(width=1280, height=860), ViewportSize(width=360, height=740)
 # Stop Chromium from contacting Google's servers.
@@ -23,6 +25,10 @@ _DISABLED_BY_PLAYWRIGHT = (
     "OptimizationHints,PaintHolding,PreconnectToSearch,ThirdPartyStoragePartitioning"
 )
 CHROMIUM_ARGS += ["--kiosk", f"--disable-features={_TOOLBAR_FEATURES},{_DISABLED_BY_PLAYWRIGHT}"]
+# Returns only the violations, because axe's full result is large.
+RUN_AXE = """async (options) => (await axe.run({ resultTypes: ["violations"], ...options })).violations.map(
+  (rule) => `${rule.impact}: ${rule.id} at ${rule.nodes.slice(0, 3).map((node) => node.html)}`)"""
+TIMEOUT_MS = 1000 * PATIENCE_S
 
 
 def find_chromium() -> str | None:

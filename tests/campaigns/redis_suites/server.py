@@ -6,7 +6,7 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Final
 
-from tests.kvstore.redis.gateway.test_gateway import gateway
+from tests.kvstore.redis.gateway.connections import gateway
 from tests.support.stores import embedded_store
 
 # Most tests write sequentially, and writes are ten times faster on a RAM disk.

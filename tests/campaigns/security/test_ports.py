@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import base64
 import shutil
-import struct
 import time
 from collections.abc import Callable, Iterator
 from contextlib import suppress
@@ -33,8 +32,8 @@ from kvstore.system.tls.certificates import CertificateFiles, node_contexts
 from kvstore.system.tls.transport import HANDSHAKE_TIMEOUT_S
 from tests.campaigns.security.malformed import mutate, random_value
 from tests.campaigns.security.run_options import get_run_options
-from tests.kvstore.raft.wire import test_transport
-from tests.kvstore.system.tls import test_tls
+from tests.kvstore.raft.wire.peers import PREFIX, RawClient, World, peer_frame
+from tests.kvstore.system.tls.endpoints import TlsWorld
 from tests.support.fakes.pki import Pki
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import HELLO_FRAME, Cluster
@@ -120,22 +119,18 @@ async def test_malformed_requests_do_not_crash_or_diverge_nodes(tls_cluster: Clu
     await tls_cluster.converged()
 
 
-def peer_frame(kind: int, body: bytes) -> bytes:
-    return struct.pack(">IB", len(body), kind) + body
-
-
 def test_malformed_peer_messages_are_decoded_or_rejected(cases: Cases) -> None:
     """The attacker claims to be n2."""
     hello = msgspec.msgpack.encode(Hello(Identity("c", "n2", "id-n2"), "n1", Purpose.MESSAGES))
     for rng in cases(150):
-        world = test_transport.World()
+        world = World()
         (node,) = world.add("n1")
-        handshake = peer_frame(2, test_transport.PREFIX + hello)
+        handshake = peer_frame(2, PREFIX + hello)
         if rng.random() < 0.5:
             handshake = mutate(handshake, rng)
         bodies = [messages.encode(random_value(MESSAGES, rng)) for _ in range(5)]
         frames = b"".join(peer_frame(0, mutate(body, rng) if rng.random() < 0.5 else body) for body in bodies)
-        test_transport.RawClient(world, "n1", handshake + frames)
+        RawClient(world, "n1", handshake + frames)
         world.time.advance(1.0)
         for _, body in node.bodies:
             with suppress(messages.MalformedMessage):
@@ -147,7 +142,7 @@ def test_malformed_peer_messages_are_decoded_or_rejected(cases: Cases) -> None:
 
 def test_tampered_tls_handshake_never_delivers_forged_data(pki: Pki, cases: Cases) -> None:
     for rng in cases(20):
-        world = test_tls.World(pki.tls("n1"))
+        world = TlsWorld(pki.tls("n1"))
         chunk_count, target_chunk = 0, rng.randrange(8)
 
         def corrupt(

@@ -14,8 +14,7 @@ from msgspec import Raw
 from kvstore.protocol import codec, model
 from kvstore.raft.wire.connection import Hello, Identity, Purpose
 from kvstore.system.tls.certificates import client_context
-from tests.campaigns.security.test_ports import peer_frame
-from tests.kvstore.raft.wire.test_transport import PREFIX
+from tests.kvstore.raft.wire.peers import PREFIX, peer_frame
 from tests.support.fakes.pki import Pki
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import HELLO_FRAME, Cluster, until

@@ -6,38 +6,23 @@ a full campaign.
 
 from __future__ import annotations
 
-import os
-import subprocess
-import sys
-from pathlib import Path
 from random import Random
 from typing import Any
 
-import msgspec
 import pytest
 
 from tests.campaigns.simulation.faults.nemesis import FAULTS, KINDS_MIN
 from tests.campaigns.simulation.report.campaign import nodes_for_seed
 from tests.campaigns.simulation.report.outcome import Options
 from tests.campaigns.simulation.report.terminal import ROWS
+from tests.campaigns.simulation.subprocesses import CAMPAIGN_SCRIPT, format_violations, read_result, start
 from tests.support.length import length
 
-ROOT = Path(__file__).parents[3]
 RUNS = [Options(seed=seed, nodes=nodes_for_seed(seed)) for seed in range(1, 1 + length(short=1, long=24))]
 # Extra seeds are run in pairs, up to this one, until everything has occurred.
 SEED_MAX = 40
 EXTRA_RUN_DURATION_S = length(short=30.0, long=60.0)  # virtual seconds
 
-CAMPAIGN_SCRIPT = """
-import os, sys
-import msgspec
-from tests.campaigns.simulation.report.campaign import campaign
-from tests.campaigns.simulation.report.outcome import Options
-from tests.campaigns.simulation.cluster.world import run
-
-runs = msgspec.json.decode(sys.stdin.buffer.read(), type=list[Options])
-sys.stdout.buffer.write(campaign(run, runs, len(os.sched_getaffinity(0))).to_json())
-"""
 _SEQUENTIAL_SCRIPT = """
 import gc, sys
 gc.set_threshold(50_000, 20, 50)  # as in a campaign
@@ -52,46 +37,11 @@ sys.stdout.buffer.write(msgspec.json.encode(outcome))
 """
 
 
-def start(script: str, runs: list[Options]) -> subprocess.Popen[bytes]:
-    """Start a process with a fixed hash seed, which can only be set when Python starts."""
-    process = subprocess.Popen(
-        [sys.executable, "-c", script],
-        cwd=ROOT,
-        env=os.environ | {"PYTHONHASHSEED": "0", "PYTHONPATH": str(ROOT)},
-        stdin=subprocess.PIPE,
-        stdout=subprocess.PIPE,
-    )
-    assert process.stdin is not None
-    process.stdin.write(msgspec.json.encode(runs))
-    process.stdin.close()
-    process.stdin = None
-    return process
-
-
-def read_result(process: subprocess.Popen[bytes]) -> dict[str, Any]:
-    with process:
-        try:
-            out, _ = process.communicate()
-        finally:
-            process.kill()
-    assert process.returncode == 0
-    result: dict[str, Any] = msgspec.json.decode(out)
-    return result
-
-
 def find_missing(reports: list[dict[str, Any]]) -> tuple[list[str], list[str]]:
     """Return the faults, and the other statistics, whose count is still zero."""
     totals = [report["total"] for report in reports]
     faults = [kind for kind in FAULTS if not any(total["faults"].get(kind) for total in totals)]
     return faults, [label for name, label in ROWS if not any(total[name] for total in totals)]
-
-
-def format_violations(reports: list[dict[str, Any]]) -> str:
-    return "\n\n".join(
-        f"{violation['rule']}: {violation['options']}\n{violation['violation']}\n{violation['story']}"
-        for report in reports
-        for violation in report["violations"]
-    )
 
 
 @pytest.fixture(scope="module")

@@ -14,31 +14,12 @@ import kvstore
 from kvstore.cli.certs.authority import issue
 from kvstore.state.storage import layout
 from kvstore.state.storage.storage import RocksStorage
-from tests.support import patience
+from tests.cluster.faults.flushed_records import KEY, SMALL_LIMITS_MAIN, VALUE, fill, value_for
 from tests.support.fakes.pki import Pki
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import Cluster, run_command, until
 
-SMALL_LIMITS_MAIN = "tests.cluster.programs.small_limits"
-KEY, VALUE = b"record 0 5", b"value of record 0 5."  # stored in a block that is not read at startup
 EXIT_STARTUP_ERROR = 5
-
-
-def value_for(key: bytes) -> bytes:
-    return VALUE if key == KEY else (b"value of %s." % key).ljust(1000)
-
-
-async def fill(cluster: Cluster) -> None:
-    """Write `KEY`, followed by enough data to push it out of the log."""
-    async with cluster.client() as client:
-        for batch in range(4):
-            keys = [b"record %d %d" % (batch, number) for number in range(160)]
-            await client.txn(success=[kvstore.Put(key, value_for(key)) for key in keys])
-        await asyncio.gather(*(client.put(b"more %d" % number, b"") for number in range(300)))  # causes a flush
-    await cluster.converged()
-    await patience.until(
-        lambda: not any((node.data_dir / f"wal/{0:020}.wal").exists() for node in cluster.nodes.values())
-    )
 
 
 def state_dir(cluster: Cluster, name: str) -> Path:

@@ -14,7 +14,8 @@ import pytest
 from kvstore.protocol import versions
 from kvstore.protocol.model import GrantLease
 from kvstore.raft.snapshot.repair import REPAIRS_MAX
-from tests.cluster.test_upgrade import Load, wait_for_version
+from tests.cluster.load import Load
+from tests.cluster.operations import wait_for_version
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import Cluster, run_command, until
 

@@ -15,6 +15,7 @@ import pytest
 import kvstore
 from kvstore import KvError, OutcomeUnknown
 from kvstore.server.identity import DATA_FORMAT
+from tests.cluster.operations import startup_error
 from tests.support import patience
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import Cluster, free_base_port, free_ports, run_command, until
@@ -158,12 +159,6 @@ async def test_minority_serves_only_local_reads(tmp_path: Path) -> None:
             with pytest.raises(KvError) as caught:
                 await direct_client.put(b"k", b"w")
             assert not isinstance(caught.value, OutcomeUnknown), "the write should be rejected outright"
-
-
-async def startup_error(*arguments: str) -> str:
-    code, _, err = await run_command(*arguments)
-    assert code == 5, (code, err)
-    return err
 
 
 async def test_startup_errors_report_their_cause(tmp_path: Path) -> None:

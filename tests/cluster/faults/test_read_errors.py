@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 import kvstore
-from tests.cluster.faults.test_damage import KEY, SMALL_LIMITS_MAIN, VALUE, fill
+from tests.cluster.faults.flushed_records import KEY, SMALL_LIMITS_MAIN, VALUE, fill
 from tests.support import patience
 from tests.support.rig import read_errors
 from tests.support.rig.cluster import Cluster, until

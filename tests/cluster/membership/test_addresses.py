@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 import kvstore
-from tests.cluster.faults.test_processes import startup_error
+from tests.cluster.operations import startup_error
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import free_base_port, free_ports, run_command, until
 from tests.support.rig.process import Process, python

@@ -10,7 +10,7 @@ import pytest
 import kvstore
 from kvstore.protocol import codec
 from kvstore.protocol.errors import Refused
-from tests.cluster.faults.test_processes import startup_error
+from tests.cluster.operations import startup_error
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import Cluster, run_command, until
 

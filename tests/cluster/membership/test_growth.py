@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 
 from kvstore import Client
+from tests.cluster.operations import join_as_voter, run_cli, wait_for_exit
 from tests.support import patience
 from tests.support.length import length
 from tests.support.patience import PATIENCE_S
@@ -42,24 +43,6 @@ class Load:
     async def stop(self) -> None:
         self._stop.set()
         await asyncio.gather(*self._tasks)
-
-
-async def run_cli(cluster: Cluster, *arguments: str) -> str:
-    code, out, err = await run_command(*arguments, environment={"KVSTORE_ENDPOINTS": cluster.endpoints})
-    assert code == 0, err
-    return out
-
-
-async def join_as_voter(cluster: Cluster, name: str) -> None:
-    cluster.join(name)
-    await cluster.wait_until_voter(name, seen_by=name)
-
-
-async def wait_for_exit(cluster: Cluster, name: str) -> None:
-    node = cluster.nodes[name]
-    await patience.until(lambda: not node.running)
-    assert node.reap() == 0
-    del cluster.nodes[name]
 
 
 async def test_cluster_grows_and_shrinks_under_load(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -21,14 +21,12 @@ from kvstore.backup.changes import Step
 from kvstore.backup.directory import DirectoryReader, DirectoryWriter
 from kvstore.backup.encryption import encrypter
 from kvstore.cli.main import run
-from tests.kvstore.backup.test_follow import Site, quick_followers, site
-from tests.kvstore.cli.test_encrypted_backups import generate_key
+from tests.kvstore.backup.encryption_keys import generate_key
+from tests.kvstore.backup.sites import Site
 from tests.support.forgery import Forger, split_frames
 from tests.support.patience import PATIENCE_S
 
 pytestmark = pytest.mark.integration
-
-__all__ = ["quick_followers", "site"]
 
 
 class Owner:

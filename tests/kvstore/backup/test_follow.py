@@ -4,9 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import errno
-import itertools
-from collections.abc import AsyncIterator, Iterator
-from contextlib import closing, contextmanager
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -20,93 +17,27 @@ import kvstore
 from kvstore import Client, Put, Refused
 from kvstore.backup import directory as backup_directory
 from kvstore.backup import follow as backup_follower
-from kvstore.backup.authentication import WriteKey
-from kvstore.backup.changes import Replay, format_time
-from kvstore.backup.directory import DirectoryReader, DirectoryWriter
-from kvstore.backup.follow import Follower
+from kvstore.backup.changes import format_time
+from kvstore.backup.directory import DirectoryWriter
 from kvstore.backup.format import BackupWriter, Header
 from kvstore.cli.main import run
 from kvstore.protocol import model
-from kvstore.protocol.digests import PagedHash
 from kvstore.protocol.errors import StartupError
-from kvstore.protocol.limits import EMBEDDED_NODE
 from kvstore.raft.preflight import open_checked
 from kvstore.redis.node.counts import recount
 from kvstore.redis.storage.database import REDIS_ROOT, Kind
-from kvstore.server import offline
 from kvstore.server.assembly import open_read_only
-from kvstore.server.reads import backup_followers
 from kvstore.state import machine
 from kvstore.state.mvcc import Records
 from kvstore.state.storage.storage import RocksStorage
-from kvstore.system.env import SystemClock, SystemFiles, SystemRandomSource
-from kvstore.system.files import disk
-from tests.kvstore.backup.test_take import restore_file
+from kvstore.system.env import SystemClock, SystemFiles
+from tests.kvstore.backup.sites import Site, restore_file
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import until
 
 pytestmark = pytest.mark.integration
 
 HOUR_MS = 3_600_000
-
-
-class Site:
-    """A store and its backup directory."""
-
-    def __init__(self, kv: Client, path: Path) -> None:
-        self.kv, self.path, self.backups = kv, path, path / "backups"
-        self._numbers = itertools.count()
-
-    @contextmanager
-    def following(self, *keys: str, keep_s: float = 3600, base_every_s: float = 3600) -> Iterator[Follower]:
-        with closing(DirectoryWriter(str(self.backups), [*map(WriteKey.parse, keys)])) as writer:
-            yield Follower(self.kv, writer, Mock(), keep_s=keep_s, base_every_s=base_every_s)
-
-    async def catch_up(self, *keys: str, new_base: bool = False, keep_s: float = 3600) -> None:
-        """Run a follower until it has saved a base and all changes."""
-        with self.following(*keys, keep_s=keep_s, base_every_s=0 if new_base else 3600) as follower:
-
-            async def is_caught_up() -> bool:
-                return await follower.poll() and follower._pending_base is None
-
-            await until(is_caught_up, PATIENCE_S, "the follower to catch up", 0)
-
-    def reader(self) -> DirectoryReader:
-        return DirectoryReader(str(self.backups), None, ())
-
-    def restore(self, **target: Any) -> tuple[offline.RestoreResult, Replay]:
-        replay = self.reader().replay(**target)
-        self.restored = self.path / f"restored{next(self._numbers)}"
-        members = (model.Member(EMBEDDED_NODE, "", "", "", True),)
-        arguments = (replay, str(self.restored), EMBEDDED_NODE, members, "")
-        return offline.restore(SystemFiles(), SystemRandomSource(), RocksStorage, *arguments), replay
-
-    async def digest(self, revision: int) -> bytes:
-        page = await self.kv.digest(b"", b"", revision=revision)
-        hasher = PagedHash()
-        hasher.add_page(page.digest, page.count)
-        return hasher.digest()
-
-    def restore_error(self, **target: int) -> str:
-        with pytest.raises(Refused) as caught:
-            self.restore(**target)
-        return caught.value.code
-
-
-@pytest.fixture
-def quick_followers(monkeypatch: pytest.MonkeyPatch) -> None:
-    # Use a long timeout, because these followers exit before they could retry a report.
-    monkeypatch.setattr(backup_follower, "_REPORT_TIMEOUT_S", PATIENCE_S)
-    for name in ("sync", "sync_data"):
-        monkeypatch.setattr(disk, name, lambda fd: None)  # for speed
-    monkeypatch.setattr(backup_followers, "FOLLOWER_TTL_S", 0)  # keeps compaction from waiting for followers
-
-
-@pytest.fixture
-async def site(tmp_path: Path, quick_followers: None) -> AsyncIterator[Site]:
-    async with kvstore.open_embedded(tmp_path / "store", timeout_s=PATIENCE_S) as kv:
-        await kv.put(b"first", b"1")
-        yield Site(kv, tmp_path)
 
 
 async def test_restore_is_exact_and_ignores_partly_saved_transaction(site: Site) -> None:
@@ -289,7 +220,7 @@ async def test_directory_is_exclusive_to_one_follower_and_cluster(site: Site) ->
 
 
 async def test_cli_checks_and_restores_encrypted_directory(site: Site, capsys: pytest.CaptureFixture[str]) -> None:
-    from tests.kvstore.cli.test_encrypted_backups import generate_key
+    from tests.kvstore.backup.encryption_keys import generate_key
 
     write_key = generate_key(site.path / "key")
     identity = ("--identity", str(site.path / "key"))

@@ -18,10 +18,8 @@ from kvstore.backup.access import RestoredAccess, SavedAccess
 from kvstore.cli.main import run
 from kvstore.protocol.model import AccessKey, AccessSecret
 from kvstore.state.access.rights import Rights
-from tests.kvstore.backup.test_follow import Site, quick_followers, site
+from tests.kvstore.backup.sites import Site
 from tests.support.patience import PATIENCE_S
-
-__all__ = ["quick_followers", "site"]
 
 
 async def break_in(site: Site, *, is_followed: bool) -> int:

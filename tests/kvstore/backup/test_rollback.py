@@ -16,10 +16,10 @@ from kvstore import Add, Client, RevisionCompacted
 from kvstore.backup import follow as backup_follower
 from kvstore.backup.directory import DirectoryWriter
 from kvstore.cli.main import run
-from tests.kvstore.backup.test_follow import Site, quick_followers
+from tests.kvstore.backup.sites import Site
 from tests.support.patience import PATIENCE_S
 
-pytestmark = pytest.mark.usefixtures(quick_followers.__name__)
+pytestmark = pytest.mark.usefixtures("quick_followers")
 
 
 class Machine(Site):

@@ -7,21 +7,8 @@ import pytest
 
 import kvstore
 from kvstore import Client
-from kvstore.protocol.limits import EMBEDDED_NODE
-from kvstore.protocol.model import Member
-from kvstore.server import offline
-from kvstore.state.storage.storage import RocksStorage
-from kvstore.system.env import SystemFiles, SystemRandomSource
 from kvstore.unstable import BackupResult
-
-
-def restore_file(file: Path, directory: Path) -> Path:
-    members = (Member(EMBEDDED_NODE, "", "", "", True),)
-    with file.open("rb") as stream:
-        offline.restore(
-            SystemFiles(), SystemRandomSource(), RocksStorage, stream, str(directory), EMBEDDED_NODE, members, ""
-        )
-    return directory
+from tests.kvstore.backup.sites import restore_file
 
 
 def test_blocking_client_backs_up_a_running_store(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -9,30 +9,9 @@ import pytest
 
 from kvstore import Client, OutcomeUnknown
 from kvstore.cli.main import run
-from tests.kvstore.server.access.test_access import running_cluster
+from tests.kvstore.cli.commands import Shell
+from tests.kvstore.server.single_node import running_cluster
 from tests.support.patience import PATIENCE_S
-
-
-class Shell:
-    """Runs CLI commands with the URL most recently passed to `use`."""
-
-    def __init__(self, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], address: str) -> None:
-        self._monkeypatch = monkeypatch
-        self._capsys = capsys
-        self._address = address
-        self.use(address)
-
-    def use(self, line: str) -> None:
-        """Switch to a URL printed by a command, replacing port 0 with the port that the OS assigned."""
-        url = line.strip().removeprefix("KVSTORE_URL=").replace("127.0.0.1:0", self._address)
-        self._monkeypatch.setenv("KVSTORE_URL", url)
-
-    async def __call__(self, *arguments: str, code: int = 0) -> str:
-        """Run a command, assert its exit code, and return stdout on success or stderr on failure."""
-        exit_code = await asyncio.to_thread(run, list(arguments))
-        out, err = self._capsys.readouterr()
-        assert exit_code == code, err
-        return out if code == 0 else err
 
 
 async def test_access_key_lifecycle(

@@ -9,7 +9,6 @@ import json
 import os
 import sys
 import time
-from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, BinaryIO
 from unittest.mock import AsyncMock
@@ -19,7 +18,6 @@ import pytest
 
 import kvstore
 from kvstore.backup import take as client_backup
-from kvstore.backup.authentication import WriteKey
 from kvstore.backup.format import FORMAT, BackupWriter, Header
 from kvstore.cli import backup as command
 from kvstore.cli.main import run
@@ -27,16 +25,7 @@ from kvstore.protocol.errors import Refused, StartupError
 from kvstore.protocol.model import BackupResult
 from kvstore.state.storage.storage import StorageFailed
 from kvstore.system.env import SystemFiles
-
-
-async def write_empty_backup(
-    _client: object, file: BinaryIO, *_: object, keys: Sequence[WriteKey] = (), **__: object
-) -> BackupResult:
-    writer = BackupWriter(file)
-    writer.write_header(Header(FORMAT, "c", 1, 1, ""))
-    writer.write_leases(())
-    end = writer.finish(keys)
-    return BackupResult(1, end.records, end.leases, writer.size_bytes, end.digest)
+from tests.kvstore.backup.sites import write_empty_backup
 
 
 @pytest.fixture(autouse=True)

@@ -7,20 +7,9 @@ import pytest
 
 from kvstore import Client
 from kvstore.backup import take as client_backup
-from kvstore.backup.encryption import Identity
 from kvstore.cli.main import run
-from tests.kvstore.cli.test_backup import write_empty_backup
-
-pyrage = pytest.importorskip("pyrage")  # optional in a client-only installation
-
-
-def generate_key(path: Path) -> str:
-    """Write a new private key as `age-keygen` does, and return its write key."""
-    identity = pyrage.x25519.Identity.generate()
-    path.write_text(f"# created: today\n{identity}\n")
-    path.chmod(0o600)
-    (write_key,) = Identity(str(path)).write_keys
-    return f"{write_key.recipient}:{write_key.secret}"
+from tests.kvstore.backup.encryption_keys import generate_key
+from tests.kvstore.backup.sites import write_empty_backup
 
 
 def test_restoring_encrypted_backup_requires_its_private_key(

@@ -11,9 +11,9 @@ import pytest
 
 from kvstore import AccessDenied, Client, Put, connect
 from kvstore.protocol.model import unchanged
-from tests.kvstore.cli.test_access import Shell
-from tests.kvstore.client.queue.test_typed import run_typed_worker, wait_for_counts
-from tests.kvstore.server.access.test_access import running_cluster
+from tests.kvstore.cli.commands import Shell
+from tests.kvstore.client.queue.workers import run_typed_worker, wait_for_counts
+from tests.kvstore.server.single_node import running_cluster
 
 ROOT = Path(__file__).parents[3]
 LONG_KEY = "k" * 70  # truncated in the store's message

@@ -12,8 +12,7 @@ from typing import Any
 import pytest
 
 import kvstore
-from tests.kvstore.client.queue.helpers import wait_for_key_count
-from tests.kvstore.client.queue.test_typed import run_typed_worker
+from tests.kvstore.client.queue.workers import run_typed_worker, wait_for_key_count
 from tests.support.patience import PATIENCE_S
 
 

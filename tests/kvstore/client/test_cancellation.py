@@ -15,8 +15,8 @@ import pytest
 import kvstore
 from kvstore import Client, Transaction, TypedJob
 from kvstore.client.transactions import intents
-from tests.kvstore.client.queue.helpers import count_keys
-from tests.kvstore.client.test_garbage_collection import is_unlocked
+from tests.kvstore.client.processes import is_unlocked
+from tests.kvstore.client.queue.workers import count_keys
 from tests.support.fakes.server import FakeCluster
 from tests.support.patience import PATIENCE_S, until
 

@@ -23,23 +23,14 @@ import pytest
 import kvstore
 from kvstore import SyncClient
 from kvstore.client import loop_thread
-from kvstore.system.env import SystemFiles
-from tests.kvstore.client.test_loops import FakeCluster, run_in_child
-from tests.kvstore.client.test_loops import cluster as cluster
+from tests.kvstore.client.processes import is_unlocked, run_in_child
+from tests.support.fakes.server import FakeCluster
 from tests.support.imports import ROOT
 from tests.support.patience import PATIENCE_S, block_until
 
 
 def client_threads() -> list[threading.Thread]:
     return [thread for thread in threading.enumerate() if thread.name in ("kvstore-client", "kvstore-closing")]
-
-
-def is_unlocked(path: Path) -> bool:
-    """Return whether another process could open the store."""
-    release = SystemFiles().lock(str(path / "LOCK"))
-    if release is not None:
-        release()
-    return release is not None
 
 
 @pytest.fixture(scope="module", autouse=True)

@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import os
 import threading
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
@@ -17,23 +16,9 @@ import kvstore
 from kvstore import Client, SyncClient, Unavailable
 from kvstore.protocol import codec
 from kvstore.system import env
+from tests.kvstore.client.processes import run_in_child
 from tests.support.fakes.server import FakeCluster, FakeStore
 from tests.support.patience import PATIENCE_S, block_until
-
-
-@pytest.fixture
-def cluster() -> Iterator[FakeCluster]:
-    """Run a fake cluster in a separate thread, so that it outlives the test's event loops."""
-    loop = asyncio.new_event_loop()
-    cluster = FakeCluster(1)
-    thread = threading.Thread(target=loop.run_forever)
-    thread.start()
-    asyncio.run_coroutine_threadsafe(cluster.__aenter__(), loop).result(PATIENCE_S)
-    yield cluster
-    asyncio.run_coroutine_threadsafe(cluster.__aexit__(), loop).result(PATIENCE_S)
-    loop.call_soon_threadsafe(loop.stop)
-    thread.join()
-    loop.close()
 
 
 @pytest.mark.parametrize("run", [asyncio.run, uvloop.run])
@@ -172,22 +157,6 @@ async def test_store_cannot_be_reopened_while_closing(tmp_path: Path) -> None:
         await closing
     async with kv:
         assert await kv.get(b"a") is not None
-
-
-def run_in_child(work: Callable[[], object]) -> None:
-    """Run `work` in a forked process, and assert that it succeeds in time."""
-    child = os.fork()
-    if child == 0:
-        code = 1
-        with contextlib.suppress(BaseException):
-            timer = threading.Timer(PATIENCE_S, os._exit, (2,))
-            timer.daemon = True
-            timer.start()
-            work()
-            code = 0
-        os._exit(code)
-    _, status = os.waitpid(child, 0)
-    assert os.waitstatus_to_exitcode(status) == 0, "the child failed (exit code 1) or timed out (2)"
 
 
 def test_forked_child_opens_its_own_session(cluster: FakeCluster) -> None:

@@ -16,8 +16,7 @@ from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanE
 from opentelemetry.trace import SpanKind, StatusCode
 
 import kvstore
-from tests.kvstore.client.queue.helpers import wait_until
-from tests.kvstore.client.queue.test_typed import run_typed_worker
+from tests.kvstore.client.queue.workers import run_typed_worker, wait_until
 from tests.support.patience import PATIENCE_S
 
 JOB_SPAN = "process _queue/emails/"

@@ -15,7 +15,7 @@ from kvstore.console.app import serve_console
 from kvstore.console.pages import PAGES
 from kvstore.console.sessions import Sessions
 from tests.kvstore.console.visitor import ADMIN, console, one_node, open_visitor
-from tests.kvstore.server.access.test_access import ADMIN_KEY
+from tests.kvstore.server.single_node import ADMIN_KEY
 from tests.support.fakes.pki import Pki
 from tests.support.patience import PATIENCE_S
 

@@ -11,7 +11,7 @@ from playwright.async_api import async_playwright, expect
 from kvstore import Put
 from kvstore.console import monitor
 from tests.kvstore.console.visitor import console, one_node
-from tests.kvstore.server.access.test_access import ADMIN_KEY
+from tests.kvstore.server.single_node import ADMIN_KEY
 from tests.support.browser import CHROMIUM_ARGS, NARROW, NO_CHROMIUM, WIDE, find_chromium
 from tests.support.patience import PATIENCE_S
 

@@ -14,7 +14,7 @@ from kvstore.console import monitor as monitoring
 from kvstore.console.monitor import ClusterView, Monitor
 from kvstore.console.pages import PAGES
 from tests.kvstore.console.visitor import console, one_node, open_visitor
-from tests.kvstore.server.access.test_access import ADMIN_KEY, SECRET
+from tests.kvstore.server.single_node import ADMIN_KEY, SECRET
 from tests.support.patience import PATIENCE_S, until
 from tests.support.rig.cluster import Cluster
 

@@ -16,7 +16,7 @@ from kvstore.client.transport.url import parse_cluster
 from kvstore.console.app import serve_console
 from kvstore.console.sessions import Sessions
 from kvstore.protocol.model import Member
-from tests.kvstore.server.access.test_access import ADMIN_KEY, SECRET, SingleNodeCluster, running_cluster
+from tests.kvstore.server.single_node import ADMIN_KEY, SECRET, SingleNodeCluster, running_cluster
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import free_ports
 

@@ -10,7 +10,7 @@ from kvstore import work
 from kvstore.protocol import model
 from kvstore.redis.protocol import block_replies
 from kvstore.redis.storage.view import STEP_US
-from tests.kvstore.redis.test_state import Node, block
+from tests.kvstore.redis.node import Node, block
 
 LARGE_VALUE = "x" * 1_000_000
 NUMBERS = " ".join(map(str, range(200)))

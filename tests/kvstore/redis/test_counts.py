@@ -5,8 +5,6 @@ from __future__ import annotations
 from collections.abc import Iterator
 from itertools import islice
 from random import Random
-from typing import Any
-from unittest import mock
 
 import msgspec
 import pytest
@@ -16,10 +14,10 @@ from kvstore.protocol.keys import KEY_BYTES_MAX
 from kvstore.redis.protocol.errors import DAMAGED
 from kvstore.redis.protocol.reply import encode
 from kvstore.redis.storage import counts, elements, table
-from kvstore.redis.storage.database import GARBAGE, INDEXED_KINDS, decode_record
+from kvstore.redis.storage.database import GARBAGE, decode_record
 from kvstore.redis.storage.table import NAME_BYTES_MAX, LargeTable
 from tests.kvstore.redis.fakes import ROOT, FakeView, Store
-from tests.kvstore.redis.test_state import Node, block
+from tests.kvstore.redis.node import Node, block, run_without_index
 from tests.support.checkers.redis.redis_records import check_records
 
 
@@ -29,12 +27,6 @@ def words(*parts: bytes | str | int) -> list[bytes]:
 
 def zadd(members: dict[bytes, int], key: str = "z") -> list[bytes]:
     return words("ZADD", key, *[part for member, score in members.items() for part in (score, member)])
-
-
-def run_without_index(store: Store | Node, *commands: Any) -> None:
-    """Run commands without building a count index. Data directories from 1.0.0 may contain such sets."""
-    with mock.patch.dict(INDEXED_KINDS, clear=True):
-        store.run(*commands)
 
 
 def index_header(store: Store, key: bytes = b"z") -> counts.IndexHeader | None:

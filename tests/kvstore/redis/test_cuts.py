@@ -10,38 +10,15 @@ import pytest
 
 from kvstore import work
 from kvstore.protocol import model
-from kvstore.redis.commands import sorted_sets
-from kvstore.redis.commands.streams import stream_groups
-from kvstore.redis.internal import expiry
 from kvstore.redis.storage import counts, cuts, elements, stream_blocks, table
 from kvstore.redis.storage.database import decode_record
 from kvstore.redis.storage.table import LargeTable
+from tests.kvstore.redis.cut_templates import TEMPLATES, WORDS
 from tests.kvstore.redis.differential import random_commands, store_pair
 from tests.kvstore.redis.fakes import ROOT, Store
+from tests.kvstore.redis.node import Node, block, run_without_index
 from tests.kvstore.redis.real_server import needs_redis
-from tests.kvstore.redis.test_counts import run_without_index
-from tests.kvstore.redis.test_state import Node, block
 from tests.support.checkers.redis.redis_records import check_records
-
-
-@pytest.fixture
-def small_limits(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Lower the limits so that all tables are large, most ranges are deleted lazily, and sweeps take many steps."""
-    for module, name, value in (
-        (table, "SMALL_MEMBERS_MAX", 0),
-        (table, "EAGER_DELETE_MAX", 1),
-        (table, "_EAGER_DELETE_FACTOR_MAX", 2),
-        (elements, "SAFE_DELETE_COUNT", 1),
-        (elements, "UNINDEXED_LENGTH_MAX", 12),
-        (sorted_sets, "SAFE_DELETE_COUNT", 1),
-        (cuts, "PARTS_SOFT_MAX", 2),
-        (counts, "BUCKET_SIZE", 2),
-        (expiry, "_SWEEP_BATCH_MAX", 2),
-        (expiry, "_RANGES_MAX", 2),
-        (stream_blocks, "ENTRIES_MAX", 3),
-        (stream_groups, "_ORPHANS_MAX", 2),
-    ):
-        monkeypatch.setattr(module, name, value)
 
 
 def sweep_all(store: Store) -> None:
@@ -54,10 +31,6 @@ def run(store: Store, *commands: str) -> list[bytes]:
     return store.run(*[command.encode().split() for command in commands])
 
 
-def numbers(count: int) -> str:
-    return "|".join(map(str, range(count)))
-
-
 def part_count(store: Store, name: bytes) -> int:
     body = decode_record(store.view.records[ROOT + b"0/" + name]).body
     assert isinstance(body, LargeTable)
@@ -65,47 +38,6 @@ def part_count(store: Store, name: bytes) -> int:
 
 
 STEPS = 800
-WORDS = {
-    "key": "k|k|k|k|k|copy",
-    "n": numbers(30),
-    "few": "1|2|3|5",
-    "index": "0|1|2|3|5|8|13|-1|-2|-3|-5|-8|-13",
-    "pairs": "n n n n n n n n n n n n",
-    "zeros": "0 n 0 n 0 n 0 n 0 n 0 n",
-    "lex": "-|+|[1|(15|[18|(2|[22|[25|(4|[7",
-    "group": "g|h",
-    "who": "a|b|c",
-}
-SORTED_SET_TEMPLATES = [
-    "ZREMRANGEBYRANK key index index", "ZREM key n n", "ZSCORE key n", "ZRANK key n", "ZCARD key", "ZPOPMIN key few",
-    "ZPOPMAX key few", "ZREVRANGE key index index", "ZCOUNT key n n", "ZUNION 1 key WITHSCORES", "COPY k copy REPLACE",
-]  # fmt: skip
-TEMPLATES = {
-    "list": [
-        *["LPUSH key pairs", "RPUSH key pairs", "LTRIM key few -3", "LTRIM key index index", "LPOP key few"],
-        *["RPOP key few", "LPOP key", "RPOP key", "LINDEX key index", "LRANGE key index index", "LSET key index n"],
-        *["LREM key 1 n", "LINSERT key BEFORE n n", "COPY k copy REPLACE"],
-    ],
-    "scores": [
-        *SORTED_SET_TEMPLATES,
-        *["ZADD key pairs"] * 6,
-        *["ZREMRANGEBYSCORE key n n", "ZREMRANGEBYSCORE key -inf few", "ZINCRBY key few n", "ZADD key NX n n"],
-    ],
-    "names": [
-        *SORTED_SET_TEMPLATES,
-        *["ZADD key zeros"] * 6,
-        *["ZREMRANGEBYLEX key lex lex", "ZRANGEBYLEX key lex lex", "ZLEXCOUNT key lex lex"],
-    ],
-    "stream": [
-        *["XADD key next f v"] * 25,
-        *["XADD key MAXLEN n next f v", "XTRIM key MAXLEN n", "XTRIM key MINID id", "XDEL key id id", "XLEN key"],
-        *["XGROUP CREATE key group 0", "XREADGROUP GROUP group who COUNT few STREAMS key >"] * 4,
-        *["XGROUP DESTROY key h", "XGROUP DELCONSUMER key group who", "XGROUP SETID key group id"],
-        *["XACK key group id id", "XPENDING key group", "XCLAIM key group who 0 id id JUSTID"],
-        "XAUTOCLAIM key group who 0 id COUNT few JUSTID",
-        *["XREADGROUP GROUP group who STREAMS key 0", "XREVRANGE key + id COUNT few", "COPY k copy REPLACE"],
-    ],
-}  # fmt: skip
 
 
 @needs_redis

@@ -21,9 +21,10 @@ from kvstore.server.writes.quota import Quota
 from kvstore.state import mvcc
 from kvstore.state.access.keys import NODE
 from kvstore.state.machine import DATA
-from tests.kvstore.redis.test_state import ROOT, Node, block
+from tests.kvstore.redis.fakes import ROOT
+from tests.kvstore.redis.node import Node, block
 from tests.kvstore.state.model import Call, decode_results
-from tests.kvstore.state.test_prefetch import RecordingStorage
+from tests.support.fakes.storage import RecordingStorage
 
 A, B = ROOT + b"0/a", ROOT + b"0/b"
 DENIED = block_replies.REFUSED + NO_PERMISSION.encode()

@@ -6,7 +6,7 @@ import pytest
 
 from kvstore import work
 from kvstore.protocol.model import Block
-from tests.kvstore.redis.test_state import Node, block
+from tests.kvstore.redis.node import Node, block
 
 SCALE = 40
 # The text in parentheses, or else the whole command, is repeated with # replaced by a counter.

@@ -2,54 +2,21 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 import pytest
 from msgspec import msgpack
 
 from kvstore.protocol import codec, limits, model, versions
 from kvstore.protocol.errors import Refused
-from kvstore.protocol.model import Block, CommandsResult, Put, RunCommands, SetAccess, WatchedKey
+from kvstore.protocol.model import Block, Put, RunCommands, WatchedKey
 from kvstore.redis.arguments.registry import COMMANDS
 from kvstore.redis.protocol import block_replies
 from kvstore.redis.protocol.errors import DAMAGED
 from kvstore.redis.storage.database import STRING_BYTES_MAX, Kind
 from kvstore.state.access.keys import NODE
 from kvstore.state.machine import LOG_TIME_INTERVAL_MS
+from tests.kvstore.redis.fakes import ROOT
+from tests.kvstore.redis.node import Node, block, revision_of
 from tests.kvstore.state.model import Call
-from tests.kvstore.state.node import StateNode
-
-ROOT = b"redis/"
-
-
-class Node(StateNode):
-    now_ms = 1_000_000
-
-    def run(self, *blocks: Block) -> list[bytes]:
-        """Apply the blocks as one request through the log, and return their responses."""
-        result = self.execute(RunCommands(ROOT, blocks))
-        assert isinstance(result, CommandsResult), result
-        assert result.revision == self.machine.revision
-        return list(result.answers)
-
-    def run_read(self, *blocks: Block, now_ms: int = 0) -> list[bytes]:
-        result: Any = codec.decode_result(self.machine.run_commands(RunCommands(ROOT, blocks), 0, now_ms))
-        assert isinstance(result, CommandsResult), result
-        return list(result.answers)
-
-    def restrict_access(self, read: tuple[bytes, ...], write: tuple[bytes, ...] = ()) -> None:
-        """Enable access control, and limit anonymous clients to these prefixes."""
-        self.apply(SetAccess("root", is_new=True, admin=True, secret=bytes(32)))
-        self.apply(Call(SetAccess(model.ANYBODY, is_new=True, read=read, write=write), credential_id=NODE))
-
-
-def block(*commands: str, **options: Any) -> Block:
-    return Block(0, 3, tuple(tuple(word.encode() for word in command.split(" ")) for command in commands), **options)
-
-
-def revision_of(node: Node, key: bytes) -> int:
-    (record,) = node.read(model.Range(ROOT + b"0/" + key)).records
-    return int(record.mod_revision)
 
 
 @pytest.fixture

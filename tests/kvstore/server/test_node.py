@@ -7,7 +7,6 @@ import errno
 from collections.abc import AsyncIterator, Callable, Iterable
 from pathlib import Path
 from types import SimpleNamespace
-from typing import cast
 from unittest.mock import Mock
 
 import msgspec
@@ -20,31 +19,16 @@ from kvstore.protocol import codec, model
 from kvstore.protocol.addresses import is_loopback_address
 from kvstore.protocol.errors import KvError, Refused, StartupError, Unavailable
 from kvstore.raft.membership.bootstrap import bootstrap_hash, derive_cluster_id
-from kvstore.raft.node import RaftNode
 from kvstore.server.identity import DataDirectory, Meta, check_name
 from kvstore.server.listeners.native import NativeListener
-from kvstore.server.node import ServerNode, ServerOptions
+from kvstore.server.node import ServerNode
 from kvstore.server.reads import reads as reads_module
 from kvstore.server.reads.reads import PendingRead, Reads
 from kvstore.server.writes.maintenance import Maintenance
-from kvstore.system.env import Environment, Log, SystemFiles, system_environment
+from kvstore.system.env import Environment, SystemFiles
 from tests.kvstore.server.fakes import FakeRaft, RecordingLog, RecordingReply, World, time_shares, virtual_environment
+from tests.kvstore.server.single_node import CLUSTER_ID, create_node
 from tests.support.patience import PATIENCE_S, until
-
-CLUSTER_ID = bootstrap_hash(["n1", "n2"], "token")
-
-
-def create_node(path: Path, raft: FakeRaft, log: RecordingLog | None = None, **overrides: object) -> ServerNode:
-    options = ServerOptions(
-        name="n1", data_dir=str(path / "n1"), cluster_id=CLUSTER_ID, members=raft.members, client_listen="127.0.0.1:0"
-    )
-    env = system_environment(asyncio.get_running_loop())
-
-    def open_raft(_options: ServerOptions, _env: Environment, data_dir: str, _log: Log) -> RaftNode:
-        raft.data_dir = data_dir
-        return cast(RaftNode, raft)
-
-    return ServerNode(msgspec.structs.replace(options, **overrides), env, log or RecordingLog(), open_raft)
 
 
 @pytest_asyncio.fixture

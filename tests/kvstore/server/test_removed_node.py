@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from tests.kvstore.server.listeners.test_relay import NAMES, Cluster, use_virtual_loop
+from tests.kvstore.server.virtual_cluster import NAMES, Cluster, use_virtual_loop
 
 
 def test_idle_client_switches_away_from_removed_leader() -> None:

@@ -27,29 +27,7 @@ from kvstore.state.machine import DATA
 from kvstore.state.prefetch import predict_keys
 from kvstore.state.storage import layout
 from tests.kvstore.state.model import decode_results, encode_entry
-from tests.support.fakes.storage import MemoryDisk, MemoryStorage
-
-
-class RecordingStorage:
-    def __init__(self, storage: MemoryStorage) -> None:
-        self.storage = storage
-        self.gets: list[bytes] = []
-        self.multi_gets: list[list[bytes]] = []
-
-    def __getattr__(self, name: str) -> Any:
-        return getattr(self.storage, name)
-
-    def get(self, key: bytes) -> bytes | None:
-        self.gets.append(key)
-        return self.storage.get(key)
-
-    def get_many(self, keys: list[bytes]) -> list[bytes | None]:
-        self.multi_gets.append(keys)
-        return self.storage.get_many(keys)
-
-    def reset(self) -> None:
-        self.gets.clear()
-        self.multi_gets.clear()
+from tests.support.fakes.storage import MemoryDisk, RecordingStorage
 
 
 class ColdNode:

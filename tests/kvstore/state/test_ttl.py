@@ -24,9 +24,8 @@ from kvstore.protocol.model import (
 from kvstore.state import leases
 from kvstore.state.access.keys import NODE
 from kvstore.state.storage.layout import HEADER_BYTES
-from tests.kvstore.state.access.test_access import AccessNode
 from tests.kvstore.state.model import Call, error_code
-from tests.kvstore.state.node import StateNode
+from tests.kvstore.state.node import AccessNode, StateNode
 
 MINUTE_LEASE = lease_for(60)
 

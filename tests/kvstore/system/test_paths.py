@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from pathlib import Path
 
 import click
@@ -15,6 +14,7 @@ from kvstore.cli.shared.options import AbsolutePath
 from kvstore.protocol.errors import StartupError
 from kvstore.system.files.paths import absolute_path
 from services.shared.emails.mailers import EmailMessage, FileMailer
+from tests.kvstore.cli.commands import walk_options
 
 
 @pytest.fixture
@@ -50,17 +50,6 @@ async def test_mailer_and_payment_sandbox_keep_directories_after_chdir(
     await books.close()
     assert list(other_dir.iterdir()) == []
     assert sorted(path.name for path in (other_dir.parent / "a").iterdir()) == ["books", "mail"]
-
-
-def walk_options(command: click.Command, name: str) -> Iterator[tuple[str, click.Parameter]]:
-    if isinstance(command, click.Group):
-        context = click.Context(command)
-        for subcommand_name in command.list_commands(context):
-            subcommand = command.get_command(context, subcommand_name)
-            assert subcommand is not None
-            yield from walk_options(subcommand, f"{name} {subcommand_name}")
-    for parameter in command.params:
-        yield f"{name} {parameter.name}", parameter
 
 
 def test_every_cli_path_is_made_absolute() -> None:

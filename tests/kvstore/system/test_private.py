@@ -18,7 +18,7 @@ from kvstore.cli.main import cli, run
 from services.__main__ import main as services
 from services.admin.supervisor import _Process, _stop
 from services.shared.emails.mailers import EmailMessage, FileMailer
-from tests.kvstore.system.test_paths import walk_options
+from tests.kvstore.cli.commands import walk_options
 from tests.support.imports import relative_path, sources
 
 HELPER_MODULES = {"kvstore/system/files/private.py", "services/shared/private_files.py"}

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import shutil
 from collections.abc import AsyncIterator, Coroutine, Iterator
-from contextlib import asynccontextmanager, contextmanager, suppress
+from contextlib import asynccontextmanager, closing, contextmanager, suppress
 from datetime import UTC, datetime
 from pathlib import Path
 
@@ -13,6 +13,7 @@ import pytest
 from click.testing import CliRunner
 
 import kvstore
+from kvstore.backup.directory import Base, DirectoryWriter
 from services.admin.own_shop import backup, restore
 from services.admin.own_shop.archive import (
     ERASURES,
@@ -103,3 +104,12 @@ async def run_in_background(coroutine: Coroutine[None, None, None]) -> AsyncIter
         task.cancel()
         with suppress(asyncio.CancelledError):
             await task
+
+
+def write_manifest(generation: Path, days_ago: float) -> None:
+    time_ms = now_ms() - int(days_ago * 86_400_000)
+    with closing(DirectoryWriter(str(generation / "store"), [])) as writer:
+        writer.manifest.chains.clear()
+        writer.start_chain((1, 0), time_ms, 0)
+        writer.chain.bases.append(Base(1, b"", 1, time_ms, b""))
+        writer.commit()

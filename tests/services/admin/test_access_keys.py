@@ -17,7 +17,7 @@ from services.admin.command import access, audit
 from services.shared.local_shop import EXAMPLES_KEY, MAIN_STORE, SEPARATE_USERS_STORE
 from services.shared.private_files import ADMIN, access_key
 from services.users.command import rotate_master_key
-from tests.kvstore.server.access.test_access import ADMIN_KEY, SECRET, rejection_code, running_cluster
+from tests.kvstore.server.single_node import ADMIN_KEY, SECRET, rejection_code, running_cluster
 from tests.support.imports import ROOT
 
 

@@ -19,7 +19,8 @@ from services.admin.audit.run import CannotAudit, Report, audit
 from services.orders.providers.provider import Charge, ChargeEntry
 from services.shared.auth.tokens import Role
 from services.users import orders_service
-from tests.services.users.test_erasure import erase
+from tests.services.auditing import format_violations
+from tests.services.users.erasure import erase
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import until
 from tests.support.shop.busy_shop import FixedBooks, Snapshot, take_snapshot
@@ -37,13 +38,6 @@ def snapshot() -> Snapshot:
 async def damaged_shop(store: kvstore.Client, snapshot: Snapshot) -> DamagedShop:
     await snapshot.restore(store)
     return DamagedShop(store, snapshot)
-
-
-def format_violations(report: Report) -> str:
-    return "\n".join(
-        f"{violation.code} at {violation.key}: {violation.expected} / {violation.found}"
-        for violation in report.violations
-    )
 
 
 async def test_undamaged_store_has_no_violations(damaged_shop: DamagedShop) -> None:

@@ -21,7 +21,7 @@ import pytest
 from click.testing import CliRunner
 
 import kvstore
-from kvstore.backup.directory import Base, DirectoryWriter
+from kvstore.backup.directory import DirectoryWriter
 from kvstore.backup.encryption import Identity
 from services.admin.own_shop import backup, restore, server
 from services.admin.own_shop.__main__ import _build_commands, load_settings, main
@@ -51,9 +51,9 @@ from services.orders.records.settings import alert_key
 from services.shared.events.sending import ALL_NETWORKS, is_internal_address_error, webhook_session
 from services.shared.store.ids import now_ms
 from services.shared.store.records import encode
-from tests.services.admin.backup_machine import Machine, machine, run_in_background
-from tests.services.shared.store.test_full_store import QUOTA_BYTES, fill_store
-from tests.services.test_wrong_clock import DAY_S, YEAR_S, clock_ahead
+from tests.services.admin.backup_machine import Machine, machine, run_in_background, write_manifest
+from tests.services.clocks import DAY_S, YEAR_S, clock_ahead
+from tests.services.full_store import QUOTA_BYTES, fill_store
 from tests.support.imports import ROOT
 from tests.support.patience import PATIENCE_S, until
 from tests.support.shop import programs
@@ -340,15 +340,6 @@ async def test_failed_check_survives_a_restart_without_room_for_a_new_generation
     async with machine.run():
         await until(lambda: any(not status.has_failed for status in statuses))
     assert statuses[0].has_failed
-
-
-def write_manifest(generation: Path, days_ago: float) -> None:
-    time_ms = now_ms() - int(days_ago * 86_400_000)
-    with closing(DirectoryWriter(str(generation / "store"), [])) as writer:
-        writer.manifest.chains.clear()
-        writer.start_chain((1, 0), time_ms, 0)
-        writer.chain.bases.append(Base(1, b"", 1, time_ms, b""))
-        writer.commit()
 
 
 async def test_replacement_generations_are_capped_on_a_failing_disk(

@@ -18,8 +18,7 @@ from services.admin.own_shop import backup
 from services.admin.own_shop.archive import ERASURES, Generation, ensure_keys, list_archives
 from services.admin.own_shop.layout import KEYS_FILE, SETTINGS, replaced_directories
 from services.shared.store.ids import now_ms
-from tests.services.admin.backup_machine import Machine, machine
-from tests.services.admin.test_backups import write_manifest
+from tests.services.admin.backup_machine import Machine, machine, write_manifest
 from tests.support.forgery import Forger
 from tests.support.patience import PATIENCE_S
 

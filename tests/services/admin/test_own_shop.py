@@ -8,11 +8,10 @@ from collections.abc import Iterator
 from contextlib import ExitStack
 from pathlib import Path
 
-import pyotp
 import pytest
 from aiosmtpd.controller import Controller
 from axe_playwright_python.sync_playwright import Axe
-from playwright.sync_api import Browser, Locator, Page, expect, sync_playwright
+from playwright.sync_api import Page, expect, sync_playwright
 
 import kvstore
 from demo.sandbox import PROVIDERS
@@ -25,51 +24,13 @@ from services.shared.private_files import ADMIN
 from services.shared.serving.serve import CannotServe
 from services.shared.store.migrations import Position, UpgradeState
 from services.shared.store.records import encode
+from tests.services.admin.guide_reader import GUIDE, GuideReader, open_page, ship, sign_in
 from tests.services.admin.make_shop import OWNER, own_shop
-from tests.services.pages.journeys import Person
-from tests.services.pages.test_in_chromium import RUN_AXE
-from tests.services.shared.store.test_full_store import fill_store
-from tests.support.browser import CHROMIUM_ARGS, NO_CHROMIUM, WIDE, find_chromium
+from tests.services.full_store import fill_store
+from tests.support.browser import CHROMIUM_ARGS, NO_CHROMIUM, RUN_AXE, find_chromium
 from tests.support.fakes.mail_server import EmailServer
 from tests.support.patience import PATIENCE_S, block_until
 from tests.support.rig.cluster import ROOT, free_base_port, free_ports
-
-GUIDE = (ROOT / "docs/shop/start.md").read_text(encoding="utf-8")
-GUIDE_LABELS = {" ".join(label.split()) for label in re.findall(r"\*\*(.+?)\*\*", GUIDE, re.DOTALL)}
-
-
-class GuideReader(Person):
-    """A user who follows the guide. Buttons and links pressed by exact name must appear in it.
-
-    `snapshots` maps each kind of page visited to its latest HTML.
-    """
-
-    def __init__(self, page: Page, snapshots: dict[str, str]) -> None:
-        super().__init__(page, has_script=False)
-        self.snapshots = snapshots
-
-    def press(self, name: str | re.Pattern[str]) -> None:
-        assert not isinstance(name, str) or name in GUIDE_LABELS
-        self.take_snapshot()
-        super().press(name)
-
-    def expand(self, name: str) -> Locator:
-        assert name in GUIDE_LABELS
-        return super().expand(name)
-
-    def save(self, section: str, values: dict[str, str], button: str = "Save") -> None:
-        assert button in GUIDE_LABELS
-        form = self.expand(section)
-        self.type(values, form)
-        with self.page.expect_navigation():
-            self._activate(form.locator("button", has_text=button), "Enter")
-
-    def _activate(self, control: Locator, key: str) -> None:
-        control.press(key)  # faster than a click, which waits for two frames
-
-    def take_snapshot(self) -> None:
-        """Save the current page for the accessibility check, replacing any earlier page of the same kind."""
-        self.snapshots[re.sub(r"\d+|[#?].*|(?<=/setup/).*", "", self.page.url)] = self.page.content()
 
 
 def code_blocks(language: str) -> str:
@@ -145,25 +106,6 @@ def test_shop_takes_its_quota_from_the_settings_and_upgrades_when_full(tmp_path:
         assert asyncio.run(upgrade_state()) is not UpgradeState.UNFINISHED
 
 
-def open_page(browser: Browser, url: str, **options: bool) -> Page:
-    context = browser.new_context(base_url=url, viewport=WIDE, locale="en-GB", reduced_motion="reduce", **options)
-    context.set_default_timeout(PATIENCE_S * 1000)
-    return context.new_page()
-
-
-def sign_in(owner: GuideReader, password: str) -> None:
-    owner.page.goto("/staff")
-    owner.type({"Email": OWNER, "Password": password})
-    owner.press("Sign in")
-    owner.type({"Password": password})
-    owner.press("Start setup")
-    owner.type({"Authentication code": pyotp.TOTP(owner.page.locator("#secret").inner_text().replace(" ", "")).now()})
-    owner.press("Turn on")
-    assert owner.page.locator("#next-steps .button").all_inner_texts() == [
-        "Name and logo", "Products", "Shipping costs", "Tax rates", "Seller details", "Email", "Legal pages",
-    ]  # fmt: skip
-
-
 def set_up(owner: GuideReader, products: Path) -> None:
     page = owner.page
     owner.press("Setup")
@@ -229,16 +171,6 @@ def buy(customer: GuideReader, email_server: EmailServer) -> None:
     assert re.search(r"Please pay .* by .* \(Central European", text.get_content())
     customer.page.goto(re.findall(r"http\S+", text.get_content())[0])
     customer.wait_for_text("main", "IBAN DE00")
-
-
-def ship(owner: GuideReader) -> None:
-    owner.press("Orders")
-    owner.take_snapshot()
-    owner.page.locator("main a[href^='/staff/orders/']").first.click()
-    owner.save("Mark as paid", {"Bank statement or receipt number": "1"}, "Mark as paid")
-    owner.wait_for_text("#waits", "prepared for shipment")
-    owner.save("Ship", {"Carrier": "DHL", "Tracking number": "4711"}, "Mark as shipped")
-    owner.take_snapshot()
 
 
 def accessibility_violations(page: Page, snapshots: dict[str, str]) -> Iterator[str]:

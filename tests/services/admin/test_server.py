@@ -21,7 +21,7 @@ from demo import run as demo
 from services.admin.own_shop import server
 from services.admin.own_shop.layout import exit_if_installed, lock_shop
 from services.admin.own_shop.server import _prompt_for_settings, build_environments, move_shop
-from tests.repository.test_deploy import SECRETS
+from tests.repository.deployment import SECRETS
 from tests.support.imports import ROOT
 
 

@@ -38,10 +38,11 @@ from services.shared.store.audit_log import decode_entry, entries_prefix
 from services.shared.store.owners import Service
 from services.shared.store.records import encode
 from services.users import credit
-from tests.services.orders.payments.test_store_credit import buy, refund, violations
-from tests.services.test_between_services import restore_backup
-from tests.services.test_erased_orders import CUP, place_guest_order, ship_and_deliver
-from tests.services.users.test_erasure import create_full_user, erase
+from tests.services.auditing import violations
+from tests.services.orders.ordering import CUP, place_guest_order, ship_and_deliver
+from tests.services.orders.payments.transactions import buy, refund
+from tests.services.restoring import restore_backup
+from tests.services.users.erasure import create_full_user, erase
 from tests.support.imports import ROOT
 from tests.support.shop.paid_shop import ADDRESS, PaidShop
 from tests.support.shop.programs import client_for

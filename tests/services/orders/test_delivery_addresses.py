@@ -10,7 +10,6 @@ import pytest
 from msgspec.structs import replace
 
 import kvstore
-from kvstore.unstable import Job
 from services.orders.privacy import erasure
 from services.orders.privacy.erasure import FORGET_CUSTOMER_JOB
 from services.orders.records.orders import Attention, Order, address_key, decode_order, order_key
@@ -19,6 +18,8 @@ from services.shared.store.ids import now_ms
 from services.shared.store.owners import Service
 from services.shared.store.records import encode
 from services.shared.work import jobs
+from tests.services.orders.erasure import HOUR_MS, erasure_jobs, has_address, run_erasure
+from tests.services.orders.ordering import order_path, parcel
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import until
 from tests.support.shop.job_runs import job_put
@@ -27,47 +28,11 @@ from tests.support.shop.shop import PASSWORD, problem
 
 pytestmark = pytest.mark.integration
 
-HOUR_MS = 3_600_000
-
-
-def order_path(order: dict[str, Any]) -> str:
-    return f"/v1/orders/{order['id']}"
-
-
-def parcel(quantity: int = 2, sku: str = "cup") -> dict[str, Any]:
-    return {"lines": [{"sku": sku, "quantity": quantity}], "carrier": "Post", "tracking": "P"}
-
 
 async def stored_order(paid_shop: PaidShop, order: dict[str, Any]) -> Order:
     record = await paid_shop.shop.store.get(order_key(order["id"]))
     assert record is not None
     return decode_order(record.value)
-
-
-async def has_address(paid_shop: PaidShop, order: dict[str, Any]) -> bool:
-    return await paid_shop.shop.store.get(address_key(order["id"])) is not None
-
-
-async def erasure_jobs(paid_shop: PaidShop) -> list[Job]:
-    records = (await paid_shop.shop.store.range(prefix=jobs.queue_of(Service.ORDERS).jobs_prefix)).records
-    queued = [job for record in records if (job := jobs.queue_of(Service.ORDERS).read(record)) is not None]
-    return [job for job in queued if job.kind == FORGET_CUSTOMER_JOB]
-
-
-async def run_erasure(paid_shop: PaidShop, by_ms: int | None = None, user_id: int = 0) -> int:
-    """Run the erasure job for an account, by default the buyer's, and return its deadline.
-
-    `by_ms` is the deadline for deleting addresses, and defaults to an hour from now.
-    """
-    by_ms = now_ms() + HOUR_MS if by_ms is None else by_ms
-    job = jobs.put(Service.ORDERS, FORGET_CUSTOMER_JOB, str(user_id or paid_shop.buyer.id), by_ms=by_ms)
-    await paid_shop.shop.store.txn(success=[job])
-
-    async def is_done() -> bool:
-        return await paid_shop.shop.store.get(job.key) is None
-
-    await until(is_done, PATIENCE_S, "the erasure job to finish", poll_s=0.02)
-    return by_ms
 
 
 # --- orders without an address ----------------------------------------------------------------------------------------

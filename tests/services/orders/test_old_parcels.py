@@ -12,8 +12,9 @@ from services.orders.payments import reconciliation_rounds
 from services.shared.store.ids import now_ms
 from services.shared.store.owners import Service
 from services.shared.work import jobs
-from tests.services.orders.invoices.test_invoices import run_job
-from tests.services.orders.test_delivery_addresses import has_address, order_path, parcel, run_erasure
+from tests.services.orders.erasure import has_address, run_erasure
+from tests.services.orders.invoices.invoicing import run_job
+from tests.services.orders.ordering import order_path, parcel
 from tests.support.shop.paid_shop import PaidShop
 
 

@@ -6,7 +6,6 @@ import asyncio
 import gzip
 import json
 import time
-from collections.abc import AsyncIterator
 from typing import Any
 
 import pytest
@@ -18,13 +17,10 @@ import kvstore
 from services.orders.app import create_app
 from services.orders.checkout.placement import OrderInput
 from services.shared.store.ids import IdGenerator, parse_order_number
+from tests.services.orders.without_users import shop
 from tests.support.shop.shop import Person, Shop, bearer_header, problem
 
-
-@pytest.fixture
-async def shop(store: kvstore.Client) -> AsyncIterator[Shop]:
-    async with Shop(store, with_users=False) as shop:
-        yield shop
+__all__ = ["shop"]
 
 
 @pytest.fixture

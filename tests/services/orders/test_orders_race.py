@@ -19,7 +19,7 @@ from services.admin.audit.run import audit
 from services.orders.rules import payment_rules
 from services.shared.store.owners import Service
 from services.shared.work import jobs as work_jobs
-from tests.services.admin.test_audit import format_violations
+from tests.services.auditing import format_violations
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import until
 from tests.support.shop.paid_shop import ADDRESS, PaidShop

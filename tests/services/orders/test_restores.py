@@ -5,8 +5,6 @@ from __future__ import annotations
 import asyncio
 import re
 import uuid
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any
 
@@ -24,9 +22,10 @@ from services.shared.store.owners import Service
 from services.shared.store.personal_data import personal_data
 from services.shared.store.records import encode
 from services.shared.work import jobs
-from tests.services.orders.fulfilment.test_holds import SALE, assert_held, guest_order, ids_to_pack, place_paid_order
-from tests.services.orders.staff.test_index import write_orders
-from tests.services.test_between_services import restore_backup
+from tests.services.orders.fulfilment.packing import assert_held, ids_to_pack
+from tests.services.orders.ordering import SALE, guest_order, place_paid_order
+from tests.services.orders.staff.searching import write_orders
+from tests.services.restoring import confirm_restore, restore_backup, restored_shop
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import until
 from tests.support.shop.paid_shop import PaidShop, revoke_worker_leases
@@ -35,15 +34,6 @@ from tests.support.shop.shop import Outbox, Person, problem, sync_erased_list
 from tests.support.stores import embedded_store
 
 pytestmark = pytest.mark.integration
-
-
-@asynccontextmanager
-async def restored_shop(backup: Path, outbox: Outbox | None = None) -> AsyncIterator[PaidShop]:
-    """Restore a backup and start a shop on it, reusing the provider's books in the backup's directory."""
-    async with embedded_store(await restore_backup(backup)) as store:
-        await revoke_worker_leases(store)
-        async with PaidShop(store, backup.parent, all_methods=True, mailer=outbox) as paid_shop:
-            yield paid_shop
 
 
 @pytest.fixture
@@ -58,12 +48,6 @@ async def unknown_orders(paid_shop: PaidShop) -> list[int]:
 async def has_queued_emails(paid_shop: PaidShop, kind: str, count: int) -> bool:
     queued = await paid_shop.shop.store.range(prefix=jobs.queue_of(Service.ORDERS, jobs.EMAIL_JOB).jobs_prefix)
     return sum(kind.encode() in job.key for job in queued.records) == count
-
-
-async def confirm_restore(paid_shop: PaidShop, admin: Person) -> None:
-    await paid_shop.post_ok(
-        admin, "/v1/restore/confirm", {"noticed_at": (await paid_shop.get("/v1/restore", admin))["noticed_at"]}
-    )
 
 
 async def test_nothing_ships_or_expires_until_an_admin_confirms_the_restore(tmp_path: Path, cheap_hashes: None) -> None:

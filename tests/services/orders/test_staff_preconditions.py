@@ -7,10 +7,9 @@ from typing import Any
 from aiohttp import ClientResponse
 
 from services.admin.audit.run import audit
+from tests.services.orders.ordering import CUP
 from tests.support.shop.paid_shop import ADDRESS, PaidShop
 from tests.support.shop.shop import problem
-
-CUP = [{"sku": "cup", "quantity": 1}]
 
 
 async def _paid_order_path(paid_shop: PaidShop, cups: int) -> str:

@@ -12,6 +12,7 @@ from typing import Any
 import aiohttp
 import pytest
 from aiohttp.test_utils import TestServer
+from playwright.async_api import Browser, async_playwright
 
 import kvstore
 from demo.page.page import TEST_CARDS
@@ -25,6 +26,7 @@ from services.shared.overlay import OverlaidTemplates
 from services.users.service import create_staff
 from tests.services.conftest import cheap_hashes, store, target_cluster
 from tests.services.pages.visitor import ADDRESS, Visitor
+from tests.support.browser import find_chromium
 from tests.support.patience import PATIENCE_S
 from tests.support.shop.paid_shop import PaidShop
 from tests.support.shop.programs import client_for
@@ -108,3 +110,12 @@ async def pages(store: kvstore.Client, tmp_path: Path, monkeypatch: pytest.Monke
         pages = Pages(store, paid_shop, stack)
         await pages.serve()
         yield pages
+
+
+@pytest.fixture
+async def browser() -> AsyncIterator[Browser]:
+    async with (
+        async_playwright() as playwright,
+        await playwright.chromium.launch(executable_path=find_chromium()) as chromium,
+    ):
+        yield chromium

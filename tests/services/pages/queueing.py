@@ -15,6 +15,7 @@ from aiohttp import web
 from services.pages.serving import waiting_room
 from services.pages.visitor import cookie
 from services.shared.http import time_shares
+from services.shared.http.admission import GATE
 from services.shared.http.client_addresses import PROXIES, Proxies
 from services.shared.queue import counters, member
 from services.shared.queue.member import QUEUE, QueueMember
@@ -79,3 +80,16 @@ def throttled(app: web.Application) -> Iterator[None]:
         patch.object(app[time_shares.TIME_SHARES], "_has_room", lambda _, request, __: request.path == REPORTS_PATH),
     ):
         yield
+
+
+@contextmanager
+def overloaded(pages: Pages) -> Iterator[None]:
+    with pytest.MonkeyPatch.context() as patch:
+        for pool in set(pages.server.app[GATE]._pools):
+            patch.setattr(pool, "free", 0)
+        yield
+
+
+async def resubmit(visitor: Visitor) -> Visitor:
+    fields = {str(field["name"]): str(field["value"]) for field in visitor.page.select("form[data-retry] input")}
+    return await visitor.request("POST", visitor.url, data=fields, headers={"Origin": str(visitor.url.origin())})

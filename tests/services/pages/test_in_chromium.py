@@ -15,7 +15,7 @@ from playwright.sync_api import Page, Response, expect
 from tests.services.pages import journeys
 from tests.services.pages.journeys import Person
 from tests.services.pages.running import RunningShop, run_shop
-from tests.support.browser import NARROW, NO_CHROMIUM, WIDE, find_chromium
+from tests.support.browser import NARROW, NO_CHROMIUM, RUN_AXE, WIDE, find_chromium
 from tests.support.patience import block_until
 
 pytestmark = pytest.mark.skipif(find_chromium() is None, reason=NO_CHROMIUM)
@@ -24,9 +24,6 @@ BERLIN_ADDRESS = {"Full name": "Grete Weiß", "Street": "Gartenweg 12", "Postal 
 PAGE_BYTES_MAX = 100_000
 PAGE_REQUESTS_MAX = 3
 SALE_ATTEMPTS_MAX = 5  # on a very busy machine, a sale may end before the browser kills the leader
-# Returns only the violations, because axe's full result is large.
-RUN_AXE = """async (options) => (await axe.run({ resultTypes: ["violations"], ...options })).violations.map(
-  (rule) => `${rule.impact}: ${rule.id} at ${rule.nodes.slice(0, 3).map((node) => node.html)}`)"""
 HEADER_AND_FOOTER_TEXT = (
     "[...document.querySelectorAll('body > :not(main, script)')].map((node) => node.innerText).join()"
 )

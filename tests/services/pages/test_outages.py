@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import time
 from collections.abc import AsyncIterator
 from contextlib import suppress
 from types import SimpleNamespace
@@ -17,6 +16,7 @@ from services.pages.visitor import backend, visit
 from services.shared.auth.tokens import Role
 from services.shared.http import retries
 from services.shared.serving import monitor
+from tests.services.clocks import set_clock_ahead
 from tests.services.pages.conftest import Pages
 from tests.services.pages.visitor import ADDRESS, Visitor
 from tests.support.patience import PATIENCE_S, until
@@ -80,11 +80,6 @@ async def proxy(pages: Pages, service: str, monkeypatch: pytest.MonkeyPatch) -> 
         for task in faulty_proxy.tasks:
             task.cancel()
         await asyncio.gather(*faulty_proxy.tasks, return_exceptions=True)
-
-
-def set_clock_ahead(monkeypatch: pytest.MonkeyPatch, seconds: float) -> None:
-    """Set the clock that the storefront uses for token expiry `seconds` ahead of real time."""
-    monkeypatch.setattr(visit, "time", SimpleNamespace(time=lambda: time.time() + seconds))
 
 
 @pytest.mark.parametrize(("service", "failure"), [("users", "dead"), ("users", "hangs")])

@@ -2,7 +2,7 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from pathlib import Path
 
 import aiohttp
@@ -22,31 +22,14 @@ from services.shared.serving.serve import CannotServe
 from services.shared.time_zone import shop_zone
 from tests.services.pages.catalogue import TEMPLATE
 from tests.services.pages.conftest import SECRET, Pages
-from tests.support.imports import ROOT
+from tests.services.pages.overlays import HOME_TEMPLATE, docs_example, po_entry, write_files
 from tests.support.patience import until
 
 pytestmark = pytest.mark.integration
 
-HOME_TEMPLATE = "templates/shop/products.html"
 PAID_EMAIL = "emails/order-paid.txt"
 FRENCH_CATALOGUE = "locale/fr.po"
 EXTENDS = '{% extends "original/shop/products.html" %}'
-
-
-def docs_example(page: str, syntax: str) -> str:
-    text = (ROOT / "docs/shop" / page).read_text(encoding="utf-8")
-    return str(re.findall(rf"```{syntax}\n(.*?)```", text, re.DOTALL)[0])
-
-
-def po_entry(message: str, text: str) -> str:
-    return f'msgid "{message}"\nmsgstr "{text}"\n'
-
-
-def write_files(directory: Path, files: Mapping[str, str]) -> Path:
-    for name, text in files.items():
-        (directory / name).parent.mkdir(parents=True, exist_ok=True)
-        (directory / name).write_text(text, encoding="utf-8", errors="surrogateescape")
-    return directory
 
 
 async def get(pages: Pages, path: str, status: int = 200) -> str:

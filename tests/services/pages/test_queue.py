@@ -18,14 +18,14 @@ from services.shared.problems import Problem
 from services.shared.queue import counters, member
 from services.shared.queue.member import QUEUE
 from tests.services.pages.conftest import Pages
-from tests.services.pages.queueing import ManualQueue, buy_now, place_of, queue
-from tests.services.pages.test_waiting_room import overloaded, resubmit
+from tests.services.pages.queueing import ManualQueue, buy_now, overloaded, place_of, queue, resubmit
 from tests.services.pages.visitor import ADDRESS, Visitor
 from tests.support.patience import until
 
+__all__ = ["queue"]
+
 pytestmark = pytest.mark.integration
 
-__all__ = ["queue"]
 ORDER = {**ADDRESS, "email": "ada@example.com", "way": "sandbox:tok_ok"}
 SHOWN = "section:not([hidden])"
 

@@ -3,33 +3,23 @@
 from __future__ import annotations
 
 import re
-from collections.abc import AsyncIterator
 from unittest.mock import create_autospec
 
 import msgspec
 import pytest
-from playwright.async_api import Browser, async_playwright, expect
+from playwright.async_api import Browser, expect
 
 from bench.crowd import queue_script
 from services.pages.serving.queue_page import STATUS_PATH, QueuePage
 from services.shared.queue.messages import QueueStatus
 from tests.services.pages.conftest import Pages
 from tests.services.pages.queueing import ManualQueue, queue, throttled
-from tests.support.browser import NO_CHROMIUM, find_chromium
-from tests.support.patience import PATIENCE_S, until
+from tests.support.browser import NO_CHROMIUM, TIMEOUT_MS, find_chromium
+from tests.support.patience import until
 
 __all__ = ["queue"]
+
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(find_chromium() is None, reason=NO_CHROMIUM)]
-TIMEOUT_MS = 1000 * PATIENCE_S
-
-
-@pytest.fixture
-async def browser() -> AsyncIterator[Browser]:
-    async with (
-        async_playwright() as playwright,
-        await playwright.chromium.launch(executable_path=find_chromium()) as chromium,
-    ):
-        yield chromium
 
 
 @pytest.mark.parametrize("has_script", [True, False])

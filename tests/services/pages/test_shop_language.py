@@ -11,7 +11,8 @@ from services.pages.visitor.localization import Reader
 from services.shared.auth.tokens import Role
 from services.shared.emails.rendering import Templates
 from services.users.service import create_staff
-from tests.services.orders.emails.test_order_emails import CARD, place_guest_order
+from tests.services.orders.emails.mailing import place_guest_order
+from tests.services.orders.ordering import CARD
 from tests.services.pages.conftest import Pages
 from tests.support.imports import ROOT
 from tests.support.shop.paid_shop import PaidShop

@@ -7,15 +7,10 @@ import os
 import socket
 import subprocess
 import sys
-from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import AsyncExitStack
 from pathlib import Path
-from typing import Any, NamedTuple
 
 import pytest
-from aiohttp import web
-from aiohttp.test_utils import TestServer
-from opentelemetry.proto.collector.trace.v1.trace_service_pb2 import ExportTraceServiceRequest
 
 import kvstore
 from services.orders.records.public_events import EVENT_LOG
@@ -23,78 +18,12 @@ from services.shared.events.sending import ALL_NETWORKS, send, webhook_session
 from services.shared.events.signatures import new_secret
 from services.shared.telemetry import tracing
 from tests.services.pages.conftest import Pages
+from tests.services.trace_collector import ENDPOINT_VARIABLE, Collector, StartRecording
 from tests.support.patience import PATIENCE_S
-from tests.support.rig.cluster import until
 from tests.support.shop.paid_shop import PaidShop
 from tests.support.shop.shop import PASSWORD
 
 pytestmark = pytest.mark.integration
-
-ENDPOINT_VARIABLE = "OTEL_EXPORTER_OTLP_ENDPOINT"
-StartRecording = Callable[..., None]
-
-
-class Collector(NamedTuple):
-    """An OTLP/HTTP receiver that stores request bodies and the spans in them."""
-
-    bodies: list[bytes]
-    spans: list[Any]
-
-    async def handle_export(self, request: web.Request) -> web.Response:
-        self.bodies.append(await request.read())
-        for resource in ExportTraceServiceRequest.FromString(self.bodies[-1]).resource_spans:
-            self.spans.extend(span for scope in resource.scope_spans for span in scope.spans)
-        return web.Response()
-
-    async def span(self, name: str) -> Any:
-        async def has_arrived() -> bool:
-            return any(span.name == name for span in self.spans)
-
-        await until(has_arrived, PATIENCE_S, f"the span {name}")
-        return next(span for span in self.spans if span.name == name)
-
-    async def flush(self) -> None:
-        """Wait until all spans that have ended so far have arrived."""
-        with tracing.work_span(name := f"mark {len(self.spans)}", "SERVER", None, {}):
-            pass
-        await self.span(name)
-
-    def paths(self, trace_id: bytes) -> set[str]:
-        """Return each span of a trace with its ancestors, as `root > child > span`."""
-        by_id = {span.span_id: span for span in self.spans if span.trace_id == trace_id}
-
-        def path(span: Any) -> str:
-            parent = by_id.get(span.parent_span_id)
-            return f"{path(parent)} > {span.name}" if parent is not None else str(span.name)
-
-        return set(map(path, by_id.values()))
-
-
-@pytest.fixture
-def record(monkeypatch: pytest.MonkeyPatch) -> Iterator[StartRecording]:
-    """Yield a function that starts recording spans with the given environment variables."""
-
-    def start(**variables: str) -> None:
-        for name, value in {ENDPOINT_VARIABLE: "http://127.0.0.1:1", **variables}.items():
-            monkeypatch.setenv(name, value)
-        tracing.start_recording("shop")
-
-    monkeypatch.setattr(tracing, "_recorder", None)
-    yield start
-    if tracing._recorder is not None:
-        tracing._recorder.close(0)
-
-
-@pytest.fixture
-async def collector(record: StartRecording) -> AsyncIterator[Collector]:
-    receiver = Collector([], [])
-    app = web.Application()
-    app.router.add_post("/v1/traces", receiver.handle_export)
-    async with TestServer(app) as server:
-        record(**{ENDPOINT_VARIABLE: str(server.make_url("")), "OTEL_BSP_SCHEDULE_DELAY": "20"})
-        yield receiver
-        assert tracing._recorder is not None
-        await asyncio.to_thread(tracing._recorder.close, PATIENCE_S)
 
 
 async def test_sale_forms_a_single_trace(collector: Collector, store: kvstore.Client, tmp_path: Path) -> None:

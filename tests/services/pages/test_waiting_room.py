@@ -1,8 +1,6 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterator
-from contextlib import contextmanager
 from typing import Any
 
 import pytest
@@ -15,6 +13,7 @@ from services.shared.http.admission import GATE, Gate, Stage
 from services.shared.http.in_flight import STATE
 from services.shared.http.limits import Limit
 from tests.services.pages.conftest import Pages
+from tests.services.pages.queueing import overloaded, resubmit
 from tests.services.pages.visitor import ADDRESS, Visitor
 from tests.support.patience import until
 from tests.support.shop.shop import PASSWORD
@@ -43,19 +42,6 @@ def admissions(monkeypatch: pytest.MonkeyPatch) -> list[tuple[Stage, float]]:
 
     monkeypatch.setattr(Gate, "enter", record)
     return calls
-
-
-@contextmanager
-def overloaded(pages: Pages) -> Iterator[None]:
-    with pytest.MonkeyPatch.context() as patch:
-        for pool in set(pages.server.app[GATE]._pools):
-            patch.setattr(pool, "free", 0)
-        yield
-
-
-async def resubmit(visitor: Visitor) -> Visitor:
-    fields = {str(field["name"]): str(field["value"]) for field in visitor.page.select("form[data-retry] input")}
-    return await visitor.request("POST", visitor.url, data=fields, headers={"Origin": str(visitor.url.origin())})
 
 
 async def test_order_without_a_slot_is_resubmitted_with_the_priority_of_its_cart(

@@ -11,10 +11,12 @@ import pytest
 from aiohttp import test_utils, web
 
 from kvstore.system.tls.certificates import server_context
+from services.shared.emails.mailers import NotSent
 from services.shared.emails.smtp import SmtpMailer
 from services.shared.http.connections import create_connector
 from services.shared.tls import aiohttp_ssl
-from tests.services.shared.emails.test_mail import MAIL, EmailServer, NotSent, with_password
+from tests.services.shared.emails.samples import MAIL, with_password
+from tests.support.fakes.mail_server import EmailServer
 from tests.support.fakes.pki import Pki
 
 pytestmark = pytest.mark.integration

@@ -12,6 +12,7 @@ from services.shared.store.audit_log import RETENTION_S, entries_prefix
 from services.shared.store.owners import Service
 from services.users.records import erased_key, user_key
 from services.users.service import create_staff, rotate_keys
+from tests.services.users.accounts import block, is_signed_in, set_role
 from tests.support.shop.shop import PASSWORD, Person, Shop, problem
 
 
@@ -19,20 +20,6 @@ async def get_json(shop: Shop, path: str, person: Person) -> Any:
     response = await shop.users.get(path, headers=person.account_headers)
     assert response.status == 200, await response.text()
     return await response.json()
-
-
-async def set_role(shop: Shop, admin: Person, user_id: int, role: str) -> Any:
-    return await shop.users.put(
-        f"/v1/users/{user_id}/role", json={"role": role, "password": PASSWORD}, headers=admin.account_headers
-    )
-
-
-async def block(shop: Shop, admin: Person, user_id: int, reason: str = "fraud") -> Any:
-    return await shop.users.put(f"/v1/users/{user_id}/block", json={"reason": reason}, headers=admin.account_headers)
-
-
-async def is_signed_in(shop: Shop, person: Person) -> bool:
-    return bool((await shop.users.get("/v1/users/me", headers=person.account_headers)).status == 200)
 
 
 async def test_staff_can_list_and_filter_accounts(shop: Shop) -> None:

@@ -10,7 +10,7 @@ from services.orders.records.alerts import AlertKind, recent_alerts
 from services.users import email_jobs
 from services.users.email_jobs import NOTICE_PASSWORD, email_job
 from services.users.throttle import EMAILS_PER_ACCOUNT, NOTICES_PER_MAILBOX
-from tests.services.users.test_recovery import complete_reset, get_reset_token, request_reset, wait_for_empty_queue
+from tests.services.users.accounts import complete_reset, get_reset_token, request_reset, wait_for_empty_queue
 from tests.support.shop.shop import PASSWORD, Person, Shop
 
 

@@ -9,7 +9,6 @@ from typing import Any
 
 import pytest
 
-import kvstore
 from services.shared.emails.mailers import EmailMessage, FileMailer
 from services.shared.emails.smtp import SmtpMailer
 from services.shared.store.audit_log import decode_entry, entries_prefix
@@ -19,37 +18,25 @@ from services.shared.work import jobs
 from services.users.email_index import find_account
 from services.users.email_jobs import TOKEN_TTL_S, email_job
 from services.users.records import email_change_key, emailed_tokens_prefix, sessions_prefix
-from tests.services.users.test_sessions import refresh, sign_in
+from tests.services.users.accounts import (
+    NEW_PASSWORD,
+    change_password,
+    complete_reset,
+    confirm_email,
+    get_reset_token,
+    refresh,
+    request_email_change,
+    request_reset,
+    sign_in,
+    sign_in_status,
+    wait_for_empty_queue,
+)
 from tests.support.fakes.mail_server import EmailServer
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import until
 from tests.support.shop.shop import PASSWORD, Person, Shop, problem, stable_headers
 
 pytestmark = pytest.mark.integration
-
-NEW_PASSWORD = "a quite different phrase"
-
-
-async def sign_in_status(shop: Shop, email: str, password: str) -> int:
-    return (await shop.users.post("/v1/sessions", json={"email": email, "password": password})).status
-
-
-async def change_password(shop: Shop, person: Person, old: str, new: str) -> Any:
-    body = {"old_password": old, "new_password": new}
-    return await shop.users.post("/v1/users/me/password", json=body, headers=person.account_headers)
-
-
-async def request_reset(shop: Shop, email: str, **headers: str) -> Any:
-    return await shop.users.post("/v1/password-resets", json={"email": email}, headers=headers)
-
-
-async def complete_reset(shop: Shop, token: str, password: str = NEW_PASSWORD) -> Any:
-    return await shop.users.post("/v1/password-resets/completion", json={"token": token, "password": password})
-
-
-async def get_reset_token(shop: Shop, email: str) -> str:
-    assert (await request_reset(shop, email)).status == 202
-    return (await shop.outbox.next("password-reset")).token
 
 
 async def test_password_change_replaces_all_sessions_with_a_new_one(shop: Shop, ada: Person) -> None:
@@ -144,13 +131,6 @@ async def test_reset_request_does_not_reveal_whether_account_exists(
     assert [message.to for message in shop.outbox.mails] == [ada.email]
 
 
-async def wait_for_empty_queue(store: kvstore.Client) -> bool:
-    async with asyncio.timeout(PATIENCE_S):
-        while (await store.range(prefix=jobs.queue_of(Service.USERS).jobs_prefix)).records:
-            await asyncio.sleep(0.01)
-    return True
-
-
 async def test_emailed_token_expires_and_is_bound_to_its_purpose(shop: Shop, ada: Person) -> None:
     shop.clock.stop()
     token = await get_reset_token(shop, ada.email)
@@ -218,15 +198,6 @@ async def test_delayed_email_still_contains_a_valid_token(shop: Shop, ada: Perso
     old_job = json.dumps({**job, "created_ms": hour_ago_ms, "due_ms": hour_ago_ms}).encode()
     await shop.store.put(jobs.queue_of(Service.USERS).key(jobs.ACCOUNT_EMAIL_JOB, job["subject"], hour_ago_ms), old_job)
     assert (await complete_reset(shop, (await shop.outbox.next("password-reset")).token)).status == 204
-
-
-async def request_email_change(shop: Shop, person: Person, email: str, password: str = PASSWORD) -> Any:
-    body = {"email": email, "password": password}
-    return await shop.users.post("/v1/users/me/email", json=body, headers=person.account_headers)
-
-
-async def confirm_email(shop: Shop, person: Person, token: str) -> Any:
-    return await shop.users.post("/v1/email-confirmations", json={"token": token}, headers=person.account_headers)
 
 
 async def test_email_changes_only_after_new_address_is_confirmed(shop: Shop, ada: Person) -> None:

@@ -21,9 +21,8 @@ from services.users.authentication.second_factor import ENROLMENT_TTL_S, TOTP_ST
 from services.users.authentication.sessions import STAFF_LIFETIME_S
 from services.users.service import reset_second_factor
 from services.users.throttle import NOTICES_PER_MAILBOX, SECOND_FACTOR, AttemptCounter, Throttle, account_subject
-from tests.services.test_between_services import restore_backup
-from tests.services.users.test_recovery import change_password, complete_reset, get_reset_token
-from tests.services.users.test_sessions import refresh
+from tests.services.restoring import restore_backup
+from tests.services.users.accounts import change_password, complete_reset, get_reset_token, refresh
 from tests.support.shop.shop import PASSWORD, Person, Shop, problem, sync_erased_list
 from tests.support.stores import embedded_store
 

@@ -24,24 +24,14 @@ from services.users.authentication.passwords import Passwords
 from services.users.authentication.sessions import IDLE_TIMEOUT_S, LIFETIME_S, REUSE_GRACE_S, SESSIONS_MAX
 from services.users.authentication.signing_keys import SigningKeys
 from services.users.records import sessions_prefix
+from tests.services.users.accounts import refresh, sign_in
 from tests.support.shop.shop import PASSWORD, Person, Shop, problem
 
 TRACE = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01"
 
 
-async def sign_in(shop: Shop, email: str, **headers: str) -> dict[str, Any]:
-    body = {"email": email, "password": PASSWORD}
-    response = await shop.users.post("/v1/sessions", json=body, headers=headers)
-    assert response.status == 201, await response.text()
-    return await response.json()
-
-
 def bearer(session: dict[str, Any]) -> dict[str, str]:
     return {"Authorization": f"Bearer {session['account_token']}"}
-
-
-async def refresh(shop: Shop, token: str, **headers: str) -> Any:
-    return await shop.users.post("/v1/sessions/refresh", json={"refresh_token": token}, headers=headers)
 
 
 async def refresh_ok(shop: Shop, token: str) -> dict[str, Any]:

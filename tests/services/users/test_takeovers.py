@@ -7,15 +7,17 @@ from typing import Any
 from services.shared.auth.tokens import Role
 from services.users.email_jobs import split_token
 from services.users.records import emailed_token_key
-from tests.services.users.test_administration import block, is_signed_in, set_role
-from tests.services.users.test_recovery import (
+from tests.services.users.accounts import (
     NEW_PASSWORD,
+    block,
     change_password,
     complete_reset,
     confirm_email,
     get_reset_token,
+    is_signed_in,
     request_email_change,
     request_reset,
+    set_role,
     sign_in_status,
     wait_for_empty_queue,
 )

@@ -199,3 +199,25 @@ class MemoryStorage(BaseMemoryStorage):
     def _check(self, action: str) -> None:
         if self.is_closed:
             raise StorageFailed(errno.EBADF, f"{action} failed: the storage is closed")
+
+
+class RecordingStorage:
+    def __init__(self, storage: MemoryStorage) -> None:
+        self.storage = storage
+        self.gets: list[bytes] = []
+        self.multi_gets: list[list[bytes]] = []
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self.storage, name)
+
+    def get(self, key: bytes) -> bytes | None:
+        self.gets.append(key)
+        return self.storage.get(key)
+
+    def get_many(self, keys: list[bytes]) -> list[bytes | None]:
+        self.multi_gets.append(keys)
+        return self.storage.get_many(keys)
+
+    def reset(self) -> None:
+        self.gets.clear()
+        self.multi_gets.clear()

@@ -17,7 +17,7 @@ from multidict import CIMultiDictProxy
 from demo.sandbox.adapter import SandboxProvider
 from demo.sandbox.failures import Settings
 from demo.sandbox.process import Options, sandbox
-from services.orders.providers.provider import Authorise, Charge, Operation, Succeeded, request_key
+from services.orders.providers.provider import Authorise, Charge, Lookup, Operation, Result, Succeeded, request_key
 from services.shared.events.signatures import encode_secret
 from tests.support import patience
 from tests.support.environment import SECRETS
@@ -128,3 +128,15 @@ class Psp:
         result = await self.provider.authorise(request)
         assert isinstance(result, Succeeded), result
         return result.charge
+
+
+async def wait_for_result(provider: SandboxProvider, key: str) -> Result:
+    results: list[Result] = []
+
+    async def has_result() -> bool:
+        result = await provider.find(Lookup(key))
+        results.extend([result] if result is not None else [])
+        return bool(results)
+
+    await until(has_result, PATIENCE_S, f"the result of {key}", poll_s=0.01)
+    return results[0]

@@ -12,7 +12,7 @@ import kvstore
 from kvstore import Again, Park, unstable
 from kvstore.client.queue.worker import DeadLetterHook
 from kvstore.unstable import Job, JobLost, JobRun
-from tests.kvstore.client.queue.helpers import (
+from tests.kvstore.client.queue.workers import (
     DONE_PREFIX,
     QUEUE,
     count_keys,

@@ -14,7 +14,7 @@ import pytest
 import kvstore
 from kvstore import Park
 from kvstore.unstable import JobRun, Worker
-from tests.kvstore.client.queue.helpers import (
+from tests.kvstore.client.queue.workers import (
     DONE_PREFIX,
     QUEUE,
     count_keys,

@@ -12,8 +12,7 @@ import pytest
 
 import kvstore
 from kvstore import Transaction, TypedJob
-from tests.kvstore.client.queue.helpers import wait_for_key_count, wait_until
-from tests.kvstore.client.queue.test_typed import run_typed_worker, wait_for_counts
+from tests.kvstore.client.queue.workers import run_typed_worker, wait_for_counts, wait_for_key_count, wait_until
 from tests.support.patience import PATIENCE_S
 
 

@@ -13,8 +13,7 @@ from kvstore import Transaction, TypedJob, unstable
 from kvstore.client.queue.jobs import encode
 from kvstore.client.transport.url import Credentials
 from kvstore.embedded import EmbeddedClient, EmbeddedConnector
-from tests.kvstore.client.queue.helpers import count_keys, wait_for_key_count
-from tests.kvstore.client.queue.test_typed import run_typed_worker, wait_for_counts
+from tests.kvstore.client.queue.workers import count_keys, run_typed_worker, wait_for_counts, wait_for_key_count
 
 LEGACY_PREFIX = kvstore.key_bytes(("mails",))
 """The prefix that 1.0.0 used for the queue `mails`. A queue name given as bytes is used verbatim as the prefix."""

@@ -21,20 +21,25 @@ import kvstore
 from kvstore import SyncTransaction, Transaction, TypedJob, unstable
 from kvstore.client.transactions.intents import RetryState
 from kvstore.unstable import JobRun, Worker
-from tests.kvstore.client.queue.helpers import (
+from tests.kvstore.client.queue.workers import (
     DONE_PREFIX,
+    OWNERS_PREFIX,
     QUEUE,
+    GatedHandler,
     count_keys,
     counting_handler,
     list_dead_letters,
+    put,
+    record_requests,
+    run_typed_worker,
     run_workers,
+    wait_for_counts,
     wait_for_key_count,
+    wait_for_shares,
     wait_until,
     wait_until_drained,
     worker_pool,
 )
-from tests.kvstore.client.queue.test_typed import run_typed_worker, wait_for_counts
-from tests.kvstore.client.queue.test_workers import OWNERS_PREFIX, GatedHandler, put, record_requests, wait_for_shares
 from tests.support.patience import PATIENCE_S
 
 pytestmark = pytest.mark.integration

@@ -5,8 +5,6 @@ from __future__ import annotations
 import asyncio
 import math
 import threading
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from decimal import Decimal
 from pathlib import Path
@@ -17,8 +15,8 @@ import pytest
 import kvstore
 from kvstore import SyncTransaction, Transaction, TypedJob, TypedQueue, unstable
 from kvstore.protocol.model import VALUE_BYTES_MAX
+from tests.kvstore.client.queue.workers import run_typed_worker, wait_for_counts
 from tests.support.patience import PATIENCE_S
-from tests.support.rig.cluster import until
 
 
 @dataclass
@@ -28,24 +26,6 @@ class Bill:
 
 
 BILL = Bill(Decimal("1.10"))
-
-
-@asynccontextmanager
-async def run_typed_worker(queue: TypedQueue[Any], handler: Any) -> AsyncIterator[None]:
-    task = asyncio.create_task(queue.work(handler, stop_s=0))
-    try:
-        yield
-    finally:
-        task.cancel()
-        with pytest.raises(asyncio.CancelledError):
-            await task
-
-
-async def wait_for_counts(queue: TypedQueue[Any], *counts: int) -> None:
-    async def condition() -> bool:
-        return await queue.counts() == counts
-
-    await until(condition, PATIENCE_S, f"the job counts to reach {counts}", poll_s=0.005)
 
 
 async def get_text(store: kvstore.Client, key: str) -> str | None:

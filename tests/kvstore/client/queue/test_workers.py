@@ -6,7 +6,6 @@ import asyncio
 import contextlib
 import random
 from collections import Counter
-from collections.abc import Iterable
 from typing import Any
 from unittest.mock import Mock
 
@@ -15,56 +14,23 @@ import pytest
 import kvstore
 from kvstore import unstable
 from kvstore.unstable import Job, JobRun, Worker
-from tests.kvstore.client.queue.helpers import (
+from tests.kvstore.client.queue.workers import (
     DONE_PREFIX,
+    OWNERS_PREFIX,
     QUEUE,
+    GatedHandler,
     count_keys,
     counting_handler,
+    put,
+    record_requests,
     run_workers,
     wait_for_key_count,
+    wait_for_shares,
     wait_until,
     wait_until_drained,
     worker_pool,
 )
 from tests.support.patience import PATIENCE_S
-from tests.support.rig.cluster import until
-
-OWNERS_PREFIX = QUEUE.workers_prefix + b"owner/"
-
-
-class GatedHandler:
-    """A handler that finishes its jobs only after `release` is set."""
-
-    def __init__(self) -> None:
-        self.started: list[str] = []
-        self.release = asyncio.Event()
-
-    async def __call__(self, run: JobRun) -> None:
-        self.started.append(run.job.subject)
-        await self.release.wait()
-        await counting_handler(run)
-
-
-async def put(store: kvstore.Client, kind: str, subjects: Iterable[object], **options: Any) -> None:
-    puts = [QUEUE.put(kind, str(subject), **options) for subject in subjects]
-    for offset in range(0, len(puts), 1000):
-        await store.txn(success=puts[offset : offset + 1000])
-
-
-async def wait_for_shares(store: kvstore.Client, *shares: int) -> None:
-    async def condition() -> bool:
-        return sorted(Counter([record.lease async for record in store.scan(prefix=OWNERS_PREFIX)]).values()) == sorted(
-            shares
-        )
-
-    await until(condition, PATIENCE_S, f"the workers to own {shares} partitions", poll_s=0.005)
-
-
-def record_requests(store: kvstore.Client) -> list[Any]:
-    """Return a list to which the client's subsequent requests are appended."""
-    requests: list[Any] = []
-    store.around_request = lambda request: contextlib.nullcontext(requests.append(request))
-    return requests
 
 
 def job_reads(requests: list[Any]) -> list[kvstore.Range]:

@@ -23,7 +23,7 @@ from kvstore.raft.wire.messages import AppendEntries, Message, PreVoteReply, Rea
 from kvstore.raft.wire.transport import Identity, Purpose, Transport
 from tests.kvstore.raft.cluster import Cluster, ScriptedPeer
 from tests.kvstore.raft.fixtures import NOOP, NullPeerHandler, configuration, data
-from tests.kvstore.raft.membership.test_membership import add_learner, has_caught_up, promote, remove, start_cluster
+from tests.kvstore.raft.membership.changes import add_learner, has_caught_up, promote, remove, start_cluster
 from tests.support.fakes.network import run
 
 HUGE_LOG_POSITION = (1 << 61, 1 << 61)

@@ -15,10 +15,10 @@ from kvstore.redis.gateway.cluster.store import TIMEOUT_S
 from kvstore.redis.gateway.connections import connection
 from kvstore.redis.gateway.scripts.runs import Done, MoreParts, Outcome, Part, Query, Run, Task, execute_task
 from kvstore.redis.gateway.scripts.sandbox import BATCH_TIMEOUT_S, QueryHandler, Sandboxes
-from tests.kvstore.redis.gateway.scripts.test_copy import LUA, numbers, script
-from tests.kvstore.redis.gateway.scripts.test_mirror import Store
-from tests.kvstore.redis.test_state import ROOT, block
-from tests.kvstore.server.listeners.test_relay import NAMES, Cluster, use_virtual_loop
+from tests.kvstore.redis.fakes import ROOT
+from tests.kvstore.redis.gateway.scripts.sandboxes import LUA, Store, script
+from tests.kvstore.redis.node import block, numbers
+from tests.kvstore.server.virtual_cluster import NAMES, Cluster, use_virtual_loop
 from tests.support.fakes.gateway import Command, InProcessGateway, InProcessSandbox, RedisClient
 
 # --- in the sandbox ---------------------------------------------------------------------------------------------------

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 from redis.exceptions import ResponseError
 
-from tests.kvstore.redis.gateway.test_gateway import client, gateway
+from tests.kvstore.redis.gateway.connections import client, gateway
 from tests.support.patience import PATIENCE_S, until
 from tests.support.stores import embedded_store
 

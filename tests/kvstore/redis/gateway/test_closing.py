@@ -19,9 +19,8 @@ import pytest
 from kvstore.protocol.addresses import split_address
 from kvstore.redis.gateway.gateway import Gateway
 from kvstore.unstable import accept_tls
-from tests.kvstore.redis.gateway.test_gateway import client, gateway
-from tests.kvstore.redis.gateway.test_shares import FakeConnection, log_in, secured_gateway
-from tests.kvstore.server.access.test_access import SECRET
+from tests.kvstore.redis.gateway.connections import FakeConnection, client, gateway, log_in, secured_gateway
+from tests.kvstore.server.single_node import SECRET
 from tests.support.fakes.gateway import InProcessGateway
 from tests.support.fakes.pki import Pki
 from tests.support.patience import PATIENCE_S, until

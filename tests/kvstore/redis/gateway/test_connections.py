@@ -14,11 +14,11 @@ from redis import Redis
 
 from kvstore.protocol.addresses import split_address
 from kvstore.system.descriptors import allocate_shares
-from tests.kvstore.redis.gateway.test_gateway import client, gateway
-from tests.kvstore.system.test_sockets import has_keepalive
+from tests.kvstore.redis.gateway.connections import client, gateway
 from tests.support.fakes.gateway import InProcessGateway
 from tests.support.fakes.pki import Pki
 from tests.support.idle_connections import idle_connections
+from tests.support.keepalive import has_keepalive
 from tests.support.patience import PATIENCE_S
 from tests.support.stores import embedded_store
 

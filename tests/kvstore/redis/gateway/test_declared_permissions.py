@@ -8,8 +8,8 @@ import pytest
 
 from kvstore.redis.gateway.connections.connection import HANDLERS, Connection, handler
 from kvstore.redis.gateway.connections.permissions import Permission
-from tests.kvstore.redis.gateway.test_shares import FakeConnection, log_in, secured_gateway
-from tests.kvstore.server.access.test_access import SECRET
+from tests.kvstore.redis.gateway.connections import FakeConnection, log_in, secured_gateway
+from tests.kvstore.server.single_node import SECRET
 
 # The commands that need no permissions, listed explicitly so that none is added by accident.
 HARMLESS_COMMANDS = (

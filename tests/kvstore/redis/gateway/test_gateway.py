@@ -5,42 +5,22 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
-from functools import partial
 from pathlib import Path
 from random import Random
 from typing import Any
 
 import pytest
-from redis.asyncio import Redis
 from redis.exceptions import ResponseError, WatchError
 
-import kvstore
 from kvstore.protocol.addresses import split_address
 from kvstore.protocol.errors import OutcomeUnknown, Refused, Unavailable
 from kvstore.redis.gateway.cluster.store import error_reply
 from kvstore.redis.gateway.gateway import Gateway
-from kvstore.redis.gateway.scripts.sandbox import Sandboxes
-from tests.support.fakes.gateway import Command, InProcessGateway, InProcessSandbox
+from tests.kvstore.redis.gateway.connections import client, gateway
+from tests.support.fakes.gateway import Command, InProcessGateway
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import until
 from tests.support.stores import embedded_store
-
-
-@asynccontextmanager
-async def gateway(store: kvstore.Client, **options: Any) -> AsyncIterator[Gateway]:
-    # A sandbox process would take half a second to start.
-    options.setdefault("sandboxes", Sandboxes(partial(InProcessSandbox, 4.0)))
-    server = Gateway(lambda credentials: store, None, **options)
-    await server.start("127.0.0.1:0")
-    try:
-        yield server
-    finally:
-        await server.stop()
-
-
-def client(server: Gateway, **options: Any) -> Any:
-    # Returns `Any` because redis-py's reply types are unions over all client settings.
-    return Redis(port=int(server.address.rpartition(":")[2]), decode_responses=True, **options)
 
 
 @asynccontextmanager

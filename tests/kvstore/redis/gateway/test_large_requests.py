@@ -18,8 +18,9 @@ from kvstore.redis.internal import uploads
 from kvstore.redis.node import commands
 from kvstore.redis.protocol import block_replies
 from kvstore.state.access.keys import NODE
-from tests.kvstore.redis.test_state import ROOT, Node, block
-from tests.kvstore.server.writes.test_quota import Setup
+from tests.kvstore.redis.fakes import ROOT
+from tests.kvstore.redis.node import Node, block
+from tests.kvstore.server.writes.quota_setup import Setup
 from tests.kvstore.state.model import Call
 from tests.support.fakes.gateway import InProcessGateway, RedisClient
 from tests.support.stores import embedded_store

@@ -7,7 +7,8 @@ import pytest
 from kvstore.protocol.model import ANYBODY, Add, Put, RunCommands, SetAccess
 from kvstore.redis.protocol import block_replies
 from kvstore.state.access.keys import NODE
-from tests.kvstore.redis.test_state import ROOT, Node, block, revision_of
+from tests.kvstore.redis.fakes import ROOT
+from tests.kvstore.redis.node import Node, block, revision_of
 from tests.kvstore.state.model import Call
 
 DENIED = block_replies.REFUSED + b"NOPERM"

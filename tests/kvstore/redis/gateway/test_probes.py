@@ -7,7 +7,7 @@ from unittest import mock
 import aiohttp
 
 from kvstore.protocol.errors import Unavailable
-from tests.kvstore.redis.gateway.test_gateway import gateway
+from tests.kvstore.redis.gateway.connections import gateway
 from tests.support.stores import embedded_store
 
 

@@ -13,8 +13,8 @@ from kvstore import Client
 from kvstore.client.transport.url import Cluster, Credentials
 from kvstore.protocol.addresses import split_address
 from kvstore.redis.gateway.gateway import Gateway, connect_to
-from tests.kvstore.redis.gateway.test_shares import log_in, secured_gateway
-from tests.kvstore.server.access.test_access import ADMIN_KEY, SECRET, running_cluster
+from tests.kvstore.redis.gateway.connections import log_in, secured_gateway
+from tests.kvstore.server.single_node import ADMIN_KEY, SECRET, running_cluster
 from tests.support.patience import PATIENCE_S, until
 
 

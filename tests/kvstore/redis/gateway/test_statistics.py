@@ -20,8 +20,9 @@ from kvstore.redis.protocol import block_replies
 from kvstore.redis.storage.database import decode_record
 from kvstore.state.mvcc import Records
 from kvstore.state.storage import layout
-from tests.kvstore.redis.gateway.test_gateway import client, gateway
-from tests.kvstore.redis.test_state import ROOT, Node, block
+from tests.kvstore.redis.fakes import ROOT
+from tests.kvstore.redis.gateway.connections import client, gateway
+from tests.kvstore.redis.node import Node, block
 from tests.support.patience import until
 from tests.support.stores import embedded_store
 

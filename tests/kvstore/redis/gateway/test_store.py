@@ -14,26 +14,13 @@ from kvstore.client.client import Client
 from kvstore.client.transport.call import Call, Dispatcher
 from kvstore.client.transport.session import LateResultCall
 from kvstore.protocol.errors import Refused, Unavailable
-from kvstore.protocol.model import Block, CommandsResult, RunCommands
+from kvstore.protocol.model import Block, CommandsResult
 from kvstore.redis.gateway.cluster.store import IN_FLIGHT_MAX, NO_REVISION, NOT_RUN, Store
 from kvstore.redis.gateway.commands import blocking
+from tests.kvstore.redis.gateway.connections import ManualClient
 from tests.support.fakes.gateway import InProcessGateway
 from tests.support.patience import until
 from tests.support.stores import embedded_store
-
-
-class ManualClient:
-    """A cluster client whose requests stay pending until the test resolves them."""
-
-    def __init__(self) -> None:
-        self.sent: list[tuple[RunCommands, float, asyncio.Future[CommandsResult]]] = []
-
-    def run_commands(
-        self, request: RunCommands, *, writes: bool, timeout: float, on_late: object
-    ) -> asyncio.Future[CommandsResult]:
-        future: asyncio.Future[CommandsResult] = asyncio.get_running_loop().create_future()
-        self.sent.append((request, timeout, future))
-        return future
 
 
 async def respond_to_next(client: ManualClient, reply: bytes) -> None:

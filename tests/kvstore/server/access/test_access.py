@@ -2,72 +2,20 @@
 
 from __future__ import annotations
 
-import asyncio
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any
 
 import pytest
 
 import kvstore
-from kvstore import Client, OutcomeUnknown, Refused
-from kvstore.client.transport.url import Credentials
-from kvstore.protocol import codec, model
+from kvstore import OutcomeUnknown, Refused
+from kvstore.protocol import codec
 from kvstore.protocol.secret import hash_secret
 from kvstore.server.access import admin_keys
-from kvstore.server.assembly import build_node
-from kvstore.server.node import ServerNode, ServerOptions
-from kvstore.system.env import LoopScheduler, SystemClock, SystemFiles, system_environment
-from tests.kvstore.server.fakes import RecordingLog
+from kvstore.system.env import SystemClock, SystemFiles
+from tests.kvstore.server.single_node import ADMIN_KEY, SECRET, rejection_code, running_cluster
 from tests.support.fakes.server import CLUSTER_ID, FakeCluster, FakeNode
 from tests.support.patience import PATIENCE_S, until
-
-SECRET = "s" * 32
-ADMIN_KEY = model.SetAccess("ops", True, admin=True, secret=hash_secret(SECRET))
-
-
-class SingleNodeCluster:
-    def __init__(self, node: ServerNode, log: RecordingLog) -> None:
-        self.node = node
-        self.log = log
-
-    @property
-    def address(self) -> str:
-        assert self.node.listener is not None
-        return self.node.listener.address
-
-    def client(self, name: str = "", secret: str = SECRET) -> Client:
-        credentials = Credentials(name, secret) if name else None
-        return Client((self.address,), timeout_s=PATIENCE_S, credentials=credentials)
-
-
-@asynccontextmanager
-async def running_cluster(path: Path, **overrides: Any) -> AsyncIterator[SingleNodeCluster]:
-    env = system_environment(asyncio.get_running_loop())
-    log = RecordingLog()
-    members = (model.Member("n1", "127.0.0.1:7411", "", "", True),)
-    defaults = {"cluster_id": "c", "members": members, "client_listen": "127.0.0.1:0"}
-    options = ServerOptions(
-        name="n1", data_dir=str(path / "n1"), peer_listen="127.0.0.1:0", heartbeat_ms=20,
-        election_min_ms=70, election_max_ms=80, **{**defaults, **overrides},
-    )  # fmt: skip
-    node = build_node(options, env, log)
-    await node.start()
-    try:
-        yield SingleNodeCluster(node, log)
-    finally:
-        await node.stop()
-        assert isinstance(env.scheduler, LoopScheduler)
-        env.scheduler.close()
-
-
-async def rejection_code(call: Any) -> str:
-    try:
-        await call
-    except Refused as error:
-        return error.code
-    return ""
 
 
 async def test_first_key_makes_authentication_mandatory(tmp_path: Path) -> None:

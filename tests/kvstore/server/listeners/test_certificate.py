@@ -20,7 +20,7 @@ from kvstore.server.node import ServerNode
 from kvstore.system.tls import certificates
 from kvstore.system.tls.certificates import CertificateFiles
 from tests.kvstore.server.fakes import FakeRaft, RecordingLog, World, virtual_environment
-from tests.kvstore.server.test_node import create_node
+from tests.kvstore.server.single_node import client, create_node
 from tests.support.fakes.pki import Pki
 from tests.support.patience import PATIENCE_S, until
 
@@ -42,18 +42,6 @@ def serve(tmp_path: Path) -> Serve:
             await node.stop()
 
     return run_node
-
-
-def client(node: ServerNode, files: CertificateFiles | None = None, server_name: str = "") -> kvstore.Client:
-    assert node.listener is not None
-    if files is None:
-        return kvstore.connect(node.listener.address, timeout_s=PATIENCE_S)
-    url = f"kvstore://{node.listener.address}?ca={files.ca}"
-    if files.certificate:
-        url += f"&certificate={files.certificate}"
-    if server_name:
-        url += f"&server_name={server_name}"
-    return kvstore.connect(url, timeout_s=PATIENCE_S)
 
 
 def rejection_codes(node: ServerNode) -> set[str]:

@@ -17,8 +17,8 @@ from kvstore.protocol.model import Add, Block, Put, RunCommands, Txn
 from kvstore.server.writes import admission_control
 from kvstore.server.writes.quota import Quota
 from kvstore.state.access.rights import Rights
-from tests.kvstore.server.access.test_access import ADMIN_KEY, SingleNodeCluster, rejection_code, running_cluster
 from tests.kvstore.server.reads.watch_hub_setup import FakeConnection
+from tests.kvstore.server.single_node import ADMIN_KEY, SingleNodeCluster, rejection_code, running_cluster
 from tests.kvstore.state.model import error_code
 from tests.kvstore.state.node import StateNode
 from tests.support.fakes.server import FakeCluster, FakeNode

@@ -15,7 +15,7 @@ from kvstore.protocol.codec import encode_request
 from kvstore.protocol.intents import IntentBegin, IntentEnd
 from kvstore.protocol.model import REQUEST_BYTES_MAX, Block, RunCommands
 from kvstore.redis.protocol.block_replies import DEFERRED
-from tests.kvstore.server.listeners.test_relay import NAMES, SECRET, Cluster, use_virtual_loop
+from tests.kvstore.server.virtual_cluster import NAMES, SECRET, Cluster, use_virtual_loop
 
 pytestmark = pytest.mark.integration
 

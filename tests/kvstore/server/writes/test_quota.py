@@ -4,28 +4,9 @@ import pytest
 
 from kvstore.protocol import model
 from kvstore.protocol.errors import Refused
-from kvstore.server.assembly import EXTENSION
-from kvstore.server.writes.quota import Quota
-from tests.kvstore.server.fakes import RecordingLog
+from tests.kvstore.server.writes.quota_setup import Setup
 
 PUT = model.Put(b"k", b"v")
-
-
-class FakeMachine:
-    size_bytes = 0
-    extension = EXTENSION
-
-
-class Setup:
-    def __init__(self, quota_bytes: int = 1000) -> None:
-        self.machine = FakeMachine()
-        self.log = RecordingLog()
-        self.quota = Quota(quota_bytes, lambda: self.machine, self.log)  # type: ignore[arg-type, return-value]
-
-    def resize(self, size_bytes: int) -> bool:
-        self.machine.size_bytes = size_bytes
-        self.quota.update_alarm()
-        return self.quota.exceeded
 
 
 def test_alarm_is_raised_at_quota_and_cleared_with_hysteresis() -> None:

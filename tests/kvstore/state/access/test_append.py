@@ -30,8 +30,8 @@ from kvstore.protocol.model import (
 )
 from kvstore.server.assembly import EXTENSION
 from kvstore.state.access.keys import NODE, Access
-from tests.kvstore.state.access.test_access import AccessNode
 from tests.kvstore.state.model import Call, error_code
+from tests.kvstore.state.node import AccessNode
 from tests.support.fakes.storage import MemoryDisk
 from tests.support.stores import embedded_store
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import random
-from collections.abc import Callable
 from datetime import UTC, datetime, timedelta
 from typing import Any, cast
 
@@ -15,93 +14,21 @@ from kvstore.protocol.errors import KvError
 from kvstore.system.env import Environment, SystemFiles, TcpNetwork, connect, listen
 from kvstore.system.tls.certificates import node_contexts
 from kvstore.system.tls.transport import HANDSHAKE_TIMEOUT_S, Acceptor, Tls
+from tests.kvstore.system.tls.endpoints import PLAIN_RESPONSE, Endpoint, TlsWorld
 from tests.support.fakes.network import FakeNetwork, VirtualTime, run
 from tests.support.fakes.pki import Pki
 from tests.support.patience import until
 
-PLAIN_RESPONSE = b"use TLS"
 
-
-class Endpoint(asyncio.Protocol):
-    def __init__(self) -> None:
-        self.stream: Any = None
-        self.received = b""
-        self.disconnects: list[Exception | None] = []
-        self.flow_control_events: list[str] = []
-        self.eof_count = 0
-
-    def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        self.stream = cast(asyncio.Transport, transport)
-
-    def data_received(self, data: bytes) -> None:
-        self.received += data
-
-    def connection_lost(self, exc: Exception | None) -> None:
-        self.disconnects.append(exc)
-
-    def eof_received(self) -> None:
-        self.eof_count += 1
-
-    def pause_writing(self) -> None:
-        self.flow_control_events.append("pause")
-
-    def resume_writing(self) -> None:
-        self.flow_control_events.append("resume")
-
-
-class World:
-    """A simulated network with a listener at `server:1`."""
-
-    def __init__(self, tls: Tls | None, capacity: int = 100) -> None:
-        self.time = VirtualTime()
-        self.network = FakeNetwork(self.time)
-        self.accepted: list[Endpoint] = []
-        self.endpoint_factory: Callable[[], Endpoint] = Endpoint
-        self.rejections: list[str] = []
-        self.capacity = capacity
-        self.listener = run(
-            listen(
-                self.env("server", tls),
-                "server:1",
-                self._accept,
-                self._on_rejected,
-                PLAIN_RESPONSE,
-                lambda: self.capacity,
-            )
-        )
-
-    def env(self, host: str, tls: Tls | None) -> Environment:
-        return Environment(self.time, random.Random(1), self.time, self.network.host(host), SystemFiles(), tls=tls)
-
-    def _accept(self) -> Endpoint:
-        self.accepted.append(self.endpoint_factory())
-        return self.accepted[-1]
-
-    def _on_rejected(self, peer: str, error: KvError) -> None:
-        self.rejections.append(error.code)
-
-    def dial(self, tls: Tls | None) -> tuple[Endpoint, list[str]]:
-        """Connect, and return the client's endpoint and a list that collects connection errors."""
-        end = Endpoint()
-        errors = list[str]()
-
-        def fail(error: OSError | KvError) -> None:
-            errors.append(error.code if isinstance(error, KvError) else str(error))
-
-        connect(self.env("client", tls), "server:1", lambda: end, fail, 1.0)
-        self.time.advance(0.1)
-        return end, errors
-
-
-def connect_pair(pki: Pki) -> tuple[World, Endpoint, Endpoint]:
-    world = World(pki.tls("n1"))
+def connect_pair(pki: Pki) -> tuple[TlsWorld, Endpoint, Endpoint]:
+    world = TlsWorld(pki.tls("n1"))
     client, _ = world.dial(pki.tls("n2"))
     (server,) = world.accepted
     return world, client, server
 
 
 def test_both_ends_see_the_peer_certificate(pki: Pki) -> None:
-    world = World(pki.tls("n1"))
+    world = TlsWorld(pki.tls("n1"))
     client, errors = world.dial(pki.tls("n2"))
     (server,) = world.accepted
     assert client.stream.get_extra_info("certificate").node_names == {"n1"}
@@ -195,7 +122,7 @@ def test_buffered_protocol_is_supported(pki: Pki) -> None:
         def buffer_updated(self, nbytes: int) -> None:
             self.received += self.buffer[:nbytes]
 
-    world = World(pki.tls("n1"))
+    world = TlsWorld(pki.tls("n1"))
     protocol = Buffered()
     client, _ = world.dial(pki.tls("n2"))
     world.accepted[0].stream.set_protocol(protocol)
@@ -213,7 +140,7 @@ def test_protocol_that_pauses_on_connect_receives_no_data(pki: Pki) -> None:
             super().connection_made(transport)
             self.stream.pause_reading()
 
-    world = World(pki.tls("n1"))
+    world = TlsWorld(pki.tls("n1"))
     sent = list[bytes]()
 
     def hold_back(source: str, target: str, data: bytes) -> bytes:
@@ -244,7 +171,7 @@ def test_protocol_that_fails_on_connect_releases_its_slot(pki: Pki) -> None:
         def connection_made(self, transport: asyncio.BaseTransport) -> None:
             raise ZeroDivisionError
 
-    world = World(pki.tls("n1"), capacity=2)
+    world = TlsWorld(pki.tls("n1"), capacity=2)
     handshaking, _ = world.dial(None)
     world.endpoint_factory = FailingEndpoint
     with pytest.raises(ZeroDivisionError):
@@ -267,7 +194,7 @@ def test_protocol_that_fails_on_connect_releases_its_slot(pki: Pki) -> None:
 def test_both_ends_report_why_a_certificate_is_invalid(
     pki: Pki, server_tls: tuple[str, str], client_tls: tuple[str, str], server_code: str, client_code: str
 ) -> None:
-    world = World(pki.tls(*server_tls))
+    world = TlsWorld(pki.tls(*server_tls))
     client, errors = world.dial(pki.tls(*client_tls))
     client_errors = errors or [error.code for error in client.disconnects if isinstance(error, KvError)]
     assert (world.rejections, client_errors) == ([server_code], [client_code])
@@ -282,7 +209,7 @@ def test_expired_ca_is_distinguished_from_expired_certificate(pki: Pki) -> None:
     pki.write("old-ca", expired_ca)
     pki.write("n1-of-old-ca", issue(expired_ca, "n1", []))
     tls = pki.tls("n1-of-old-ca", "old-ca")
-    world = World(tls)
+    world = TlsWorld(tls)
     errors = list[object]()
     connect(world.env("client", tls), "server:1", Endpoint, errors.append, 1.0)
     world.time.advance(0.1)
@@ -290,7 +217,7 @@ def test_expired_ca_is_distinguished_from_expired_certificate(pki: Pki) -> None:
 
 
 def test_plaintext_client_is_told_to_use_tls(pki: Pki) -> None:
-    world = World(pki.tls("n1"))
+    world = TlsWorld(pki.tls("n1"))
     client, _ = world.dial(None)
     client.stream.write(b"\0\0\0\x05hello")
     world.time.advance(1)
@@ -301,7 +228,7 @@ def test_plaintext_client_is_told_to_use_tls(pki: Pki) -> None:
 
 
 def test_tls_client_detects_a_plaintext_server(pki: Pki) -> None:
-    world = World(None)
+    world = TlsWorld(None)
     client, errors = world.dial(pki.tls("n1"))
     (server,) = world.accepted
     server.stream.write(b"\0\0\0\x05what?")
@@ -311,7 +238,7 @@ def test_tls_client_detects_a_plaintext_server(pki: Pki) -> None:
 
 
 def test_listener_can_accept_both_tls_and_plaintext(pki: Pki) -> None:
-    world = World(pki.tls("n1", accepts_plain=True))
+    world = TlsWorld(pki.tls("n1", accepts_plain=True))
     plain, _ = world.dial(None)
     plain.stream.write(b"plain")
     encrypted, _ = world.dial(pki.tls("n2"))
@@ -326,7 +253,7 @@ def test_listener_can_accept_both_tls_and_plaintext(pki: Pki) -> None:
 
 
 def test_stalled_handshakes_are_limited_in_number_and_duration(pki: Pki) -> None:
-    world = World(pki.tls("n1"), capacity=3)
+    world = TlsWorld(pki.tls("n1"), capacity=3)
     stalled = [world.dial(None)[0] for _ in range(5)]
     assert [len(end.disconnects) for end in stalled] == [1, 1, 0, 0, 0]
     assert world.rejections == ["overloaded"] * 2
@@ -367,14 +294,14 @@ async def test_connection_can_be_evicted_before_its_transport_exists(pki: Pki) -
 
 
 def test_port_scan_is_not_reported(pki: Pki) -> None:
-    world = World(pki.tls("n1"))
+    world = TlsWorld(pki.tls("n1"))
     world.dial(None)[0].stream.close()
     world.time.advance(1)
     assert world.rejections == []
 
 
 def test_handshake_with_an_unresponsive_server_times_out(pki: Pki) -> None:
-    world = World(None)
+    world = TlsWorld(None)
     _, errors = world.dial(pki.tls("n2"))
     assert errors == []
     world.time.advance(HANDSHAKE_TIMEOUT_S)
@@ -382,7 +309,7 @@ def test_handshake_with_an_unresponsive_server_times_out(pki: Pki) -> None:
 
 
 def test_closing_a_listener_aborts_pending_handshakes(pki: Pki) -> None:
-    world = World(pki.tls("n1"))
+    world = TlsWorld(pki.tls("n1"))
     stalled, _ = world.dial(None)
     world.listener.close()
     world.time.advance(0.1)

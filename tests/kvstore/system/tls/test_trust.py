@@ -28,9 +28,8 @@ from kvstore.state.access.keys import NODE, Access
 from kvstore.system.tls import certificates, trust
 from kvstore.system.tls.certificates import CertificateFiles, client_context, node_contexts
 from kvstore.system.tls.x509 import verified_certificate
-from tests.kvstore.raft.wire import test_transport_certificates as peers
-from tests.kvstore.server.access.test_access import SingleNodeCluster, rejection_code, running_cluster
-from tests.kvstore.server.listeners.test_certificate import client
+from tests.kvstore.raft.wire.tls_peers import Cluster
+from tests.kvstore.server.single_node import SingleNodeCluster, client, rejection_code, running_cluster
 from tests.support.fakes.pki import Pki
 from tests.support.patience import PATIENCE_S, until
 from tests.support.rig.cluster import HELLO_FRAME
@@ -233,7 +232,7 @@ def test_revocations_are_monotonic_and_limited_in_number() -> None:
 
 
 def test_revoked_node_is_disconnected_in_both_directions(pki: Pki) -> None:
-    cluster = peers.Cluster("n1", "n2")
+    cluster = Cluster("n1", "n2")
     tls = pki.tls("n1")
     first = cluster.start("n1", tls)
     second = cluster.start("n2", pki.tls("n2"))

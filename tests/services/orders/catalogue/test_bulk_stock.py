@@ -1,19 +1,12 @@
 from __future__ import annotations
 
-from collections.abc import AsyncIterator
 from typing import Any
 
-import pytest
-
-import kvstore
 from services.orders.api.stock import SKUS_MAX
+from tests.services.orders.without_users import shop
 from tests.support.shop.shop import Person, Shop, problem
 
-
-@pytest.fixture
-async def shop(store: kvstore.Client) -> AsyncIterator[Shop]:
-    async with Shop(store, with_users=False) as shop:
-        yield shop
+__all__ = ["shop"]
 
 
 async def get_json(shop: Shop, path: str, person: Person | None = None) -> Any:

@@ -6,35 +6,36 @@ import random
 import struct
 import zlib
 from collections.abc import AsyncIterator
-from typing import Any
 
 import pytest
-from aiohttp import ClientResponse
 from PIL import Image, ImageCms
 from PIL.ExifTags import Base
 
 import kvstore
 from services.admin.audit.run import audit
 from services.contracts.catalogue.products import IMAGE_BYTES_MAX
-from services.orders.catalogue.catalogue import Catalogue
 from services.orders.catalogue.resizing import FILE_BYTES_MAX, resize_image, resize_upload
 from services.orders.records.products import PICTURES
 from services.shared.api import uploads
 from services.shared.problems import Problem
 from services.shared.store.audit_log import decode_entry, entries_prefix
 from services.shared.store.owners import Service
+from tests.services.orders.catalogue.products import (
+    RED,
+    add_image,
+    encode,
+    set_images,
+    solid_image,
+    upload,
+)
+from tests.services.orders.without_users import shop
 from tests.support.shop.shop import Person, Shop, problem
 
+__all__ = ["shop"]
+
 CUP_PATH = "/v1/products/cup"
-RED = (200, 30, 30)
 BLUE = (30, 30, 200)
 WHITE = (255, 255, 255)
-
-
-@pytest.fixture
-async def shop(store: kvstore.Client) -> AsyncIterator[Shop]:
-    async with Shop(store, with_users=False) as shop:
-        yield shop
 
 
 @pytest.fixture
@@ -42,16 +43,6 @@ async def staff(shop: Shop) -> Person:
     person = await shop.staff()
     await shop.stock(person, "cup", 0)
     return person
-
-
-def encode(image: Image.Image, image_format: str = "PNG", **options: Any) -> bytes:
-    file = io.BytesIO()
-    image.save(file, image_format, **options)
-    return file.getvalue()
-
-
-def solid_image(colour: tuple[int, ...], size: tuple[int, int] = (32, 32)) -> Image.Image:
-    return Image.new("RGB", size, colour)
 
 
 def decode(file: bytes) -> Image.Image:
@@ -74,38 +65,6 @@ def jpeg_with_declared_size(width: int, height: int, mode: str = "RGB", subsampl
     file = encode(solid_image(RED).convert(mode), "JPEG", subsampling=subsampling)
     offset = file.index(b"\xff\xc0") + 5  # after the frame's marker, length and precision
     return file[:offset] + struct.pack(">HH", height, width) + file[offset + 4 :]
-
-
-async def product_path(shop: Shop, sku: str) -> str:
-    """Return the URL path of the product with this SKU, or of a nonexistent product if there is none."""
-    stored = await Catalogue(shop.store).by_sku(sku)
-    return f"/v1/catalogue/products/{stored.product.id if stored else 1}"
-
-
-async def upload(
-    shop: Shop, person: Person, body: Any, sku: str = "cup", content_type: str = "image/png"
-) -> ClientResponse:
-    data = io.BytesIO(body) if isinstance(body, bytes) else body
-    path = await product_path(shop, sku)
-    return await shop.orders.post(
-        f"{path}/pictures", data=data, headers={**person.headers, "Content-Type": content_type}
-    )
-
-
-async def add_image(shop: Shop, person: Person, colour: tuple[int, ...], sku: str = "cup") -> str:
-    file = encode(solid_image(colour))
-    response = await upload(shop, person, file, sku)
-    assert response.status == 200, await response.text()
-    return resize_upload(file).hash
-
-
-async def set_images(
-    shop: Shop, person: Person, hashes: list[str], sku: str = "cup", **variant_fields: str
-) -> ClientResponse:
-    variants = [{"sku": sku, "price": 1250, **variant_fields}]
-    images = [{"hash": digest} for digest in hashes]
-    body = {"name": f"A {sku}", "currency": "EUR", "variants": variants, "pictures": images}
-    return await shop.orders.put(await product_path(shop, sku), json=body, headers=person.headers)
 
 
 async def stored_hashes(store: kvstore.Client) -> set[str]:

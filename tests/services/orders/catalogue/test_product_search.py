@@ -14,45 +14,15 @@ import kvstore
 from services.contracts.catalogue.product_lists import Sort
 from services.orders.catalogue.catalogue import Catalogue
 from services.orders.catalogue.categories import Tree
-from services.orders.catalogue.inputs import ProductInput, VariantInput, to_input
+from services.orders.catalogue.inputs import VariantInput, to_input
 from services.orders.catalogue.search import search
 from services.orders.catalogue.search.search import ProductSearch, ProductsQuery
 from services.orders.records.products import product_key
 from services.shared.problems import Problem
+from tests.services.orders.catalogue.products import add_product, seed_catalogue
 from tests.support.shop.shop import Shop, problem
 
 pytestmark = pytest.mark.integration
-
-
-async def add_product(catalogue: Catalogue, name: str, *variants: VariantInput, stock: int = 0, **fields: Any) -> None:
-    """Create a product, and assign `stock` to its last variant."""
-    options = ("Size",) if variants[0].options else ()
-    product_input = ProductInput(name=name, variants=variants, options=options, **{"currency": "EUR", **fields})
-    await catalogue.save(product_input, None, None, stock={variants[-1].sku: stock} if stock else {}, reason="delivery")
-
-
-def hoodie_size(name: str, price: int, **fields: Any) -> VariantInput:
-    return VariantInput(sku=f"hoodie {name}", price=price, options=(name,), **fields)
-
-
-async def seed_catalogue(store: kvstore.Client) -> dict[str, int]:
-    """Create sample products, and return the category ids by name."""
-    catalogue = Catalogue(store)
-    paths = ("Home",), ("Home", "Kitchen"), ("Home", "Garden"), ("Clothing",), ("Empty",)
-    ids = {path[-1]: await catalogue.categories.ensure(path, None) for path in paths}
-    await add_product(
-        catalogue, "Cup", VariantInput(sku="c", price=500), stock=3, category_ids=(ids["Kitchen"], ids["Home"])
-    )
-    await add_product(
-        catalogue, "Spade", VariantInput(sku="s", price=1500), category_ids=(ids["Garden"],), currency="USD"
-    )
-    await add_product(
-        catalogue, "Old cup", VariantInput(sku="o", price=1), category_ids=(ids["Empty"],), is_active=False
-    )
-    await add_product(catalogue, "Éclair recipe", VariantInput(sku="e", price=300, is_counted=False))
-    sizes = hoodie_size("XS", 10, is_active=False), hoodie_size("S", 4000, former_price=5000), hoodie_size("L", 4500)
-    await add_product(catalogue, "Hoodie", *sizes, stock=2, category_ids=(ids["Clothing"],))
-    return ids
 
 
 @asynccontextmanager

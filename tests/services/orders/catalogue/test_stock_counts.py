@@ -11,7 +11,7 @@ from aiohttp import ClientResponse
 from services.admin.audit.run import audit
 from services.orders.records.alerts import AlertKind, recent_alerts
 from services.shared.store.audit_log import AuditLog
-from tests.services.orders.fulfilment.test_holds import SALE
+from tests.services.orders.ordering import SALE
 from tests.support.shop.paid_shop import PaidShop
 from tests.support.shop.shop import problem
 

@@ -3,14 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-import uuid
 from collections.abc import AsyncIterator
 from pathlib import Path
-from typing import Any
 from unittest.mock import AsyncMock, patch
 
 import pytest
-from aiohttp import ClientResponse
 from msgspec.structs import asdict
 
 import kvstore
@@ -26,15 +23,13 @@ from services.orders.rules import cancellation_rules, payment_rules
 from services.orders.rules.draft import Draft, FullOrder
 from services.shared.store.owners import Service
 from services.shared.work import jobs
-from tests.services.orders.fulfilment.test_withdrawals import configure_eu_shop
-from tests.support.shop.paid_shop import ADDRESS, PaidShop
-from tests.support.shop.shop import Outbox, Person, problem
+from tests.services.orders.checkout.unpaid_orders import mark_paid, place_order, set_budget, submit_order
+from tests.services.orders.ordering import CARD, CASH, PAGE, TRANSFER, Body, configure_eu_shop
+from tests.support.shop.paid_shop import PaidShop
+from tests.support.shop.shop import Outbox, problem
 
 pytestmark = pytest.mark.integration
 
-TRANSFER, CASH, PAGE = ({"provider": name} for name in ("bank_transfer", "cash_on_delivery", "sandbox_page"))
-CARD = {"token": "tok_ok"}
-Body = dict[str, Any]
 RECEIPT = {"amount": 1200, "reference": "1"}  # pays for the order from `sold_out_order`
 
 
@@ -46,60 +41,12 @@ async def paid_shop(store: kvstore.Client, tmp_path: Path) -> AsyncIterator[Paid
         assert not (await audit(store)).violations
 
 
-async def set_budget(paid_shop: PaidShop, **fields: int) -> None:
-    body = asdict(Budget(**fields))
-    admin = await paid_shop.shop.admin()
-    await paid_shop.put_ok(admin, "/v1/shop/unpaid-budget", body)
-
-
-async def submit_order(
-    paid_shop: PaidShop,
-    buyer: Person | None,
-    lines: dict[str, int],
-    payment: dict[str, str] | None,
-    email: str = "",
-    **fields: str,
-) -> ClientResponse:
-    """Submit an order as `buyer`, or as a new guest if `buyer` is None."""
-    body: Body = {"lines": [{"sku": sku, "quantity": count} for sku, count in lines.items()], **fields}
-    email = email or (buyer.email if buyer else f"{uuid.uuid4().hex}@example.com")
-    body |= {"ship_to": ADDRESS, "contact": {"email": email}} | ({"payment": payment} if payment else {})
-    if buyer is not None:
-        return await paid_shop.post(buyer, "/v1/orders", body)
-    return await paid_shop.shop.orders.post(
-        "/v1/guest-orders", json=body, headers={"Idempotency-Key": uuid.uuid4().hex}
-    )
-
-
-async def place_order(
-    paid_shop: PaidShop, lines: dict[str, int], payment: dict[str, str] | None, **fields: str
-) -> Body:
-    """Place an order as the default buyer, and wait until a transfer, hosted page or cash payment has been set up."""
-    response = await submit_order(paid_shop, paid_shop.buyer, lines, payment, **fields)
-    assert response.status == 201, await response.text()
-    body: Body = await response.json()
-    if payment in (TRANSFER, PAGE):
-        await paid_shop.wait_for_payment(body, "requires_action")
-    elif payment == CASH:
-        await paid_shop.wait_for_order(body, state="confirmed")
-    return body
-
-
 async def sold_out_order(paid_shop: PaidShop, payment: dict[str, str]) -> Body:
     """Return an unreserved order for 12 of 20 mugs, of which a guest has since reserved 9."""
     await paid_shop.shop.stock(paid_shop.staff, "mug", 20, price=100)
     unreserved = await place_order(paid_shop, {"mug": 12}, payment)
     assert (await submit_order(paid_shop, None, {"mug": 9}, None)).ok
     return unreserved
-
-
-async def mark_paid(paid_shop: PaidShop, order: Body, **fields: str) -> Body:
-    path = f"/v1/orders/{order['id']}"
-    await paid_shop.post_ok(
-        paid_shop.staff, f"{path}/payments/1/mark-paid", {"amount": order["total"], "reference": "1", **fields}
-    )
-    updated: Body = await paid_shop.get(path)
-    return updated
 
 
 async def stock_products(paid_shop: PaidShop, products: int, units: int) -> dict[str, int]:

@@ -1,7 +1,6 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator
 from typing import Any
 
 import pytest
@@ -24,42 +23,11 @@ from services.orders.checkout.carts import (
     user_carts_prefix,
 )
 from services.shared.store.ids import IdGenerator
+from tests.services.orders.checkout.shopping import create_cart, fill_cart, get_cart, put_line
+from tests.services.orders.without_users import shop
 from tests.support.shop.shop import Person, Shop, problem
 
-
-@pytest.fixture
-async def shop(store: kvstore.Client) -> AsyncIterator[Shop]:
-    async with Shop(store, with_users=False) as shop:
-        yield shop
-
-
-async def create_cart(shop: Shop, person: Person, **lines: int) -> str:
-    """Create a cart and return its URL path."""
-    response = await shop.orders.post("/v1/carts", headers=person.command_headers())
-    assert response.status == 201, await response.text()
-    await fill_cart(shop, person, response.headers["Location"], **lines)
-    return response.headers["Location"]
-
-
-async def put_line(
-    shop: Shop, person: Person, path: str, sku: str, quantity: Any, if_match: str | None = None
-) -> ClientResponse:
-    headers = person.headers if if_match is None else {**person.headers, "If-Match": if_match}
-    return await shop.orders.put(f"{path}/lines/{sku}", json={"quantity": quantity}, headers=headers)
-
-
-async def fill_cart(shop: Shop, person: Person, path: str, **lines: int) -> dict[str, Any]:
-    for sku, quantity in lines.items():
-        response = await put_line(shop, person, path, sku, quantity)
-        assert response.status == 200, await response.text()
-    return await get_cart(shop, person, path)
-
-
-async def get_cart(shop: Shop, person: Person, path: str) -> dict[str, Any]:
-    response = await shop.orders.get(path, headers=person.headers)
-    assert response.status == 200, await response.text()
-    cart: dict[str, Any] = await response.json()
-    return cart
+__all__ = ["shop"]
 
 
 async def archive(shop: Shop, staff: Person, sku: str) -> None:

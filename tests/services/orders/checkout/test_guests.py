@@ -19,16 +19,14 @@ from services.shared.problems import Problem
 from services.shared.store.ids import now_ms
 from services.shared.store.owners import Service
 from services.shared.store.personal_data import personal_data
-from tests.services.test_erased_orders import ship_and_deliver
+from tests.services.orders.checkout.shopping import CONTACT, CUPS, HOME_IP, order_as_guest, submit_order
+from tests.services.orders.ordering import ship_and_deliver
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import until
 from tests.support.shop.paid_shop import ADDRESS, PaidShop
 from tests.support.shop.shop import Person, problem
 
-CONTACT = {"email": "ada@example.com", "language": "zh"}
 OFFICE = {**ADDRESS, "name": "Engines Ltd"}
-CUPS = {"lines": [{"sku": "cup", "quantity": 1}], "ship_to": ADDRESS}
-HOME_IP = "192.0.2.1"
 OTHER_IP = "192.0.2.2"
 
 
@@ -37,22 +35,6 @@ async def paid_shop(store: kvstore.Client, tmp_path: Path) -> AsyncIterator[Paid
     async with PaidShop(store, tmp_path, all_methods=True, declined_cards=2) as paid_shop:
         await paid_shop.shop.stock(paid_shop.staff, "cup", 1000)
         yield paid_shop
-
-
-async def submit_order(paid_shop: PaidShop, address: str = HOME_IP, key: str = "", **fields: Any) -> ClientResponse:
-    headers = {"Idempotency-Key": key or uuid.uuid4().hex, "X-Forwarded-For": address}
-    body = {**CUPS, "contact": CONTACT, **fields}
-    return await paid_shop.shop.orders.post("/v1/guest-orders?wait=15", json=body, headers=headers)
-
-
-async def order_as_guest(
-    paid_shop: PaidShop, address: str = HOME_IP, key: str = "", **fields: Any
-) -> tuple[Person, str]:
-    """Place a guest order, and return the guest and the order's URL path."""
-    response = await submit_order(paid_shop, address, key, **fields)
-    assert response.status == 201, await response.text()
-    body = await response.json()
-    return Person(body["order"]["user_id"], "", body["token"]), f"/v1/orders/{body['order']['id']}"
 
 
 async def test_guest_token_grants_customer_access_to_one_order_only(

@@ -15,7 +15,8 @@ from services.orders.checkout.carts import Cart, CartLine, Carts, cart_operation
 from services.orders.records.products import decode_item, item_key
 from services.shared.queue.member import QueueMember
 from services.shared.store.records import encode
-from tests.services.orders.checkout.test_carts import create_cart, get_cart, put_line, shop
+from tests.services.orders.checkout.shopping import create_cart, get_cart, put_line
+from tests.services.orders.without_users import shop
 from tests.support.shop.shop import Person, Shop
 
 __all__ = ["shop"]

@@ -21,7 +21,7 @@ from services.orders.records import limited_releases
 from services.shared.auth.tokens import Role
 from services.shared.store.migrations import Release
 from tests.services.orders.catalogue.import_export.files import read_products, remark_codes, run_import
-from tests.services.orders.test_restores import restored_shop
+from tests.services.restoring import restored_shop
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import until
 from tests.support.shop.limited_releases import lapse_oldest_place, read_places, release_shoe, shoe

@@ -29,7 +29,8 @@ from services.shared.emails.smtp import CONNECTIONS_MAX
 from services.shared.events.delivery import Delivery
 from services.shared.store.ids import now_ms
 from services.shared.work.jobs import EMAIL_BATCH_JOB
-from tests.services.orders.emails.test_order_emails import CARD, QUEUE, drain_emails, place_guest_order
+from tests.services.orders.emails.mailing import QUEUE, drain_emails, place_guest_order
+from tests.services.orders.ordering import CARD
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import until
 from tests.support.shop.job_runs import decode_job, decode_parked

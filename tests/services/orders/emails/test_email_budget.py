@@ -16,13 +16,9 @@ from services.orders.records.orders import Order
 from services.shared.store.ids import now_ms
 from services.shared.store.owners import Service
 from services.shared.work import jobs
-from tests.services.orders.checkout.test_budget import CARD, CASH, TRANSFER, set_budget, submit_order
-from tests.services.orders.emails.test_order_emails import (
-    drain_emails,
-    place_guest_order,
-    verify_guest_email,
-    wait_for_count,
-)
+from tests.services.orders.checkout.unpaid_orders import set_budget, submit_order
+from tests.services.orders.emails.mailing import drain_emails, place_guest_order, verify_guest_email, wait_for_count
+from tests.services.orders.ordering import CARD, CASH, TRANSFER
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import until
 from tests.support.shop.job_runs import decode_job

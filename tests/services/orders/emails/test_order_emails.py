@@ -2,63 +2,27 @@ from __future__ import annotations
 
 import secrets
 from pathlib import Path
-from typing import Any
 
 import pytest
 from msgspec.structs import replace
 
 import kvstore
 from services.contracts.states import RefundState
-from services.orders.emails.follower import NotificationFollower
 from services.orders.emails.sending import email_job
 from services.orders.order.order_store import OrderStore
-from services.orders.records.public_events import EVENT_LOG
-from services.orders.records.settings import UNSENT_KEY
 from services.orders.rules.notifications import Notice, OrderEmail, due_email, is_outdated, new_customer_notices
 from services.shared.emails.mailers import EmailMessage, NotSent
-from services.shared.events.records import prefix_range
-from services.shared.store.owners import Service
-from services.shared.work.jobs import EMAIL_JOB, queue_of
-from tests.support.patience import PATIENCE_S
-from tests.support.rig.cluster import until
-from tests.support.shop.job_runs import decode_job
+from services.shared.work.jobs import EMAIL_JOB
+from tests.services.orders.emails.mailing import (
+    QUEUE,
+    drain_emails,
+    place_guest_order,
+    verify_guest_email,
+    wait_for_count,
+)
+from tests.services.orders.ordering import CARD
 from tests.support.shop.paid_shop import ADDRESS, PaidShop
-from tests.support.shop.shop import Outbox, Person
-
-QUEUE = queue_of(Service.ORDERS, EMAIL_JOB)
-CARD = {"token": "tok_ok"}
-_PROGRESS_READS = (kvstore.Range(UNSENT_KEY), EVENT_LOG.newest, prefix_range(QUEUE.jobs_prefix))
-
-
-async def place_guest_order(
-    paid_shop: PaidShop, email: str = "ada@example.com", language: str = "en", **fields: Any
-) -> Any:
-    contact = {"email": email, "language": language}
-    ship_to = {**ADDRESS, "name": "Jackpot"}
-    body = {"lines": [{"sku": "cup", "quantity": 1}], "ship_to": ship_to, "contact": contact, **fields}
-    headers = {"Idempotency-Key": secrets.token_hex(16)}
-    response = await paid_shop.shop.orders.post("/v1/guest-orders", json=body, headers=headers)
-    assert response.status == 201, await response.text()
-    return await response.json()
-
-
-async def wait_for_count(store: kvstore.Client, prefix: bytes, count: int) -> None:
-    async def has_count() -> bool:
-        return (await store.range(prefix=prefix, count_only=True)).count == count
-
-    await until(has_count, PATIENCE_S, f"{count} keys under {prefix!r}", poll_s=0.01)
-
-
-async def drain_emails(store: kvstore.Client, remaining: int = 0) -> None:
-    """Wait until every email in the log has been attempted, and exactly `remaining` remain as individual jobs."""
-
-    async def is_drained() -> bool:
-        await NotificationFollower(store, has_mailer=True).catch_up()
-        cursor, newest, queued_jobs = (await store.txn(success=_PROGRESS_READS)).ranges
-        kinds = [decode_job(record.value).kind for record in queued_jobs.records]
-        return newest.records[0].key in cursor.records[0].value and kinds == [EMAIL_JOB] * remaining
-
-    await until(is_drained, PATIENCE_S, f"exactly {remaining} queued emails", poll_s=0.01)
+from tests.support.shop.shop import Outbox
 
 
 async def test_pickup_emails_give_the_location_instead_of_delivery_details(
@@ -217,13 +181,6 @@ async def test_cancellation_email_includes_the_reason_only_if_from_staff(store: 
         assert "Jackpot" not in (await outbox.next("order-cancelled")).text
         await paid_shop.expire_payment_deadline(placed[2]["order"])
         assert (await outbox.next("order-expired")).to == "c@example.com"
-
-
-async def verify_guest_email(paid_shop: PaidShop, placed: dict[str, Any]) -> None:
-    assert isinstance(paid_shop.mailer, Outbox)
-    code = (await paid_shop.mailer.next("order-payment-due")).text.partition("&confirm=")[2].split()[0]
-    guest = Person(0, "", placed["token"])
-    await paid_shop.post_ok(guest, f"/v1/orders/{placed['order']['id']}/confirm-email", {"code": code})
 
 
 async def test_email_job_queued_by_1_0_0_is_processed(store: kvstore.Client, tmp_path: Path) -> None:

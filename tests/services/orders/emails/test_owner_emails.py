@@ -18,19 +18,11 @@ from services.shared.store.owners import Service
 from services.shared.work import jobs
 from services.users.records import USERS
 from services.users.service import create_staff
-from tests.services.orders.emails.test_order_emails import CARD, QUEUE, place_guest_order
-from tests.services.orders.fulfilment.test_holds import place_paid_order
+from tests.services.orders.emails.mailing import QUEUE, place_guest_order, pop_summaries
+from tests.services.orders.ordering import CARD, place_paid_order
 from tests.support.shop.job_runs import decode_job
 from tests.support.shop.paid_shop import PaidShop
 from tests.support.shop.shop import PASSWORD, Outbox, problem
-
-
-async def pop_summaries(store: kvstore.Client) -> list[dict[str, object]]:
-    """Run two followers concurrently, then remove the queued email jobs and return their arguments."""
-    await asyncio.gather(*(follower.NotificationFollower(store, has_mailer=True).catch_up() for _ in range(2)))
-    queued = [QUEUE.read(record) async for record in store.scan(prefix=QUEUE.jobs_prefix)]
-    await store.txn(success=[kvstore.Delete(QUEUE.jobs_prefix, kvstore.prefix_end(QUEUE.jobs_prefix))])
-    return [dict(job.arguments) for job in queued if job is not None]
 
 
 async def test_owner_is_notified_of_orders_returns_and_holds(

@@ -16,7 +16,8 @@ from services.shared.emails.mailers import EmailMessage
 from services.shared.emails.smtp import SmtpMailer
 from services.shared.store import migrations
 from services.shared.store.records import encode
-from tests.services.orders.emails.test_order_emails import CARD, QUEUE, drain_emails, place_guest_order
+from tests.services.orders.emails.mailing import QUEUE, drain_emails, place_guest_order
+from tests.services.orders.ordering import CARD
 from tests.support.fakes.mail_server import SMTP_OK, EmailServer
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import until

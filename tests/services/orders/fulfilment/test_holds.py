@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import uuid
 from pathlib import Path
 from typing import Any
 
@@ -21,45 +20,13 @@ from services.shared.store.personal_data import personal_data
 from services.users.authentication.credentials import read_user
 from services.users.migrations import MIGRATIONS
 from services.users.records import user_key
+from tests.services.orders.fulfilment.packing import assert_held, ids_to_pack
+from tests.services.orders.ordering import guest_order, place_paid_order
 from tests.support.fakes.fake_stripe import RETURN_URL, fake_stripe, signed_webhook
-from tests.support.patience import PATIENCE_S
-from tests.support.rig.cluster import until
 from tests.support.shop.paid_shop import ADDRESS, PaidShop
 from tests.support.shop.shop import Person, problem
 
 pytestmark = pytest.mark.integration
-
-SALE: dict[str, Any] = {"lines": [{"sku": "cup", "quantity": 1}], "ship_to": ADDRESS, "payment": {"token": "tok_ok"}}
-
-
-async def place_paid_order(paid_shop: PaidShop, buyer: Person) -> dict[str, Any]:
-    return await paid_shop.post_ok(buyer, "/v1/orders?wait=10", SALE)
-
-
-async def guest_order(paid_shop: PaidShop, email: str) -> dict[str, Any]:
-    body = SALE | {"contact": {"email": email}}
-    headers = {"Idempotency-Key": uuid.uuid4().hex}
-    response = await paid_shop.shop.orders.post("/v1/guest-orders?wait=10", json=body, headers=headers)
-    assert response.status == 201, await response.text()
-    return dict(await response.json())
-
-
-async def ids_to_pack(paid_shop: PaidShop) -> list[int]:
-    page = await paid_shop.get("/v1/staff-orders?waits_for=shipment&oldest_first=true", paid_shop.staff)
-    assert page["counts"]["shipment"] == len(page["data"])
-    return [row["order"]["id"] for row in page["data"]]
-
-
-async def assert_held(paid_shop: PaidShop, order: dict[str, Any], reason: str) -> None:
-    """Wait for the hold, then assert that the order cannot be packed or shipped."""
-
-    async def has_reason() -> bool:
-        return await paid_shop.attention_codes(order) == [reason]
-
-    await until(has_reason, PATIENCE_S, f"a hold for {reason}", poll_s=0.02)
-    assert order["id"] not in await ids_to_pack(paid_shop)
-    assert (await paid_shop.get(f"/v1/packing-slips?orders={order['id']}", paid_shop.staff))[0]["lines"] == []
-    await problem(await paid_shop.post(paid_shop.staff, f"/v1/orders/{order['id']}/shipments", {}), 409, "order_held")
 
 
 @pytest.mark.parametrize("is_from_2_0_0", [False, True])

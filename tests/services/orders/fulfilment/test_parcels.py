@@ -7,15 +7,11 @@ from typing import Any
 
 import pytest
 
-from tests.services.orders.test_delivery_addresses import parcel
+from tests.services.orders.ordering import line_items, parcel
 from tests.support.shop.paid_shop import ADDRESS, PaidShop
 from tests.support.shop.shop import problem
 
 pytestmark = pytest.mark.integration
-
-
-def line_items(quantity: int, sku: str = "cup") -> list[dict[str, Any]]:
-    return [{"sku": sku, "quantity": quantity}]
 
 
 async def shipped_order(paid_shop: PaidShop, quantity: int = 2) -> tuple[dict[str, Any], str]:

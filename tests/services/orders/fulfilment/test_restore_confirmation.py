@@ -15,7 +15,7 @@ from services.orders.records.orders import STATE_INDEX, decode_order, order_key
 from services.orders.records.restores import RESTORE_KEY, LostInterval, Restore, read_restore
 from services.shared.store.ids import now_ms, timestamp
 from services.shared.store.records import encode, read_values
-from tests.services.orders.staff.test_index import write_orders
+from tests.services.orders.staff.searching import write_orders
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import until
 from tests.support.shop.paid_shop import PaidShop

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from tests.services.orders.fulfilment.test_parcels import line_items
+from tests.services.orders.ordering import line_items
 from tests.support.shop.paid_shop import PaidShop
 from tests.support.shop.shop import problem
 

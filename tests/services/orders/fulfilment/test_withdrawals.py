@@ -29,7 +29,8 @@ from services.orders.staff.shipping_export import exportable_lines
 from services.shared.problems import Problem
 from services.shared.store.ids import now_ms, order_number
 from services.shared.store.records import encode
-from tests.services.orders.emails.test_order_emails import CARD, drain_emails, place_guest_order, wait_for_count
+from tests.services.orders.emails.mailing import drain_emails, place_guest_order, wait_for_count
+from tests.services.orders.ordering import CARD, configure_eu_shop
 from tests.services.orders.rules.sale import Sale
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import until
@@ -37,7 +38,6 @@ from tests.support.shop.paid_shop import PaidShop
 from tests.support.shop.shop import Outbox, Person, problem
 
 ONE_CUP = (LineItem("cup", 1),)
-EU_TABLES = {"home": "DE", "tax_rates": [{"countries": ["DE"], "rate": 19000}]}
 
 
 def cup_sale(**options: Any) -> Sale:
@@ -225,13 +225,6 @@ async def paid_shop(store: kvstore.Client, tmp_path: Path, outbox: Outbox) -> As
     async with PaidShop(store, tmp_path, mailer=outbox) as paid_shop:
         await paid_shop.shop.stock(paid_shop.staff, "cup", 10)
         yield paid_shop
-
-
-async def configure_eu_shop(paid_shop: PaidShop) -> None:
-    admin = await paid_shop.shop.admin()
-    for path, body in (("/v1/price-tables", EU_TABLES), ("/v1/shop", {"name": "Cups"})):  # renaming clears the cache
-        response = await paid_shop.shop.orders.put(path, json=body, headers=admin.headers)
-        assert response.status == 200, await response.text()
 
 
 async def submit_withdrawal(

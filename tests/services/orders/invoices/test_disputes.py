@@ -13,7 +13,7 @@ from services.orders.migrations import MIGRATIONS
 from services.orders.order.order_store import OrderStore
 from services.orders.providers.provider import Charge
 from services.orders.rules import reconciliation_rules
-from tests.services.orders.invoices.test_invoices import export_rows, paid_shop, record_sale
+from tests.services.orders.invoices.invoicing import export_rows, paid_shop, record_sale
 from tests.support.shop.old_releases import charge_back_as_in_1_0_0
 from tests.support.shop.paid_shop import PaidShop
 

@@ -21,7 +21,7 @@ from services.orders.records.orders import address_key, order_key
 from services.orders.rules import refund_rules
 from services.shared.store.owners import Service
 from services.shared.work import jobs
-from tests.services.orders.invoices.test_invoices import ADDRESS, all_jobs, export_rows, paid_shop, record_sale, run_job
+from tests.services.orders.invoices.invoicing import ADDRESS, all_jobs, export_rows, paid_shop, record_sale, run_job
 from tests.support.shop.job_runs import create_job_run, decode_job
 from tests.support.shop.paid_shop import PaidShop
 from tests.support.shop.shop import problem

@@ -3,7 +3,6 @@ from __future__ import annotations
 import asyncio
 import csv
 import io
-from collections.abc import AsyncIterator, Sequence
 from datetime import UTC, datetime
 from decimal import Decimal
 from functools import partial
@@ -16,8 +15,7 @@ import pytest
 
 import kvstore
 from demo.sandbox.adapter import CARD
-from demo.seed.prices import INVOICING, TABLES
-from kvstore import unstable
+from demo.seed.prices import INVOICING
 from services.admin.audit.run import audit
 from services.contracts.invoices import DocumentKind, Invoicing
 from services.contracts.orders import CaptureMode
@@ -38,48 +36,27 @@ from services.shared.store.owners import Service
 from services.shared.store.personal_data import personal_data
 from services.shared.store.records import encode
 from services.shared.work import jobs
-from services.shared.work.worker import Handler
+from tests.services.orders.invoices.invoicing import (
+    ADDRESS,
+    ALL_TIME,
+    all_jobs,
+    export_rows,
+    paid_shop,
+    record_payment,
+    record_sale,
+    run_job,
+)
 from tests.services.orders.invoices.random_sales import random_sale
-from tests.services.test_between_services import restore_backup
+from tests.services.restoring import restore_backup
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import until
 from tests.support.shop.paid_shop import PaidShop
 from tests.support.shop.shop import problem
 from tests.support.stores import embedded_store
 
-ADDRESS = {"name": "Ada", "line1": "1 Street", "postal_code": "10115", "city": "Berlin", "country": "DE"}
+__all__ = ["paid_shop"]
+
 CUPS = [{"sku": "cup", "quantity": 2}]
-ALL_TIME = "issued_from=2000-01-01T00:00:00Z&issued_to=2999-01-01T00:00:00Z"
-
-
-@pytest.fixture
-async def paid_shop(store: kvstore.Client, tmp_path: Path) -> AsyncIterator[PaidShop]:
-    async with PaidShop(store, tmp_path, workers=0, all_methods=True) as paid_shop:
-        await paid_shop.shop.stock(paid_shop.staff, "cup", 1000, price=1190)
-        await paid_shop.put_ok(await paid_shop.shop.admin(), "/v1/price-tables", TABLES)
-        await paid_shop.put_ok(await paid_shop.shop.admin(), "/v1/invoicing", INVOICING)
-        yield paid_shop
-
-
-async def record_sale(paid_shop: PaidShop, charge: str = "ch_1") -> int:
-    """Place an order for 28.70 EUR, record its payment as a worker would, and return its id."""
-    order_id: int = (await paid_shop.place_order(ship_to=ADDRESS))["id"]
-    await record_payment(paid_shop, order_id, charge)
-    return order_id
-
-
-async def record_payment(paid_shop: PaidShop, order_id: int, charge: str = "ch_1") -> None:
-    def pay(draft: Draft) -> None:
-        payment_rules.pay(draft, CARD, "tok_ok", CaptureMode.AUTOMATIC)
-        payment_rules.on_authorised(draft, 1, Charge(charge, "EUR", 2870, 2870, 0))
-
-    await OrderStore(paid_shop.shop.store).apply(order_id, pay)
-
-
-async def export_rows(paid_shop: PaidShop, period: str = ALL_TIME) -> list[dict[str, str]]:
-    response = await paid_shop.shop.orders.get(f"/v1/document-export?{period}", headers=paid_shop.staff.headers)
-    assert response.status == 200, await response.text()
-    return list(csv.DictReader(io.StringIO(await response.text())))
 
 
 def test_invoiced_tax_matches_the_quote_however_the_order_is_paid() -> None:
@@ -347,17 +324,6 @@ async def test_sale_stores_no_buyer_and_invoice_ignores_later_address_change(
     assert bool(invoice["buyer"]) == bool(ship_to)
     await paid_shop.post_ok(paid_shop.buyer, f"{path}/ship-to", {**ADDRESS, "name": "After"})
     assert await paid_shop.get(f"{path}/documents/1", paid_shop.staff) == invoice
-
-
-async def all_jobs(store: kvstore.Client) -> Sequence[kvstore.Record]:
-    return (await store.range(prefix=jobs.queue_of(Service.ORDERS).jobs_prefix)).records
-
-
-async def run_job(store: kvstore.Client, job: kvstore.Put, handler: Handler) -> None:
-    await store.txn(success=[job])
-    record = await store.get(job.key)
-    assert record is not None
-    await handler(unstable.JobRun(store, jobs.queue_of(Service.ORDERS), record, kvstore.absent(b"orders/no-worker")))
 
 
 async def test_guest_invoice_keeps_the_billing_address_after_erasure(paid_shop: PaidShop) -> None:

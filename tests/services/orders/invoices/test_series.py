@@ -14,13 +14,13 @@ from services.orders.records.invoices import PENDING_DOCUMENTS, decode_cause, su
 from services.shared.store.ids import now_ms, timestamp
 from services.shared.store.migrations import Release
 from services.shared.store.records import encode
-from tests.services.orders.invoices import test_invoices
-from tests.services.orders.invoices.test_invoices import export_rows, record_sale
-from tests.services.test_wrong_clock import DAY_S, YEAR_S
+from tests.services.clocks import DAY_S, YEAR_S
+from tests.services.orders.invoices.invoicing import export_rows, paid_shop, record_sale
 from tests.support.shop.paid_shop import PaidShop
 from tests.support.shop.shop import problem
 
-paid_shop = test_invoices.paid_shop
+__all__ = ["paid_shop"]
+
 START_SERIES = "/v1/invoicing/start-series"
 
 

@@ -20,7 +20,7 @@ from services.orders.rules.draft import Draft
 from services.orders.rules.fulfilment_rules import RETURNS_MAX, SHIPMENTS_MAX
 from services.orders.staff import search
 from services.shared.problems import Problem
-from tests.services.orders.test_delivery_addresses import run_erasure
+from tests.services.orders.erasure import run_erasure
 from tests.support.shop.many_products import LONGEST_ITEM_NAME, LONGEST_NAME, SKUS, lines_for_all_skus, stock_all
 from tests.support.shop.paid_shop import ADDRESS, PaidShop
 from tests.support.shop.shop import problem

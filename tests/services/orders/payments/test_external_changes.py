@@ -15,6 +15,7 @@ from services.orders.payments import reconciliation_rounds
 from services.orders.providers.provider import DeclineCode, Declined, Lookup, Result, Succeeded
 from services.shared.store.owners import Service
 from services.shared.work import jobs
+from tests.services.orders.payments.transactions import QUEUE, act_at_provider
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import until
 from tests.support.shop.job_runs import create_job_run, decode_job, job_put
@@ -24,19 +25,7 @@ from tests.support.shop.shop import problem
 
 pytestmark = pytest.mark.integration
 
-QUEUE = jobs.queue_of(Service.ORDERS)
 SHIPMENT = {"lines": [{"sku": "cup", "quantity": 2}], "carrier": "Post", "tracking": "P"}
-
-
-async def _act_at_provider(
-    paid_shop: PaidShop, action: str, body: dict[str, Any] | None = None, api: str = "v1"
-) -> None:
-    """Perform `action` on the latest charge directly at the provider, bypassing the shop."""
-    charge = (await paid_shop.charges())[-1]
-    headers = {"Authorization": f"Bearer {API_KEY}", "Idempotency-Key": f"desk-{action}-{charge.id}"}
-    url = paid_shop.psp.make_url(f"/{api}/charges/{charge.id}/{action}")
-    async with paid_shop.session.post(url, json=body or {}, headers=headers) as response:
-        assert response.status in (200, 201), await response.text()
 
 
 async def _wait_for_attention(paid_shop: PaidShop, order: dict[str, Any], code: str) -> None:
@@ -56,7 +45,7 @@ async def _paid_order(paid_shop: PaidShop, token: str = "tok_ok", **options: str
 async def test_refund_at_provider_is_recorded_and_puts_order_on_hold(paid_shop: PaidShop, amount: int) -> None:
     order = await _paid_order(paid_shop)
     path = f"/v1/orders/{order['id']}"
-    await _act_at_provider(paid_shop, "refunds", {"amount": amount, "currency": "EUR"})
+    await act_at_provider(paid_shop, "refunds", {"amount": amount, "currency": "EUR"})
     await _wait_for_attention(paid_shop, order, "refunded_at_provider")
     await problem(await paid_shop.post(paid_shop.staff, f"{path}/shipments", SHIPMENT), 409, "order_held")
     (refund,) = await paid_shop.get(f"{path}/refunds")
@@ -96,7 +85,7 @@ async def test_refund_that_fails_after_succeeding_is_owed_again(
 
 async def test_order_refunded_at_provider_can_be_cancelled(paid_shop: PaidShop) -> None:
     order = await _paid_order(paid_shop)
-    await _act_at_provider(paid_shop, "refunds", {"amount": 700, "currency": "EUR"})
+    await act_at_provider(paid_shop, "refunds", {"amount": 700, "currency": "EUR"})
     await _wait_for_attention(paid_shop, order, "refunded_at_provider")
     await paid_shop.post_ok(paid_shop.buyer, f"/v1/orders/{order['id']}/cancel", {"reason": "no"})
     await paid_shop.wait_for_order(order, state="cancelled", refunded=2500)
@@ -111,7 +100,7 @@ async def test_refund_at_provider_counts_towards_cancellation_refund(paid_shop: 
     order = await _paid_order(paid_shop)
     await paid_shop.stop_workers()
     await paid_shop.post_ok(paid_shop.buyer, f"/v1/orders/{order['id']}/cancel", {"reason": "no"})
-    await _act_at_provider(paid_shop, "refunds", {"amount": amount, "currency": "EUR"})
+    await act_at_provider(paid_shop, "refunds", {"amount": amount, "currency": "EUR"})
     paid_shop.start_workers(1)
     if amount < 2500:  # the provider rejected the full refund, so staff retry for the remainder
         await _wait_for_attention(paid_shop, order, "refunded_at_provider")
@@ -124,11 +113,11 @@ async def test_refund_at_provider_counts_towards_cancellation_refund(paid_shop: 
 async def test_chargeback_and_its_outcome_are_recorded(paid_shop: PaidShop, is_won: bool) -> None:
     order = await _paid_order(paid_shop)
     path = f"/v1/orders/{order['id']}"
-    await _act_at_provider(paid_shop, "chargeback", api="control")
+    await act_at_provider(paid_shop, "chargeback", api="control")
     await _wait_for_attention(paid_shop, order, "charged_back")
     await problem(await paid_shop.post(paid_shop.staff, f"{path}/shipments", SHIPMENT), 409, "order_held")
     await paid_shop.assert_audit_clean()
-    await _act_at_provider(paid_shop, "chargeback/end", {"won": is_won}, api="control")
+    await act_at_provider(paid_shop, "chargeback/end", {"won": is_won}, api="control")
     if is_won:
         await _wait_for_attention(paid_shop, order, "dispute_won")
         await paid_shop.post_ok(paid_shop.staff, f"{path}/release")
@@ -144,11 +133,11 @@ async def test_chargeback_and_its_outcome_are_recorded(paid_shop: PaidShop, is_w
 
 async def test_chargeback_won_after_cancellation_is_refunded_to_customer(paid_shop: PaidShop) -> None:
     order = await _paid_order(paid_shop)
-    await _act_at_provider(paid_shop, "chargeback", api="control")
+    await act_at_provider(paid_shop, "chargeback", api="control")
     await _wait_for_attention(paid_shop, order, "charged_back")
     await paid_shop.post_ok(paid_shop.buyer, f"/v1/orders/{order['id']}/cancel", {"reason": "no"})
     await paid_shop.wait_for_order(order, state="cancelled")
-    await _act_at_provider(paid_shop, "chargeback/end", {"won": True}, api="control")
+    await act_at_provider(paid_shop, "chargeback/end", {"won": True}, api="control")
     await _wait_for_attention(paid_shop, order, "dispute_won")
     await paid_shop.wait_for_order(order, refunded=2500)
     (charge,) = await paid_shop.charges()
@@ -163,10 +152,10 @@ async def test_auditor_accepts_chargeback_after_refund_by_transfer(paid_shop: Pa
     await _wait_for_attention(paid_shop, order, "refund_failed")
     await paid_shop.post_ok(paid_shop.staff, f"{path}/grants/1/pay", {"via": "outside", "note": "by transfer"})
     await paid_shop.wait_for_order(order, state="cancelled")
-    await _act_at_provider(paid_shop, "chargeback", api="control")
+    await act_at_provider(paid_shop, "chargeback", api="control")
     await _wait_for_attention(paid_shop, order, "given_twice")
     await paid_shop.assert_audit_clean()
-    await _act_at_provider(paid_shop, "chargeback/end", {"won": True}, api="control")
+    await act_at_provider(paid_shop, "chargeback/end", {"won": True}, api="control")
     await _wait_for_attention(paid_shop, order, "dispute_won")
     await paid_shop.assert_audit_clean()
 
@@ -176,11 +165,11 @@ async def test_full_chargeback_after_refund_is_flagged_as_double_repayment(paid_
     order = await _paid_order(paid_shop)
     await paid_shop.post_ok(paid_shop.staff, f"/v1/orders/{order['id']}/refunds", {"reason": "broken", "amount": 700})
     await paid_shop.wait_for_order(order, refunded=700, payment_status="partially_refunded")
-    await _act_at_provider(paid_shop, "chargeback", {"amount": 2500}, api="control")
+    await act_at_provider(paid_shop, "chargeback", {"amount": 2500}, api="control")
     await _wait_for_attention(paid_shop, order, "given_twice")
     await paid_shop.wait_for_order(order, refunded=700)
     await paid_shop.assert_audit_clean()
-    await _act_at_provider(paid_shop, "chargeback/end", {"won": True}, api="control")
+    await act_at_provider(paid_shop, "chargeback/end", {"won": True}, api="control")
     await _wait_for_attention(paid_shop, order, "dispute_won")
     await paid_shop.wait_for_order(order, refunded=700)
     await paid_shop.assert_audit_clean()
@@ -188,7 +177,7 @@ async def test_full_chargeback_after_refund_is_flagged_as_double_repayment(paid_
 
 async def test_capture_at_provider_is_recorded(paid_shop: PaidShop) -> None:
     order = await _paid_order(paid_shop, capture="manual")
-    await _act_at_provider(paid_shop, "captures", {"amount": 1000, "currency": "EUR"})
+    await act_at_provider(paid_shop, "captures", {"amount": 1000, "currency": "EUR"})
     await paid_shop.wait_for_order(order, payment_status="partially_paid", captured=1000)
     await paid_shop.assert_audit_clean()
 
@@ -198,12 +187,12 @@ async def test_customer_can_pay_again_after_hold_is_lost(paid_shop: PaidShop, sc
     order = await _paid_order(paid_shop, capture="manual")
     path = f"/v1/orders/{order['id']}"
     if scenario == "void":
-        await _act_at_provider(paid_shop, "void")
+        await act_at_provider(paid_shop, "void")
     elif scenario == "lapse":
-        await _act_at_provider(paid_shop, "lapse", api="control")
+        await act_at_provider(paid_shop, "lapse", api="control")
     else:
         await paid_shop.stop_workers()
-        await _act_at_provider(paid_shop, "lapse", api="control")
+        await act_at_provider(paid_shop, "lapse", api="control")
         await paid_shop.post_ok(paid_shop.staff, f"{path}/payments/1/capture", {})
         paid_shop.start_workers(1)
     reopened = await paid_shop.wait_for_order(order, state="pending_payment", payment_status="none")
@@ -236,7 +225,7 @@ async def test_hold_reported_as_declined_is_treated_as_lost(paid_shop: PaidShop)
     paid_shop.provider = _DecliningProvider(paid_shop.session, url, API_KEY, [WEBHOOK_SECRET], timeout_s=PATIENCE_S)
     paid_shop.start_workers(1)
     order = await _paid_order(paid_shop, capture="manual")
-    await _act_at_provider(paid_shop, "lapse", api="control")
+    await act_at_provider(paid_shop, "lapse", api="control")
     await paid_shop.wait_for_order(order, state="pending_payment")
     await paid_shop.pay(order)
     await paid_shop.wait_for_order(order, state="confirmed", payment_status="paid")
@@ -248,7 +237,7 @@ async def test_new_payment_excludes_cancelled_lines(paid_shop: PaidShop) -> None
     await paid_shop.wait_for_order(order, state="confirmed")
     lines = {"lines": [{"sku": "pot", "quantity": 1}], "reason": "dropped"}
     await paid_shop.post_ok(paid_shop.staff, f"/v1/orders/{order['id']}/cancel-lines", lines)
-    await _act_at_provider(paid_shop, "lapse", api="control")
+    await act_at_provider(paid_shop, "lapse", api="control")
     await paid_shop.wait_for_order(order, state="pending_payment")
     second = await paid_shop.pay(order)
     assert second["amount"] == 2500
@@ -261,7 +250,7 @@ async def test_order_expires_if_not_paid_again_after_hold_is_lost(
 ) -> None:
     monkeypatch.setattr("services.orders.rules.payment_rules.PAY_AGAIN_WINDOW_MS", 200)
     order = await _paid_order(paid_shop, capture="manual")
-    await _act_at_provider(paid_shop, "lapse", api="control")
+    await act_at_provider(paid_shop, "lapse", api="control")
     await paid_shop.wait_for_order(order, state="expired")
     assert await paid_shop.stock_levels("cup") == (10, 0, 0)
     await paid_shop.assert_audit_clean()
@@ -283,7 +272,7 @@ async def test_reconciliation_finds_changes_without_webhooks(
                 path = f"/v1/orders/{orders[-1]['id']}/shipments"
                 await paid_shop.post_ok(paid_shop.staff, path, SHIPMENT)
                 await paid_shop.post_ok(paid_shop.staff, f"{path}/1/deliver")
-            await _act_at_provider(paid_shop, "refunds", {"amount": 100 + number, "currency": "EUR"})
+            await act_at_provider(paid_shop, "refunds", {"amount": 100 + number, "currency": "EUR"})
         assert not [order for order in orders if (await paid_shop.get(f"/v1/orders/{order['id']}"))["refunded"]]
         for _ in range(2):  # a second call, as from another worker, must not duplicate the jobs
             await reconciliation_rounds.ensure_reconciliation_jobs(store)
@@ -307,7 +296,7 @@ async def test_reconciliation_finds_chargeback_on_cancelled_order(
         order = await _paid_order(paid_shop)
         await paid_shop.post_ok(paid_shop.staff, f"/v1/orders/{order['id']}/cancel", {"reason": "changed my mind"})
         await paid_shop.wait_for_order(order, state="cancelled", refunded=2500)
-        await _act_at_provider(paid_shop, "chargeback", {"amount": 2500}, api="control")
+        await act_at_provider(paid_shop, "chargeback", {"amount": 2500}, api="control")
         await reconciliation_rounds.ensure_reconciliation_jobs(store)
         await _wait_for_attention(paid_shop, order, "given_twice")
         await paid_shop.assert_audit_clean()

@@ -19,7 +19,7 @@ from services.orders.privacy.erasure import forget
 from services.orders.records.prices import uses_key
 from services.shared.auth.tokens import mailbox_hash
 from services.shared.store.ids import now_ms, timestamp
-from tests.services.orders.providers.test_methods import PARCEL, Body, path, wait_for_attention
+from tests.services.orders.ordering import PARCEL, Body, order_path, wait_for_attention
 from tests.support.shop.paid_shop import ADDRESS, PaidShop
 from tests.support.shop.shop import problem
 
@@ -56,13 +56,13 @@ async def ended_order(paid_shop: PaidShop, ending: str = "expired", **fields: An
     if ending == "expired":
         await paid_shop.expire_payment_deadline(order)
     else:
-        await paid_shop.post_ok(getattr(paid_shop, ending), path(order, "/cancel"), {"reason": "not paid"})
+        await paid_shop.post_ok(getattr(paid_shop, ending), order_path(order, "/cancel"), {"reason": "not paid"})
     return await paid_shop.wait_for_order(order, state="expired" if ending == "expired" else "cancelled")
 
 
 async def accept(paid_shop: PaidShop, order: Body) -> ClientResponse:
     body = {"amount": order["total"], "reference": "statement 9"}
-    return await paid_shop.post(paid_shop.staff, path(order, "/payments/1/accept-late"), body)
+    return await paid_shop.post(paid_shop.staff, order_path(order, "/payments/1/accept-late"), body)
 
 
 @pytest.mark.parametrize("ending", ["expired", "staff"])
@@ -71,7 +71,7 @@ async def test_accepting_late_transfer_confirms_the_order(paid_shop: PaidShop, e
     await paid_shop.put_ok(admin, "/v1/invoicing", INVOICING)
     order = await ended_order(paid_shop, ending, coupon="TEN")
     assert await coupon_uses(paid_shop) == 0
-    actions = (await paid_shop.get(path(order, "/overview"), paid_shop.staff))["actions"]
+    actions = (await paid_shop.get(order_path(order, "/overview"), paid_shop.staff))["actions"]
     assert {"name": "accept_late", "number": 1, "amount": 1800} in actions
     assert (await accept(paid_shop, order)).status == 200
     await paid_shop.wait_for_order(order, state="confirmed", payment_status="paid", cancel_reason=None)
@@ -79,12 +79,14 @@ async def test_accepting_late_transfer_confirms_the_order(paid_shop: PaidShop, e
     assert (await paid_shop.stock_levels("cup"), await coupon_uses(paid_shop)) == ((98, 0, 2), 1)
     await problem(await accept(paid_shop, order), 409, "order_state")
     await issue_all(paid_shop.shop.store)
-    assert [document["total"] for document in await paid_shop.get(path(order, "/documents"))] == [1800]
+    assert [document["total"] for document in await paid_shop.get(order_path(order, "/documents"))] == [1800]
     period = f"placed_from={timestamp(now_ms() - 600_000)}&placed_to={timestamp(now_ms() + 600_000)}"
     (totals,) = (await paid_shop.get(f"/v1/order-statistics?{period}", paid_shop.staff))["intervals"]
     assert (totals["paid"], totals["lost"], totals["revenue"]) == (1, 0, {"EUR": 1800})
-    await paid_shop.post_ok(paid_shop.buyer, path(order, "/cancel"), {"reason": "too late now"})
-    await paid_shop.post_ok(paid_shop.staff, path(order, "/grants/1/pay"), {"via": "outside", "note": "by transfer"})
+    await paid_shop.post_ok(paid_shop.buyer, order_path(order, "/cancel"), {"reason": "too late now"})
+    await paid_shop.post_ok(
+        paid_shop.staff, order_path(order, "/grants/1/pay"), {"via": "outside", "note": "by transfer"}
+    )
     await paid_shop.wait_for_order(order, state="cancelled")
     assert await coupon_uses(paid_shop) == 1
 
@@ -114,7 +116,7 @@ async def test_late_transfer_is_rejected_if_customer_cancelled_or_was_erased(pai
 
 async def test_reopened_order_of_blocked_customer_is_put_on_hold(paid_shop: PaidShop) -> None:
     order = await ended_order(paid_shop, contact={"email": paid_shop.buyer.email})
-    await paid_shop.post_ok(await paid_shop.shop.admin(), path(order, "/block-email"))
+    await paid_shop.post_ok(await paid_shop.shop.admin(), order_path(order, "/block-email"))
     assert (await accept(paid_shop, order)).status == 200
     await wait_for_attention(paid_shop, order, "customer_blocked")
 
@@ -145,6 +147,6 @@ async def test_coupon_of_paid_order_is_released_only_if_staff_cancel(
 ) -> None:
     order = await place_order(paid_shop, coupon="TEN", payment={"token": "tok_ok"})
     await paid_shop.wait_for_order(order, payment_status="paid")
-    await paid_shop.post_ok(getattr(paid_shop, actor), path(order, "/cancel"), {"reason": "x"})
+    await paid_shop.post_ok(getattr(paid_shop, actor), order_path(order, "/cancel"), {"reason": "x"})
     await paid_shop.wait_for_order(order, state="cancelled")
     assert await coupon_uses(paid_shop) == expected_uses

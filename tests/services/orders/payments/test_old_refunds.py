@@ -15,7 +15,8 @@ from services.orders.order.order_store import OrderStore
 from services.orders.records.orders import Order
 from services.orders.rules import cancellation_rules, reconciliation_rules, refund_rules
 from services.orders.rules.draft import Draft
-from tests.services.orders.checkout.test_budget import CARD, TRANSFER, mark_paid, place_order
+from tests.services.orders.checkout.unpaid_orders import mark_paid, place_order
+from tests.services.orders.ordering import CARD, TRANSFER
 from tests.support.shop.old_releases import strip_grants
 from tests.support.shop.paid_shop import PaidShop
 

@@ -22,7 +22,7 @@ from services.orders.rules import payment_rules
 from services.shared.store.ids import timestamp
 from services.shared.store.owners import Service
 from services.shared.work import jobs
-from tests.services.orders.payments.test_external_changes import QUEUE, _act_at_provider
+from tests.services.orders.payments.transactions import QUEUE, act_at_provider
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import until
 from tests.support.shop.job_runs import decode_job
@@ -548,7 +548,7 @@ async def test_void_or_capture_at_provider_before_our_request_is_honoured(
         order = await paid_shop.place_order()
         payment = await paid_shop.start_bank_challenge(order)
         await paid_shop.answer_bank_challenge(payment)
-        await _act_at_provider(paid_shop, action, {"amount": 2500, "currency": "EUR"} if action == "captures" else None)
+        await act_at_provider(paid_shop, action, {"amount": 2500, "currency": "EUR"} if action == "captures" else None)
         await paid_shop.post_ok(paid_shop.buyer, f"/v1/orders/{order['id']}/payments/1/complete")
         if action == "captures":
             await paid_shop.wait_for_order(order, state="confirmed", payment_status="paid", captured=2500)
@@ -564,7 +564,7 @@ async def test_void_or_capture_at_provider_before_our_request_is_honoured(
 async def test_external_capture_satisfies_our_capture_request(paid_shop: PaidShop) -> None:
     order = await authorised_order(paid_shop)
     await paid_shop.stop_workers()  # or a worker might detect it before staff request the capture
-    await _act_at_provider(paid_shop, "captures", {"amount": 2500, "currency": "EUR"})
+    await act_at_provider(paid_shop, "captures", {"amount": 2500, "currency": "EUR"})
     await paid_shop.post_ok(paid_shop.staff, f"/v1/orders/{order['id']}/payments/1/capture", {})
     paid_shop.start_workers(1)
     await paid_shop.wait_for_order(order, payment_status="paid", captured=2500)
@@ -574,7 +574,7 @@ async def test_external_capture_satisfies_our_capture_request(paid_shop: PaidSho
 @pytest.mark.parametrize("amount", [100, 2500])
 async def test_external_capture_is_refunded_on_cancellation(paid_shop: PaidShop, amount: int) -> None:
     order = await authorised_order(paid_shop)
-    await _act_at_provider(paid_shop, "captures", {"amount": amount, "currency": "EUR"})
+    await act_at_provider(paid_shop, "captures", {"amount": amount, "currency": "EUR"})
     await paid_shop.post_ok(paid_shop.buyer, f"/v1/orders/{order['id']}/cancel", {"reason": "no"})
     await paid_shop.wait_for_order(order, state="cancelled", captured=amount, refunded=amount)
     (charge,) = await paid_shop.charges()

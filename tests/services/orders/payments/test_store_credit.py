@@ -24,7 +24,6 @@ from services.contracts.credit import (
     CreditResult,
     response_id,
 )
-from services.orders.order.order_store import OrderStore
 from services.orders.providers.contract_tests import CHECKS, Rig
 from services.orders.providers.credit import StoreCredit
 from services.orders.providers.provider import (
@@ -44,8 +43,10 @@ from services.shared.serving.app import METRICS
 from services.shared.store.ids import now_ms
 from services.shared.store.records import encode
 from services.users.credit import CreditLedger, LedgerClosed
-from tests.services.test_between_services import eventually, restore_backup
-from tests.services.users.test_erasure import erase
+from tests.services.auditing import violations
+from tests.services.orders.payments.transactions import buy, refund
+from tests.services.restoring import restore_backup
+from tests.services.users.erasure import erase
 from tests.support.shop.paid_shop import PaidShop
 from tests.support.shop.shop import CREDIT_SECRETS, problem
 from tests.support.stores import embedded_store
@@ -77,31 +78,8 @@ def grant_request(amount: int, key: str = "1:1:refund") -> Refund:
     return Refund(key=key, amount=amount, currency="EUR", charge="")
 
 
-async def violations(paid_shop: PaidShop) -> dict[str, Any]:
-    return (await audit(paid_shop.shop.store, paid_shop.books, users_store=paid_shop.shop.accounts_store)).counts
-
-
 async def reconcile(orders_store: kvstore.Client, users_store: kvstore.Client, *, apply: bool = True) -> list[str]:
     return [line async for line in reconcile_credit(orders_store, users_store, apply=apply)]
-
-
-async def buy(paid_shop: PaidShop, cups: int, provider: str = "") -> dict[str, Any]:
-    order = await paid_shop.place_order({"cup": cups})
-    await (paid_shop.pay(order, "", provider=provider) if provider else paid_shop.pay(order))
-    await paid_shop.wait_for_payment(order, "captured")
-    return order
-
-
-async def refund(paid_shop: PaidShop, order: dict[str, Any], amount: int, *, to_credit: bool = False) -> None:
-    """Request a refund and wait until it succeeds or fails."""
-    body = {"reason": "x", "amount": amount, "to_credit": to_credit}
-    await paid_shop.post_ok(paid_shop.staff, f"/v1/orders/{order['id']}/refunds", body)
-
-    async def is_settled() -> bool:
-        full_order = await OrderStore(paid_shop.shop.store).read(order["id"])
-        return full_order is not None and not full_order.order.refunds_pending
-
-    await eventually(is_settled)
 
 
 async def test_store_credit_satisfies_the_provider_contract(paid_shop: PaidShop) -> None:

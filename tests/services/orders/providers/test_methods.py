@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import AsyncIterator
 from functools import partial
 from pathlib import Path
-from typing import Any
 
 import pytest
 
@@ -21,18 +20,13 @@ from services.orders.privacy import erasure
 from services.orders.providers.provider import Authorise, Capture, ProviderRefused, Refund, Void
 from services.orders.records.unpaid_counts import product_count_key
 from services.shared.store.ids import now_ms
-from tests.services.orders.test_delivery_addresses import erasure_jobs, has_address, run_erasure
-from tests.support.patience import PATIENCE_S
-from tests.support.rig.cluster import until
+from tests.services.orders.erasure import erasure_jobs, has_address, run_erasure
+from tests.services.orders.ordering import PARCEL, TOTAL, Body, order_path, start_payment, wait_for_attention
 from tests.support.shop.paid_shop import PaidShop
 from tests.support.shop.psp import API_KEY
 from tests.support.shop.shop import problem
 
 pytestmark = pytest.mark.integration
-
-Body = dict[str, Any]
-PARCEL = {"lines": [{"sku": "cup", "quantity": 2}], "carrier": "Post", "tracking": "P"}
-TOTAL = 2000
 
 
 @pytest.fixture
@@ -41,23 +35,6 @@ async def paid_shop(store: kvstore.Client, tmp_path: Path) -> AsyncIterator[Paid
         await paid_shop.shop.stock(paid_shop.staff, "cup", 100, price=TOTAL // 2)
         yield paid_shop
         assert not (await audit(store, paid_shop.books)).violations
-
-
-def path(order: Body, suffix: str = "") -> str:
-    return f"/v1/orders/{order['id']}{suffix}"
-
-
-async def start_payment(paid_shop: PaidShop, provider: str, state: str = "requires_action") -> tuple[Body, Body]:
-    order = await paid_shop.place_order()
-    await paid_shop.post_ok(paid_shop.buyer, path(order, "/payments"), {"provider": provider})
-    return order, await paid_shop.wait_for_payment(order, state)
-
-
-async def wait_for_attention(paid_shop: PaidShop, order: Body, *codes: str) -> None:
-    async def codes_match() -> bool:
-        return tuple(await paid_shop.attention_codes(order)) == codes
-
-    await until(codes_match, PATIENCE_S, f"attention codes {codes}", poll_s=0.02)
 
 
 async def test_payment_methods_are_limited_to_amounts_they_support(paid_shop: PaidShop) -> None:
@@ -88,7 +65,7 @@ async def test_paying_on_hosted_page_or_by_qr_code_confirms_the_order(
     order, payment = await start_payment(paid_shop, provider)
     (await paid_shop.session.post(payment[field], data={"decision": "approve"})).release()
     await paid_shop.wait_for_order(order, state="confirmed", captured=TOTAL)
-    assert (await paid_shop.get(path(order, "/payments/1")))[field] is None
+    assert (await paid_shop.get(order_path(order, "/payments/1")))[field] is None
 
 
 async def test_payment_after_expiry_is_refunded_and_flagged(
@@ -124,11 +101,11 @@ async def test_late_payment_for_paid_order_is_flagged(paid_shop: PaidShop, store
 
 async def test_late_payment_is_refunded_once_its_replacement_is_cancelled(paid_shop: PaidShop) -> None:
     order, _ = await start_payment(paid_shop, "sandbox_qr")
-    await paid_shop.post_ok(paid_shop.buyer, path(order, "/payments"), {"provider": "bank_transfer"})
+    await paid_shop.post_ok(paid_shop.buyer, order_path(order, "/payments"), {"provider": "bank_transfer"})
     await paid_shop.wait_for_payment(order, "voided")
     await paid_shop.control_sandbox(f"charges/{(await paid_shop.charges())[0].id}/pay-late")
     await wait_for_attention(paid_shop, order, "paid_twice")
-    await paid_shop.post_ok(paid_shop.buyer, path(order, "/cancel"), {"reason": "x"})
+    await paid_shop.post_ok(paid_shop.buyer, order_path(order, "/cancel"), {"reason": "x"})
     await paid_shop.wait_for_order(order, state="cancelled", captured=TOTAL, refunded=TOTAL)
     await wait_for_attention(paid_shop, order, "late_capture")
 
@@ -136,9 +113,9 @@ async def test_late_payment_is_refunded_once_its_replacement_is_cancelled(paid_s
 async def test_bank_transfer_has_longer_deadline_and_is_settled_by_staff(paid_shop: PaidShop) -> None:
     order, payment = await start_payment(paid_shop, "bank_transfer")
     assert payment["instructions"] == "IBAN DE00 1234"
-    assert (await paid_shop.get(path(order)))["expires_at"][:10] > order["expires_at"][:10]
-    await problem(await paid_shop.post(paid_shop.staff, path(order, "/shipments"), PARCEL), 409, "order_state")
-    mark_paid = path(order, "/payments/1/mark-paid")
+    assert (await paid_shop.get(order_path(order)))["expires_at"][:10] > order["expires_at"][:10]
+    await problem(await paid_shop.post(paid_shop.staff, order_path(order, "/shipments"), PARCEL), 409, "order_state")
+    mark_paid = order_path(order, "/payments/1/mark-paid")
     transfer = {"amount": TOTAL, "reference": "statement 7"}
     await problem(await paid_shop.post(paid_shop.buyer, mark_paid, transfer), 403, "forbidden")
     for amount, advice in ((TOTAL - 1, "wait for the missing 0.01 EUR"), (TOTAL + 50, "send 0.50 EUR back")):
@@ -155,29 +132,31 @@ async def test_bank_transfer_has_longer_deadline_and_is_settled_by_staff(paid_sh
     await problem(await paid_shop.post(paid_shop.staff, mark_paid, transfer), 409, "order_state")
     await paid_shop.wait_for_order(order, state="confirmed", payment_status="paid")
 
-    await paid_shop.post_ok(paid_shop.buyer, path(order, "/cancel"), {"reason": "too slow"})
+    await paid_shop.post_ok(paid_shop.buyer, order_path(order, "/cancel"), {"reason": "too slow"})
     await wait_for_attention(paid_shop, order, "refund_by_hand")
     await problem(
-        await paid_shop.post(paid_shop.staff, path(order, "/attended/refund_by_hand"), None), 409, "order_state"
+        await paid_shop.post(paid_shop.staff, order_path(order, "/attended/refund_by_hand"), None), 409, "order_state"
     )
-    await paid_shop.post_ok(paid_shop.staff, path(order, "/attended"), None)
+    await paid_shop.post_ok(paid_shop.staff, order_path(order, "/attended"), None)
     await wait_for_attention(paid_shop, order, "refund_by_hand")
     await paid_shop.wait_for_order(order, state="cancelling", refunded=0)
-    await paid_shop.post_ok(paid_shop.staff, path(order, "/grants/1/pay"), {"via": "outside", "note": "sent on Monday"})
+    await paid_shop.post_ok(
+        paid_shop.staff, order_path(order, "/grants/1/pay"), {"via": "outside", "note": "sent on Monday"}
+    )
     await paid_shop.wait_for_order(order, state="cancelled", refunded=TOTAL)
     await wait_for_attention(paid_shop, order)
 
     for number in (1, 2):  # the second transfer can bounce too
-        mark_failed = path(order, f"/refunds/{number}/mark-failed")
+        mark_failed = order_path(order, f"/refunds/{number}/mark-failed")
         note = {"note": "the account is closed"}
         await problem(await paid_shop.post(paid_shop.buyer, mark_failed, note), 403, "forbidden")
         await paid_shop.post_ok(paid_shop.staff, mark_failed, note)
         await problem(await paid_shop.post(paid_shop.staff, mark_failed, note), 409, "order_state")
-        overview = await paid_shop.get(path(order, "/overview"))
+        overview = await paid_shop.get(order_path(order, "/overview"))
         assert (overview["order"]["refunded"], overview["balance"]["owed"]) == (0, TOTAL)
         await wait_for_attention(paid_shop, order, "refund_failed")
         await paid_shop.post_ok(
-            paid_shop.staff, path(order, "/grants/1/pay"), {"via": "outside", "note": "to the new account"}
+            paid_shop.staff, order_path(order, "/grants/1/pay"), {"via": "outside", "note": "to the new account"}
         )
         await paid_shop.wait_for_order(order, refunded=TOTAL)
     assert not (await audit(paid_shop.shop.store)).violations
@@ -185,34 +164,36 @@ async def test_bank_transfer_has_longer_deadline_and_is_settled_by_staff(paid_sh
 
 async def test_transfer_for_cancelled_order_needs_a_manual_refund(paid_shop: PaidShop) -> None:
     order, _ = await start_payment(paid_shop, "bank_transfer")
-    await paid_shop.post_ok(paid_shop.buyer, path(order, "/cancel"), {"reason": "too slow"})
+    await paid_shop.post_ok(paid_shop.buyer, order_path(order, "/cancel"), {"reason": "too slow"})
     await paid_shop.wait_for_order(order, state="cancelled")
     await paid_shop.post_ok(
-        paid_shop.staff, path(order, "/payments/1/mark-paid"), {"amount": TOTAL, "reference": "statement 8"}
+        paid_shop.staff, order_path(order, "/payments/1/mark-paid"), {"amount": TOTAL, "reference": "statement 8"}
     )
     await wait_for_attention(paid_shop, order, "late_capture", "refund_by_hand")
-    assert (await paid_shop.get(path(order, "/overview")))["balance"]["owed"] == TOTAL
+    assert (await paid_shop.get(order_path(order, "/overview")))["balance"]["owed"] == TOTAL
 
 
 async def test_cash_on_delivery_ships_unpaid_and_completes_on_payment(
     paid_shop: PaidShop, store: kvstore.Client
 ) -> None:
     order, _ = await start_payment(paid_shop, "cash_on_delivery", "authorised")
-    await problem(await paid_shop.post(paid_shop.staff, path(order, "/payments/1/capture"), {}), 409, "order_state")
+    await problem(
+        await paid_shop.post(paid_shop.staff, order_path(order, "/payments/1/capture"), {}), 409, "order_state"
+    )
     await paid_shop.post_ok(
-        paid_shop.staff, path(order, "/cancel-lines"), {"lines": [{"sku": "cup", "quantity": 1}], "reason": "x"}
+        paid_shop.staff, order_path(order, "/cancel-lines"), {"lines": [{"sku": "cup", "quantity": 1}], "reason": "x"}
     )
     assert [
         match["id"] for match in (await paid_shop.get("/v1/orders?waits_for=shipment", paid_shop.staff))["data"]
     ] == [order["id"]]
     await paid_shop.post_ok(
-        paid_shop.staff, path(order, "/shipments"), {**PARCEL, "lines": [{"sku": "cup", "quantity": 1}]}
+        paid_shop.staff, order_path(order, "/shipments"), {**PARCEL, "lines": [{"sku": "cup", "quantity": 1}]}
     )
-    await paid_shop.post_ok(paid_shop.staff, path(order, "/shipments/1/deliver"))
+    await paid_shop.post_ok(paid_shop.staff, order_path(order, "/shipments/1/deliver"))
     await paid_shop.wait_for_order(order, state="confirmed", payment_status="due_on_delivery")
     assert not (await audit(store)).violations
     await paid_shop.post_ok(
-        paid_shop.staff, path(order, "/payments/1/mark-paid"), {"amount": TOTAL // 2, "reference": "receipt 3"}
+        paid_shop.staff, order_path(order, "/payments/1/mark-paid"), {"amount": TOTAL // 2, "reference": "receipt 3"}
     )
     await paid_shop.wait_for_order(order, state="completed", payment_status="paid")
 
@@ -222,16 +203,18 @@ async def test_unpaid_cash_on_delivery_can_be_cancelled_after_full_return(
 ) -> None:
     order, _ = await start_payment(paid_shop, "cash_on_delivery", "authorised")
     cup = {"lines": [{"sku": "cup", "quantity": 1}]}
-    await paid_shop.post_ok(paid_shop.staff, path(order, "/cancel-lines"), {**cup, "reason": "x"})
-    await paid_shop.post_ok(paid_shop.staff, path(order, "/shipments"), {**PARCEL, **cup})
-    await paid_shop.post_ok(paid_shop.staff, path(order, "/shipments/1/deliver"))
-    await paid_shop.post_ok(paid_shop.buyer, path(order, "/returns"), {**cup, "reason": "x"})
-    await paid_shop.post_ok(paid_shop.staff, path(order, "/returns/1/approve"), {"note": "x"})
-    await problem(await paid_shop.post(paid_shop.buyer, path(order, "/cancel"), {"reason": "x"}), 409, "order_state")
-    await paid_shop.post_ok(
-        paid_shop.staff, path(order, "/returns/1/receive"), {"note": "x", "restocked": cup["lines"]}
+    await paid_shop.post_ok(paid_shop.staff, order_path(order, "/cancel-lines"), {**cup, "reason": "x"})
+    await paid_shop.post_ok(paid_shop.staff, order_path(order, "/shipments"), {**PARCEL, **cup})
+    await paid_shop.post_ok(paid_shop.staff, order_path(order, "/shipments/1/deliver"))
+    await paid_shop.post_ok(paid_shop.buyer, order_path(order, "/returns"), {**cup, "reason": "x"})
+    await paid_shop.post_ok(paid_shop.staff, order_path(order, "/returns/1/approve"), {"note": "x"})
+    await problem(
+        await paid_shop.post(paid_shop.buyer, order_path(order, "/cancel"), {"reason": "x"}), 409, "order_state"
     )
-    await paid_shop.post_ok(paid_shop.staff, path(order, "/cancel"), {"reason": "never paid"})
+    await paid_shop.post_ok(
+        paid_shop.staff, order_path(order, "/returns/1/receive"), {"note": "x", "restocked": cup["lines"]}
+    )
+    await paid_shop.post_ok(paid_shop.staff, order_path(order, "/cancel"), {"reason": "never paid"})
     await paid_shop.wait_for_order(order, state="cancelled", captured=0)
     count = await store.get(product_count_key("cup"))
     assert count is not None
@@ -239,10 +222,12 @@ async def test_unpaid_cash_on_delivery_can_be_cancelled_after_full_return(
     assert not (await audit(store)).violations
     # It turns out that the carrier did collect the cash.
     await paid_shop.post_ok(
-        paid_shop.staff, path(order, "/payments/1/mark-paid"), {"amount": TOTAL // 2, "reference": "receipt 4"}
+        paid_shop.staff, order_path(order, "/payments/1/mark-paid"), {"amount": TOTAL // 2, "reference": "receipt 4"}
     )
     await wait_for_attention(paid_shop, order, "late_capture", "refund_by_hand")
-    await paid_shop.post_ok(paid_shop.staff, path(order, "/grants/1/pay"), {"via": "outside", "note": "by transfer"})
+    await paid_shop.post_ok(
+        paid_shop.staff, order_path(order, "/grants/1/pay"), {"via": "outside", "note": "by transfer"}
+    )
     await paid_shop.wait_for_order(order, state="cancelled", refunded=TOTAL // 2)
 
 
@@ -250,19 +235,19 @@ async def test_auto_delivered_cash_parcel_stays_unpaid_and_returnable(
     paid_shop: PaidShop, store: kvstore.Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     order, _ = await start_payment(paid_shop, "cash_on_delivery", "authorised")
-    await paid_shop.post_ok(paid_shop.staff, path(order, "/shipments"), PARCEL)
+    await paid_shop.post_ok(paid_shop.staff, order_path(order, "/shipments"), PARCEL)
     monkeypatch.setattr(old_parcels, "TRANSIT_TIME_MAX_MS", 0)
     await OrderStore(store).apply(order["id"], partial(old_parcels.deliver_if_old, number=1))
     unpaid = {"state": "confirmed", "payment_status": "due_on_delivery", "captured": 0}
     await paid_shop.wait_for_order(order, fulfilment_status="delivered", **unpaid)
     await paid_shop.post_ok(
-        paid_shop.staff, path(order, "/returns"), {"lines": PARCEL["lines"], "reason": "nobody took it"}
+        paid_shop.staff, order_path(order, "/returns"), {"lines": PARCEL["lines"], "reason": "nobody took it"}
     )
-    await paid_shop.post_ok(paid_shop.staff, path(order, "/returns/1/approve"), {"note": "x"})
+    await paid_shop.post_ok(paid_shop.staff, order_path(order, "/returns/1/approve"), {"note": "x"})
     await paid_shop.post_ok(
-        paid_shop.staff, path(order, "/returns/1/receive"), {"note": "x", "restocked": PARCEL["lines"]}
+        paid_shop.staff, order_path(order, "/returns/1/receive"), {"note": "x", "restocked": PARCEL["lines"]}
     )
-    await paid_shop.post_ok(paid_shop.staff, path(order, "/cancel"), {"reason": "never paid"})
+    await paid_shop.post_ok(paid_shop.staff, order_path(order, "/cancel"), {"reason": "never paid"})
     await paid_shop.wait_for_order(order, state="cancelled", captured=0, refunded=0)
     assert await paid_shop.stock_levels("cup") == (100, 0, 0)
 
@@ -270,11 +255,15 @@ async def test_auto_delivered_cash_parcel_stays_unpaid_and_returnable(
 async def order_with_refund_due(paid_shop: PaidShop, *, is_completed: bool) -> Body:
     """Return an order paid by bank transfer, whose first grant staff have yet to pay out."""
     order, _ = await start_payment(paid_shop, "bank_transfer")
-    await paid_shop.post_ok(paid_shop.staff, path(order, "/payments/1/mark-paid"), {"amount": TOTAL, "reference": "1"})
+    await paid_shop.post_ok(
+        paid_shop.staff, order_path(order, "/payments/1/mark-paid"), {"amount": TOTAL, "reference": "1"}
+    )
     if is_completed:
-        await paid_shop.post_ok(paid_shop.staff, path(order, "/shipments"), PARCEL)
-        await paid_shop.post_ok(paid_shop.staff, path(order, "/shipments/1/deliver"))
-    await paid_shop.post_ok(paid_shop.staff, path(order, "/refunds" if is_completed else "/cancel"), {"reason": "x"})
+        await paid_shop.post_ok(paid_shop.staff, order_path(order, "/shipments"), PARCEL)
+        await paid_shop.post_ok(paid_shop.staff, order_path(order, "/shipments/1/deliver"))
+    await paid_shop.post_ok(
+        paid_shop.staff, order_path(order, "/refunds" if is_completed else "/cancel"), {"reason": "x"}
+    )
     await wait_for_attention(paid_shop, order, "refund_by_hand")
     return order
 
@@ -286,16 +275,16 @@ async def test_erased_customer_address_is_kept_while_a_refund_is_owed(
     cancelled = await order_with_refund_due(paid_shop, is_completed=False)
     note = {"note": "x"}
     for order in (failed, cancelled):
-        await paid_shop.post_ok(paid_shop.staff, path(order, "/grants/1/pay"), {"via": "outside"})
-        await paid_shop.post_ok(paid_shop.staff, path(order, "/refunds/1/mark-failed"), note)
-    await paid_shop.post_ok(paid_shop.staff, path(cancelled, "/attended"))
+        await paid_shop.post_ok(paid_shop.staff, order_path(order, "/grants/1/pay"), {"via": "outside"})
+        await paid_shop.post_ok(paid_shop.staff, order_path(order, "/refunds/1/mark-failed"), note)
+    await paid_shop.post_ok(paid_shop.staff, order_path(cancelled, "/attended"))
     deadline_ms = await run_erasure(paid_shop)
     assert len(await erasure_jobs(paid_shop)) == 1
     assert not (await audit(store)).violations
     for order in (pending, failed, cancelled):
         assert await has_address(paid_shop, order)
-        await paid_shop.post_ok(paid_shop.staff, path(order, "/grants/1/pay"), {"via": "outside"})
-        await paid_shop.post_ok(paid_shop.staff, path(order, "/attended"))
+        await paid_shop.post_ok(paid_shop.staff, order_path(order, "/grants/1/pay"), {"via": "outside"})
+        await paid_shop.post_ok(paid_shop.staff, order_path(order, "/attended"))
         assert not await has_address(paid_shop, order)
     await OrderStore(store).apply(forgotten["id"], partial(erasure.forget, by_ms=deadline_ms, deadline_passed=True))
     assert not await has_address(paid_shop, forgotten)
@@ -306,16 +295,16 @@ async def test_staff_can_write_off_cash_on_delivery(paid_shop: PaidShop) -> None
     order, _ = await start_payment(paid_shop, "cash_on_delivery", "authorised")
     body = {"reason": "never paid"}
     await paid_shop.post_ok(
-        paid_shop.staff, path(order, "/shipments"), {**PARCEL, "lines": [{"sku": "cup", "quantity": 1}]}
+        paid_shop.staff, order_path(order, "/shipments"), {**PARCEL, "lines": [{"sku": "cup", "quantity": 1}]}
     )
-    await problem(await paid_shop.post(paid_shop.staff, path(order, "/write-off"), body), 409, "order_state")
-    await paid_shop.post_ok(paid_shop.staff, path(order, "/shipments/1/deliver"))
-    await problem(await paid_shop.post(paid_shop.buyer, path(order, "/write-off"), body), 403, "forbidden")
-    await paid_shop.post_ok(paid_shop.staff, path(order, "/write-off"), body)
+    await problem(await paid_shop.post(paid_shop.staff, order_path(order, "/write-off"), body), 409, "order_state")
+    await paid_shop.post_ok(paid_shop.staff, order_path(order, "/shipments/1/deliver"))
+    await problem(await paid_shop.post(paid_shop.buyer, order_path(order, "/write-off"), body), 403, "forbidden")
+    await paid_shop.post_ok(paid_shop.staff, order_path(order, "/write-off"), body)
     await paid_shop.wait_for_order(order, state="cancelled")
     assert await paid_shop.stock_levels("cup") == (99, 0, 0)
     response = await paid_shop.post(
-        paid_shop.staff, path(order, "/payments/1/mark-paid"), {"amount": TOTAL, "reference": "1"}
+        paid_shop.staff, order_path(order, "/payments/1/mark-paid"), {"amount": TOTAL, "reference": "1"}
     )
     await problem(response, 409, "order_state")
 
@@ -330,7 +319,7 @@ async def test_transfers_reserve_at_most_half_of_coupon_uses(paid_shop: PaidShop
     by_card = await paid_shop.post_ok(paid_shop.buyer, "/v1/orders", {**cups, "payment": {"token": "tok_ok"}})
     await paid_shop.wait_for_order(by_card, payment_status="paid")
     for order in (unpaid, by_card):
-        await paid_shop.post_ok(paid_shop.buyer, path(order, "/cancel"), {"reason": "x"})
+        await paid_shop.post_ok(paid_shop.buyer, order_path(order, "/cancel"), {"reason": "x"})
         await paid_shop.wait_for_order(order, state="cancelled")
     assert (await paid_shop.get(coupon, paid_shop.staff))["used"] == 1
     await paid_shop.wait_for_payment(
@@ -342,7 +331,7 @@ async def test_order_cancelled_before_payment_is_sent_is_never_charged(paid_shop
     await paid_shop.stop_workers()
     order = await paid_shop.place_order()
     await paid_shop.pay(order)
-    await paid_shop.post_ok(paid_shop.buyer, path(order, "/cancel"), {"reason": "a mistake"})
+    await paid_shop.post_ok(paid_shop.buyer, order_path(order, "/cancel"), {"reason": "a mistake"})
     paid_shop.start_patient_worker()
     await paid_shop.wait_for_order(order, state="cancelled", captured=0)
     late_request = Authorise(
@@ -370,7 +359,7 @@ async def test_request_sent_by_crashed_worker_is_not_resent_after_key_expiry(
         "void": ("/cancel", {"reason": "x"}),
         "refund": ("/refunds", {"amount": 300, "reason": "x"}),
     }[operation]
-    await paid_shop.post_ok(paid_shop.staff, path(order, suffix), body)
+    await paid_shop.post_ok(paid_shop.staff, order_path(order, suffix), body)
     full_order = await OrderStore(store).read(order["id"])
     assert full_order is not None
     key = f"{order['id']}:1:{operation}"
@@ -402,7 +391,7 @@ async def test_auditor_detects_refund_resent_with_an_expired_key(store: kvstore.
         order = await paid_shop.place_order()
         await paid_shop.pay(order)
         await paid_shop.wait_for_order(order, state="confirmed")
-        await paid_shop.post_ok(paid_shop.staff, path(order, "/refunds"), {"amount": 300, "reason": "x"})
+        await paid_shop.post_ok(paid_shop.staff, order_path(order, "/refunds"), {"amount": 300, "reason": "x"})
         await paid_shop.wait_for_order(order, refunded=300)
         await paid_shop.stop_workers()
         await paid_shop.control_sandbox("forget-keys")
@@ -419,7 +408,7 @@ async def test_transfer_counts_towards_unpaid_limit_while_it_reserves_stock(
     limited_product = {"name": "A vase", "price": 1000, "currency": "EUR", "customer_limit": units}
     await paid_shop.put_ok(paid_shop.staff, "/v1/products/vase", limited_product)
     order = await paid_shop.place_order({"vase": units})
-    await paid_shop.post_ok(paid_shop.buyer, path(order, "/payments"), {"provider": "bank_transfer"})
+    await paid_shop.post_ok(paid_shop.buyer, order_path(order, "/payments"), {"provider": "bank_transfer"})
     await paid_shop.wait_for_payment(order, "requires_action")
     monkeypatch.setattr(placement, "now_ms", lambda: now_ms() + 3 * 24 * 3_600_000)
     await problem(await paid_shop.shop.order(paid_shop.buyer, {"vase": units}), 409, "unpaid_limit")

@@ -27,7 +27,7 @@ from services.orders.providers.provider import (
     payment_key,
     plain_key,
 )
-from tests.services.orders.providers.test_methods import start_payment
+from tests.services.orders.ordering import start_payment
 from tests.support.shop.paid_shop import PaidShop
 
 

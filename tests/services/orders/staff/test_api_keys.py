@@ -6,7 +6,6 @@ import sys
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
-from typing import Any
 from unittest.mock import patch
 
 import pytest
@@ -20,10 +19,11 @@ from services.shared.auth import ended_sessions
 from services.shared.auth.tokens import Caller, Role, Scope
 from services.shared.http import streams
 from services.shared.store.ids import now_ms
-from services.users.records import EVENTS
-from tests.services.orders.fulfilment.test_holds import place_paid_order
-from tests.services.orders.test_restores import confirm_restore, restored_shop
-from tests.services.users.test_administration import set_role
+from tests.services.event_delivery import publish_user_event
+from tests.services.orders.ordering import place_paid_order
+from tests.services.orders.staff.api_keys import DELIVERY, KEY_REQUEST, new_key
+from tests.services.restoring import confirm_restore, restored_shop
+from tests.services.users.accounts import set_role
 from tests.support.imports import ROOT
 from tests.support.patience import PATIENCE_S
 from tests.support.shop.paid_shop import PaidShop
@@ -31,17 +31,6 @@ from tests.support.shop.shop import Person, Shop, problem
 from tests.support.stores import embedded_store
 
 pytestmark = pytest.mark.integration
-
-KEY_REQUEST = {"name": "Warehouse", "scopes": list(Scope)}
-DELIVERY = {"delta": 1, "reason": "delivery"}
-
-
-async def new_key(shop: Shop, admin: Person, *scopes: Scope) -> Person:
-    body = KEY_REQUEST | {"scopes": list(scopes or Scope)}
-    response = await shop.orders.post("/v1/api-keys", json=body, headers=admin.command_headers())
-    assert response.status == 201, await response.text()
-    created = await response.json()
-    return Person(created["id"], "", created["secret"])
 
 
 async def revoke(shop: Shop, admin: Person, key: Person) -> None:
@@ -162,11 +151,6 @@ async def test_restore_does_not_revive_a_revoked_key(tmp_path: Path) -> None:
         await confirm_restore(paid_shop, admin)
         assert await request_statuses(paid_shop.shop, key, fresh_key) == [401, 200]
         assert await key_states(paid_shop.shop, admin) == {key.id: "restored", fresh_key.id: "active"}
-
-
-async def publish_user_event(shop: Shop, type_: str, **data: Any) -> None:
-    await shop.store.txn(success=[EVENTS.append((type_, "users", data))])
-    await shop.wait_for_user_events()
 
 
 async def test_restoring_accounts_disables_keys_created_since_the_backup(shop: Shop) -> None:

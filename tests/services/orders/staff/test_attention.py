@@ -14,7 +14,7 @@ from services.contracts.states import OrderState
 from services.orders.order.order_store import OrderStore
 from services.orders.records.orders import ATTENTION_CODES_MAX, Attention, Order, attention_key, order_key
 from services.orders.rules.draft import Draft, FullOrder
-from tests.services.orders.staff.test_order_search import Search
+from tests.services.orders.staff.searching import Search
 from tests.support.shop.shop import Person, Shop, problem
 
 

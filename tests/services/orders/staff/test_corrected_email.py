@@ -15,7 +15,7 @@ from services.orders.api.orders import OrderEndpoints
 from services.orders.order.contacts import verify_guest
 from services.orders.order.order_store import OrderStore
 from services.shared.problems import Problem
-from tests.services.orders.checkout.test_guests import order_as_guest, submit_order
+from tests.services.orders.checkout.shopping import order_as_guest, submit_order
 from tests.support.shop.paid_shop import ADDRESS, PaidShop
 from tests.support.shop.shop import Outbox, Person, problem
 

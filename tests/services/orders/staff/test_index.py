@@ -16,39 +16,27 @@ import pytest
 
 import kvstore
 from services.contracts.orders import WaitsFor
-from services.contracts.states import OrderState
 from services.orders.order.order_store import OrderStore
 from services.orders.privacy.erasure import FORGET_CUSTOMER_JOB, forget_customer
-from services.orders.records.orders import Order, OrderLine, ShipTo, address_key, order_key
+from services.orders.records.orders import address_key, order_key
 from services.orders.records.public_events import EVENT_LOG
-from services.orders.rules.draft import new_order_writes
 from services.orders.staff import index
 from services.orders.staff.index import BLOCKS, POSITION_KEY, Block, OrderIndex
 from services.shared.store.audit_log import entries_prefix
-from services.shared.store.ids import ID_MAX, now_ms, order_number
+from services.shared.store.ids import ID_MAX, now_ms
 from services.shared.store.owners import Service
-from services.shared.store.personal_data import SHOP, personal_data
+from services.shared.store.personal_data import personal_data
 from services.shared.work import jobs
-from tests.services.orders.invoices.test_invoices import run_job
-from tests.services.orders.test_delivery_addresses import order_path, parcel, run_erasure
-from tests.services.test_between_services import restore_backup
+from tests.services.orders.erasure import run_erasure
+from tests.services.orders.invoices.invoicing import run_job
+from tests.services.orders.ordering import order_path, parcel
+from tests.services.orders.staff.searching import write_orders
+from tests.services.restoring import restore_backup
 from tests.support.shop.paid_shop import ADDRESS, PaidShop
 from tests.support.shop.shop import problem
 from tests.support.stores import embedded_store
 
 pytestmark = pytest.mark.integration
-
-
-async def write_orders(store: kvstore.Client, ids: range) -> None:
-    writes = []
-    for order_id in ids:
-        lines = (OrderLine("cup", "Cup", 1, 5, 5),)
-        order = Order(
-            order_id, order_number(order_id), 7, OrderState.CONFIRMED, "EUR", lines, 5, 0, captured=order_id % 2 * 5
-        )
-        ship_to = ShipTo(f"Name{order_id % 10} Smith", "", "", "", "", "", "GB", "")
-        writes += new_order_writes(order, await personal_data(store, Service.ORDERS).encode(ship_to, SHOP))
-    await store.txn(success=writes)
 
 
 async def test_processes_share_the_work_and_recover_from_lost_events(

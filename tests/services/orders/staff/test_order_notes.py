@@ -10,10 +10,10 @@ from services.orders.records.orders import NOTES, Note, note_key
 from services.orders.staff.notes import NOTES_MAX
 from services.shared.store.owners import Service
 from services.shared.store.personal_data import SHOP, PersonalData, erased_key, personal_data
-from tests.services.orders.test_delivery_addresses import order_path, run_erasure
-from tests.services.shared.store.test_audit_log import read_audit_log
-from tests.services.test_erased_orders import place_guest_order
-from tests.services.users.test_erasure import dump_store
+from tests.services.auditing import read_audit_log
+from tests.services.orders.erasure import run_erasure
+from tests.services.orders.ordering import order_path, place_guest_order
+from tests.services.users.erasure import dump_store
 from tests.support.shop.paid_shop import PaidShop
 from tests.support.shop.shop import Shop, problem
 

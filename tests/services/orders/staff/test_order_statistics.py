@@ -12,7 +12,7 @@ from services.orders.records.orders import Order, order_key, order_state_key
 from services.orders.staff import statistics
 from services.shared.store.ids import first_id, order_number, timestamp
 from services.shared.store.records import encode, read_ranges
-from tests.services.orders.staff.test_order_search import NOON, store_orders, to_ms
+from tests.services.orders.staff.searching import NOON, store_orders, to_ms
 from tests.support.shop.shop import Shop, problem
 
 PATH = "/v1/order-statistics"

@@ -12,7 +12,7 @@ import kvstore
 from demo.seed.prices import INVOICING
 from services.admin.audit.run import audit
 from services.shared.auth.tokens import Role
-from tests.services.orders.providers.test_methods import PARCEL, TOTAL, Body, path
+from tests.services.orders.ordering import CUP, PARCEL, TOTAL, Body, order_path
 from tests.support.shop.paid_shop import ADDRESS, PaidShop
 from tests.support.shop.shop import Person, problem
 
@@ -20,7 +20,6 @@ pytestmark = pytest.mark.integration
 
 RECEIPT = {"amount": TOTAL, "reference": "statement 1"}
 AS_CREDIT = {"reason": "x", "to_credit": True}
-CUP = [{"sku": "cup", "quantity": 1}]
 
 
 @pytest.fixture
@@ -42,14 +41,14 @@ async def place_order(paid_shop: PaidShop, buyer: Person, provider: str = "bank_
 
 
 async def assert_needs_colleague(paid_shop: PaidShop, order: Body, action: str, body: Body | None = None) -> None:
-    await problem(await paid_shop.post(paid_shop.buyer, path(order, action), body), 403, "forbidden")
-    await paid_shop.post_ok(paid_shop.staff, path(order, action), body)
+    await problem(await paid_shop.post(paid_shop.buyer, order_path(order, action), body), 403, "forbidden")
+    await paid_shop.post_ok(paid_shop.staff, order_path(order, action), body)
 
 
 async def test_staff_cannot_make_financial_decisions_on_their_own_order(paid_shop: PaidShop) -> None:
     thief = await paid_shop.shop.staff()
     order = await place_order(paid_shop, thief)
-    overview = await paid_shop.get(path(order, "/overview"))
+    overview = await paid_shop.get(order_path(order, "/overview"))
     assert overview["needs_colleague"]
     assert "mark_paid" not in [action["name"] for action in overview["actions"]]
     await assert_needs_colleague(paid_shop, order, "/payments/1/mark-paid", RECEIPT)
@@ -58,13 +57,13 @@ async def test_staff_cannot_make_financial_decisions_on_their_own_order(paid_sho
     await assert_needs_colleague(paid_shop, order, "/refunds/1/mark-failed", {"note": "x"})
     await assert_needs_colleague(paid_shop, order, "/grants/1/withdraw", {"note": "x"})
     await assert_needs_colleague(paid_shop, order, "/cancel-lines", {"lines": CUP, "reason": "x"})
-    await paid_shop.post_ok(thief, path(order, "/hold"))
+    await paid_shop.post_ok(thief, order_path(order, "/hold"))
     await assert_needs_colleague(paid_shop, order, "/release")
-    await paid_shop.post_ok(paid_shop.staff, path(order, "/shipments"), {"lines": CUP})
+    await paid_shop.post_ok(paid_shop.staff, order_path(order, "/shipments"), {"lines": CUP})
     await assert_needs_colleague(paid_shop, order, "/shipments/1/lose", {"reason": "x"})
-    await paid_shop.post_ok(paid_shop.staff, path(order, "/shipments"), {"lines": CUP})
-    await paid_shop.post_ok(thief, path(order, "/returns"), {"lines": CUP, "reason": "x"})
-    await paid_shop.post_ok(paid_shop.staff, path(order, "/returns/1/approve"), {"note": "x"})
+    await paid_shop.post_ok(paid_shop.staff, order_path(order, "/shipments"), {"lines": CUP})
+    await paid_shop.post_ok(thief, order_path(order, "/returns"), {"lines": CUP, "reason": "x"})
+    await paid_shop.post_ok(paid_shop.staff, order_path(order, "/returns/1/approve"), {"note": "x"})
     await assert_needs_colleague(
         paid_shop, order, "/returns/1/receive", {"note": "x", "restocked": CUP, "refund_amount": 0}
     )
@@ -79,10 +78,10 @@ async def test_staff_cannot_make_financial_decisions_on_their_own_order(paid_sho
 async def test_shipping_own_order_is_flagged_and_writing_it_off_is_denied(paid_shop: PaidShop) -> None:
     thief = await paid_shop.shop.staff()
     order = await place_order(paid_shop, thief, "cash_on_delivery")
-    await paid_shop.post_ok(thief, path(order, "/shipments"), PARCEL)
-    await paid_shop.post_ok(thief, path(order, "/shipments/1/deliver"))
+    await paid_shop.post_ok(thief, order_path(order, "/shipments"), PARCEL)
+    await paid_shop.post_ok(thief, order_path(order, "/shipments/1/deliver"))
     assert await paid_shop.attention_codes(order) == ["own_order"]
-    await problem(await paid_shop.post(thief, path(order, "/attended")), 403, "forbidden")
+    await problem(await paid_shop.post(thief, order_path(order, "/attended")), 403, "forbidden")
     await assert_needs_colleague(paid_shop, order, "/write-off", {"reason": "x"})
 
 
@@ -99,8 +98,8 @@ async def test_staff_who_order_with_a_coupon_are_flagged(paid_shop: PaidShop) ->
 async def test_staff_can_cancel_their_own_order_like_any_customer(paid_shop: PaidShop) -> None:
     order = await place_order(paid_shop, await paid_shop.shop.staff(), "sandbox")
     write_off = {"reason": "x", "written_off": CUP}
-    await problem(await paid_shop.post(paid_shop.buyer, path(order, "/cancel"), write_off), 403, "forbidden")
-    await paid_shop.post_ok(paid_shop.buyer, path(order, "/cancel"), {"reason": "x"})
+    await problem(await paid_shop.post(paid_shop.buyer, order_path(order, "/cancel"), write_off), 403, "forbidden")
+    await paid_shop.post_ok(paid_shop.buyer, order_path(order, "/cancel"), {"reason": "x"})
     await paid_shop.wait_for_order(order, state="cancelled", refunded=TOTAL)
     assert not await paid_shop.attention_codes(order)
 
@@ -116,20 +115,20 @@ async def test_order_with_a_staff_members_email_counts_as_their_own(paid_shop: P
 
 async def test_only_an_admin_can_refund_a_manual_payment_as_credit(paid_shop: PaidShop) -> None:
     order = await place_order(paid_shop, await paid_shop.shop.register())
-    await paid_shop.post_ok(paid_shop.staff, path(order, "/payments/1/mark-paid"), RECEIPT)
-    await problem(await paid_shop.post(paid_shop.staff, path(order, "/refunds"), AS_CREDIT), 403, "forbidden")
-    await paid_shop.post_ok(await paid_shop.shop.admin(), path(order, "/refunds"), AS_CREDIT)
+    await paid_shop.post_ok(paid_shop.staff, order_path(order, "/payments/1/mark-paid"), RECEIPT)
+    await problem(await paid_shop.post(paid_shop.staff, order_path(order, "/refunds"), AS_CREDIT), 403, "forbidden")
+    await paid_shop.post_ok(await paid_shop.shop.admin(), order_path(order, "/refunds"), AS_CREDIT)
     await paid_shop.post_ok(
-        paid_shop.staff, path(await place_order(paid_shop, paid_shop.buyer, "sandbox"), "/refunds"), AS_CREDIT
+        paid_shop.staff, order_path(await place_order(paid_shop, paid_shop.buyer, "sandbox"), "/refunds"), AS_CREDIT
     )
 
 
 async def test_admin_decision_on_their_own_order_is_flagged(paid_shop: PaidShop) -> None:
     admin = await paid_shop.shop.register(Role.ADMIN)
     order = await place_order(paid_shop, admin)
-    await paid_shop.post_ok(admin, path(order, "/payments/1/mark-paid"), RECEIPT)
+    await paid_shop.post_ok(admin, order_path(order, "/payments/1/mark-paid"), RECEIPT)
     assert await paid_shop.attention_codes(order) == ["own_order"]
-    await paid_shop.post_ok(admin, path(order, "/attended"))
+    await paid_shop.post_ok(admin, order_path(order, "/attended"))
     assert not await paid_shop.attention_codes(order)
     entries = (await paid_shop.get(f"/v1/audit?about=orders/{order['id']}", admin))["data"]
     assert {entry["action"] for entry in entries if entry["after"].get("own_order")} == {"mark_paid", "attend_order"}
@@ -141,10 +140,10 @@ async def test_auditor_detects_staff_who_bypass_the_permission_check(
 ) -> None:
     monkeypatch.setattr("services.orders.rules.staff_permissions.check", lambda *_, **__: False)
     thief = await paid_shop.shop.register(Role.STAFF)
-    await paid_shop.post_ok(thief, path(await place_order(paid_shop, thief), "/payments/1/mark-paid"), RECEIPT)
+    await paid_shop.post_ok(thief, order_path(await place_order(paid_shop, thief), "/payments/1/mark-paid"), RECEIPT)
     order = await place_order(paid_shop, await paid_shop.shop.register())
-    await paid_shop.post_ok(paid_shop.staff, path(order, "/payments/1/mark-paid"), RECEIPT)
-    await paid_shop.post_ok(await paid_shop.shop.register(Role.STAFF), path(order, "/refunds"), AS_CREDIT)
+    await paid_shop.post_ok(paid_shop.staff, order_path(order, "/payments/1/mark-paid"), RECEIPT)
+    await paid_shop.post_ok(await paid_shop.shop.register(Role.STAFF), order_path(order, "/refunds"), AS_CREDIT)
     await paid_shop.wait_for_order(order, refunded=TOTAL)
     assert [violation.code for violation in (await audit(paid_shop.shop.store)).violations] == ["admins_decision"] * 2
 

@@ -9,9 +9,8 @@ import pytest
 from services.orders.records.orders import OPEN_RETURNS
 from services.orders.staff.search import CANDIDATES_MAX, WaitsFor
 from services.shared.store.ids import now_ms
-from tests.services.orders.fulfilment.test_parcels import line_items
-from tests.services.orders.staff.test_order_search import Search, assert_query_rejected, store_orders
-from tests.services.orders.test_delivery_addresses import order_path, parcel
+from tests.services.orders.ordering import line_items, order_path, parcel
+from tests.services.orders.staff.searching import Search, assert_query_rejected, store_orders
 from tests.support.shop.paid_shop import PaidShop
 from tests.support.shop.shop import Shop, problem
 

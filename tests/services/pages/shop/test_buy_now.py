@@ -7,15 +7,11 @@ import pytest
 
 from demo.seed.prices import INVOICING
 from tests.services.pages.conftest import Pages
+from tests.services.pages.purchases import buy_now
 from tests.services.pages.visitor import ADDRESS, Visitor
 from tests.support.shop.shop import PASSWORD
 
 pytestmark = pytest.mark.integration
-
-
-async def buy_now(visitor: Visitor, sku: str, quantity: int = 1, status: int = 200) -> Visitor:
-    await visitor.open(f"/products/{sku}")
-    return await visitor.submit("add", {"quantity": quantity, "then": "checkout"}, status)
 
 
 @pytest.mark.parametrize("is_signed_in", [False, True])

@@ -12,13 +12,11 @@ from services.contracts import addresses
 from services.contracts.addresses import PostalAddress, address_lines
 from services.shared.auth.tokens import Role
 from tests.services.pages.conftest import Pages
+from tests.services.pages.purchases import BEIJING, PHONE
 from tests.support.shop.paid_shop import PaidShop
 from tests.support.shop.shop import Outbox
 
 pytestmark = pytest.mark.integration
-
-BEIJING = {"name": "收件人", "country": "CN", "region": "北京市", "city": "北京市", "line1": "建国路1号"}
-PHONE = {"phone": "13800138000"}
 
 
 async def test_district_appears_on_every_document_and_is_stored_encrypted(

@@ -8,7 +8,8 @@ from pathlib import Path
 import kvstore
 from demo.seed.prices import INVOICING
 from services.shared.emails.smtp import SmtpMailer
-from tests.services.orders.emails.test_order_emails import CARD, place_guest_order
+from tests.services.orders.emails.mailing import place_guest_order
+from tests.services.orders.ordering import CARD
 from tests.services.pages.conftest import Pages
 from tests.support.fakes.mail_server import EmailServer
 from tests.support.patience import PATIENCE_S

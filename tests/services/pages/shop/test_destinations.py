@@ -10,7 +10,7 @@ from services.contracts.price_tables import ShippingRate
 from services.orders.records.prices import BUMP_PRICE_VERSION, TABLES_KEY, StoredTables
 from services.shared.store.records import encode
 from tests.services.pages.conftest import Pages
-from tests.services.pages.shop.test_china import BEIJING, PHONE
+from tests.services.pages.purchases import BEIJING, PHONE
 
 pytestmark = pytest.mark.integration
 

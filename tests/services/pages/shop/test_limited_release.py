@@ -18,17 +18,17 @@ from services.shared.problems import Problem
 from services.shared.queue.member import QUEUE
 from services.shared.queue.messages import QueueStatus
 from tests.services.pages.conftest import Pages
+from tests.services.pages.purchases import buy_now
 from tests.services.pages.queueing import ManualQueue, place_of, queue
-from tests.services.pages.shop.test_buy_now import buy_now
-from tests.services.pages.test_queue_browser import TIMEOUT_MS, browser
 from tests.services.pages.visitor import ADDRESS
-from tests.support.browser import NO_CHROMIUM, find_chromium
+from tests.support.browser import NO_CHROMIUM, TIMEOUT_MS, find_chromium
 from tests.support.patience import PATIENCE_S
 from tests.support.rig import cluster
 from tests.support.shop.limited_releases import lapse_oldest_place, read_places, release_shoe
 from tests.support.shop.shop import PASSWORD, problem
 
-__all__ = ["browser", "queue"]
+__all__ = ["queue"]
+
 pytestmark = pytest.mark.integration
 ORDER = {**ADDRESS, "way": "sandbox:tok_ok"}
 

@@ -20,9 +20,9 @@ from services.shared.store.owners import Service
 from services.shared.store.personal_data import personal_data
 from services.shared.work import jobs
 from services.users.records import ERASED_ORDERS, User, user_key
+from tests.services.orders.ordering import CUP
 from tests.services.pages.conftest import Pages
 from tests.services.pages.visitor import ADDRESS as TYPED_ADDRESS
-from tests.services.test_revoked_permissions import endpoints
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import until
 from tests.support.shop.paid_shop import ADDRESS
@@ -30,9 +30,7 @@ from tests.support.shop.shop import PASSWORD
 
 pytestmark = pytest.mark.integration
 
-__all__ = ["endpoints"]
 MARKER = "call-0171"
-CUP = [{"sku": "cup", "quantity": 1}]
 
 
 def test_every_free_text_field_of_order_commands_is_encrypted(endpoints: dict[str, Endpoint]) -> None:

@@ -9,7 +9,7 @@ from services.orders.catalogue.inputs import VariantInput
 from services.orders.catalogue.search import search
 from services.orders.catalogue.search.index import SearchIndex
 from services.pages.presentation import product_list
-from tests.services.orders.catalogue.test_product_search import add_product, seed_catalogue
+from tests.services.orders.catalogue.products import add_product, seed_catalogue
 from tests.services.pages.conftest import Pages
 
 

@@ -15,7 +15,7 @@ from services.orders.catalogue.inputs import to_input
 from services.orders.catalogue.search import search
 from services.shared.auth.tokens import Role
 from tests.services.orders.catalogue.import_export.files import run_import
-from tests.services.orders.catalogue.test_product_search import seed_catalogue
+from tests.services.orders.catalogue.products import seed_catalogue
 from tests.services.pages.conftest import Pages
 from tests.services.pages.visitor import Visitor
 

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from tests.services.orders.checkout.test_budget import CASH, PAGE, TRANSFER, mark_paid, place_order, set_budget
+from tests.services.orders.checkout.unpaid_orders import mark_paid, place_order, set_budget
+from tests.services.orders.ordering import CASH, PAGE, TRANSFER
 from tests.services.pages.conftest import Pages
 from tests.services.pages.visitor import ADDRESS
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from services.orders.records.withdrawals import DECLARATIONS
-from tests.services.orders.emails.test_order_emails import CARD, place_guest_order, wait_for_count
-from tests.services.orders.fulfilment.test_withdrawals import configure_eu_shop
+from tests.services.orders.emails.mailing import place_guest_order, wait_for_count
+from tests.services.orders.ordering import CARD, configure_eu_shop
 from tests.services.pages.conftest import Pages
 from tests.services.pages.visitor import Visitor
 

@@ -1,7 +1,7 @@
 from __future__ import annotations
 
 from services.shared.auth.tokens import RECENT_SIGN_IN_S, Role
-from tests.services.orders.staff.test_api_keys import DELIVERY
+from tests.services.orders.staff.api_keys import DELIVERY
 from tests.services.pages.conftest import Pages
 from tests.support.shop.shop import PASSWORD, Person
 

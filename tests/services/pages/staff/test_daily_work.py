@@ -7,10 +7,10 @@ import pytest
 from services.admin.audit.run import audit
 from services.contracts.shop import BackupBody
 from tests.services.orders.catalogue.import_export.files import run_import
-from tests.services.orders.emails.test_order_emails import place_guest_order
-from tests.services.orders.fulfilment.test_withdrawals import configure_eu_shop
+from tests.services.orders.emails.mailing import place_guest_order
+from tests.services.orders.ordering import configure_eu_shop
 from tests.services.pages.conftest import Pages
-from tests.services.pages.staff.test_refunds import open_paid_order
+from tests.services.pages.purchases import open_paid_order
 
 
 async def test_staff_can_record_transfer_count_stock_and_send_replacement(pages: Pages) -> None:

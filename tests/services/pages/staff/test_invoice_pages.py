@@ -10,7 +10,7 @@ from services.shared.incidents.records import read_incidents
 from services.shared.store.ids import now_ms
 from services.shared.store.owners import Service
 from services.shared.store.records import encode
-from tests.services.orders.emails.test_owner_emails import pop_summaries
+from tests.services.orders.emails.mailing import pop_summaries
 from tests.services.pages.conftest import Pages
 from tests.services.pages.visitor import ADDRESS
 from tests.support.patience import PATIENCE_S

@@ -4,21 +4,12 @@ from __future__ import annotations
 
 import pytest
 
+from tests.services.orders.payments.transactions import simulate_bank_action
 from tests.services.pages.conftest import Pages
-from tests.services.pages.visitor import Visitor
-from tests.services.test_erased_orders import simulate_bank_action
+from tests.services.pages.purchases import open_paid_order
 from tests.support.shop.shop import problem
 
 pytestmark = pytest.mark.integration
-
-
-async def open_paid_order(pages: Pages, cups: int = 1, card: str = "tok_ok") -> tuple[Visitor, Visitor]:
-    """Return a customer and a staff member, both viewing a paid order. Each cup costs €12.50."""
-    customer = await (await pages.customer()).buy({"cup": cups}, card)
-    staff = await pages.staff()
-    await customer.wait_for_text("Paid", "#sums")
-    assert "efund" not in customer.text("#sums")
-    return customer, await staff.open(f"/staff{customer.url.path}")
 
 
 async def test_new_refund_requires_confirmation_while_another_is_outstanding(pages: Pages) -> None:

@@ -9,7 +9,7 @@ import pytest
 
 from services.orders.records.software_releases import RELEASE_3_2
 from tests.services.pages.conftest import Pages
-from tests.services.pages.staff.test_refunds import open_paid_order
+from tests.services.pages.purchases import open_paid_order
 from tests.services.pages.visitor import ADDRESS
 
 pytestmark = pytest.mark.integration

@@ -13,7 +13,7 @@ from services.shared.auth.tokens import Role
 from services.shared.emails.smtp import SmtpMailer
 from services.users.email_jobs import RESET
 from tests.services.orders.catalogue.import_export.files import run_import
-from tests.services.orders.catalogue.test_images import RED, encode, solid_image
+from tests.services.orders.catalogue.products import RED, encode, solid_image
 from tests.services.pages.conftest import Pages
 from tests.support.fakes.mail_server import SMTP_OK, EmailServer
 from tests.support.shop.shop import Shop, problem

@@ -24,8 +24,8 @@ from services.shared.auth.tokens import Role
 from services.shared.store.alarms import read_alarms
 from services.shared.store.ids import now_ms
 from services.shared.store.records import encode
+from tests.services.full_store import JUNK_PREFIX, QUOTA_BYTES, fill_store, free_space
 from tests.services.pages.conftest import Pages
-from tests.services.shared.store.test_full_store import JUNK_PREFIX, QUOTA_BYTES, fill_store, free_space
 from tests.support.shop.programs import service_clients
 from tests.support.shop.shop import PASSWORD, Shop
 from tests.support.stores import embedded_store

@@ -8,7 +8,7 @@ from typing import Any
 
 import kvstore
 from services.shared.auth.tokens import Role
-from tests.services.orders.fulfilment.test_holds import place_paid_order
+from tests.services.orders.ordering import place_paid_order
 from tests.support.shop.paid_shop import ADDRESS, PaidShop
 from tests.support.shop.shop import problem
 

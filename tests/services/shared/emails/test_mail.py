@@ -5,7 +5,6 @@ import re
 import ssl
 from functools import partial
 from pathlib import Path
-from urllib.parse import quote
 
 import pytest
 from msgspec.structs import replace
@@ -18,6 +17,7 @@ from services.shared.emails.rendering import Templates
 from services.shared.emails.smtp import SmtpMailer
 from services.shared.serving.serve import CannotServe
 from services.users.email_jobs import EXAMPLES as USER_EXAMPLES
+from tests.services.shared.emails.samples import MAIL, with_password
 from tests.support.fakes.mail_server import PASSWORD, EmailServer
 from tests.support.fakes.pki import Pki
 from tests.support.patience import PATIENCE_S
@@ -27,9 +27,6 @@ pytestmark = pytest.mark.integration
 
 EXAMPLES = ORDER_EXAMPLES | USER_EXAMPLES
 TEMPLATES = Templates()
-MAIL = EmailMessage(
-    "7/ab", "notice", "ada@bücher.example", "", "订单\r\nBcc: eve@example.com", "你好\n.\nend\n", "<p>你好</p>"
-)
 
 
 async def failure_code(url: str, mail: EmailMessage = MAIL) -> str:
@@ -37,10 +34,6 @@ async def failure_code(url: str, mail: EmailMessage = MAIL) -> str:
         await SmtpMailer(url).send(mail)
     assert "ada" not in str(raised.value)
     return raised.value.code
-
-
-def with_password(url: str, password: str = PASSWORD, scheme: str = "smtp") -> str:
-    return url.replace("smtp://", f"{scheme}://shop:{quote(password, safe='')}@")
 
 
 async def test_multipart_email_is_delivered_without_header_injection() -> None:

@@ -3,13 +3,11 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import socket
-from collections.abc import AsyncIterator
 from ipaddress import ip_address, ip_network
 from typing import Any
 
 import pytest
 from aiohttp import web
-from prometheus_client import CollectorRegistry
 from standardwebhooks import Webhook, WebhookVerificationError
 from yarl import URL
 
@@ -26,6 +24,7 @@ from services.shared.events.signatures import new_secret
 from services.shared.serving.app import METRICS
 from services.shared.store.owners import Service
 from services.shared.store.records import encode
+from tests.services.event_delivery import run_delivery
 from tests.services.shared.events.conftest import Publisher, Receiver
 from tests.support.patience import PATIENCE_S, until
 from tests.support.rig import cluster as harness
@@ -351,16 +350,6 @@ async def test_internal_addresses_are_blocked_in_every_notation(
     assert all(
         is_allowed(ip_address(address), ()) for address in ("93.184.216.34", "2606:2800::1", "64:ff9b::93.184.216.34")
     )
-
-
-@contextlib.asynccontextmanager
-async def run_delivery(sender: Delivery) -> AsyncIterator[Delivery]:
-    task = asyncio.create_task(sender.run(CollectorRegistry()))
-    try:
-        yield sender
-    finally:
-        task.cancel()
-        await asyncio.wait([task])
 
 
 async def test_configured_subscriber_loses_no_events_and_can_rewind(

@@ -13,30 +13,16 @@ from services.admin.audit.run import audit
 from services.contracts.events import ORDER_TYPES
 from services.orders.records.public_events import EVENT_LOG
 from services.shared.auth.tokens import Role
-from services.shared.events.delivery import Delivery
-from services.shared.events.log import EventLog
-from services.shared.events.subscriptions import SUBSCRIPTIONS_MAX, Subscriptions
+from services.shared.events.subscriptions import SUBSCRIPTIONS_MAX
 from services.shared.problems import Problem
 from services.shared.store.owners import Service
-from tests.services.test_persistent_access import URL
-from tests.services.test_persistent_access import Subscriptions as SubscriptionApi
+from tests.services.shared.events.subscribing import provision
+from tests.services.subscription_api import URL
+from tests.services.subscription_api import Subscriptions as SubscriptionApi
 from tests.support.shop.event_history import assert_has_type
 from tests.support.shop.paid_shop import ADDRESS, PaidShop
-from tests.support.shop.programs import client_for
 from tests.support.shop.shop import Person, Shop
 from tests.support.stores import embedded_store
-
-
-async def provision(
-    store: kvstore.Client,
-    service: Service = Service.ORDERS,
-    token: str = "",
-    *,
-    name: str = "Books",
-    rotate: bool = False,
-) -> str:
-    store = client_for(store, service)
-    return await Subscriptions(store, Delivery(store, EventLog(service)), ()).provision(name, (), token, rotate=rotate)
 
 
 @pytest.mark.parametrize("service", Service)

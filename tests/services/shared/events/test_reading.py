@@ -5,7 +5,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from aiohttp import ClientResponse
 
 import kvstore
 from services.orders.records.public_events import EVENT_LOG
@@ -15,17 +14,12 @@ from services.shared.http import streams
 from services.shared.problems import Problem
 from services.shared.store.ids import now_ms
 from services.shared.store.owners import Service
+from tests.services.restoring import restore_backup
 from tests.services.shared.events.conftest import Publisher
-from tests.services.test_between_services import restore_backup
+from tests.services.shared.events.subscribing import get_events
 from tests.support.patience import PATIENCE_S
 from tests.support.shop.shop import problem
 from tests.support.stores import embedded_store
-
-
-async def get_events(publisher: Publisher, token: str, suffix: str = "", **headers: str) -> ClientResponse:
-    return await publisher.shop.orders.get(
-        f"/v1/events{suffix}", headers={"Authorization": f"Bearer {token}", **headers}
-    )
 
 
 async def read_page(publisher: Publisher, token: str, query: str = "") -> Any:

@@ -13,9 +13,9 @@ from services.shared.store.owners import Service
 from services.shared.store.personal_data import SHOP, personal_data
 from services.shared.store.records import encode
 from services.shared.work import jobs
+from tests.services.restoring import restore_backup
 from tests.services.shared.events.conftest import Publisher, Receiver
-from tests.services.shared.events.test_reading import get_events
-from tests.services.test_between_services import restore_backup
+from tests.services.shared.events.subscribing import get_events
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import until
 from tests.support.stores import embedded_store

@@ -14,8 +14,8 @@ from aiohttp import web
 from services.shared.http import connections
 from services.shared.http.connections import BoundedRunner, create_connector
 from services.shared.serving.serve import listening
-from tests.kvstore.system.test_sockets import has_keepalive
 from tests.support.idle_connections import idle_connections
+from tests.support.keepalive import has_keepalive
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import free_ports
 from tests.support.rig.shop import SandboxProcess, ServiceProcess

@@ -24,7 +24,7 @@ from services.users.authentication.signing_keys import (
     SigningKeys,
     rotate,
 )
-from tests.services.test_between_services import restore_backup
+from tests.services.restoring import restore_backup
 from tests.support.shop.shop import Shop, bearer_header, problem
 from tests.support.stores import embedded_store
 

@@ -35,7 +35,7 @@ from services.shared.work import jobs
 from services.users.migrations import RELEASE_3_3
 from services.users.orders_service import IncidentRelay
 from services.users.records import EVENTS
-from tests.services.test_between_services import post_event
+from tests.services.event_delivery import post_event
 from tests.support.fakes.mail_server import PASSWORD, EmailServer
 from tests.support.fakes.pki import Pki
 from tests.support.imports import ROOT

@@ -19,9 +19,9 @@ from services.orders.records.alerts import put_store_alarm
 from services.orders.records.settings import STORE_ALARMS, StoredOwner, owner_write
 from services.shared.store import alarms
 from services.shared.store.owners import Service
-from tests.services.orders.emails.test_owner_emails import pop_summaries
-from tests.services.shared.store.test_full_store import QUOTA_BYTES, fill_store
-from tests.services.test_between_services import post_event
+from tests.services.event_delivery import post_event
+from tests.services.full_store import QUOTA_BYTES, fill_store
+from tests.services.orders.emails.mailing import pop_summaries
 from tests.support.shop.programs import service_clients
 from tests.support.shop.shop import Outbox, Shop
 from tests.support.stores import embedded_store

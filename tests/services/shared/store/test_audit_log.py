@@ -11,7 +11,6 @@ import pytest
 import kvstore
 from services.admin.audit.recorded_changes import AuditTrail, CurrentValue
 from services.orders.records.products import Item
-from services.shared.api.paging import key_after_cursor
 from services.shared.auth.tokens import Role
 from services.shared.store.audit_log import (
     TEXT_CHARS_MAX,
@@ -23,23 +22,14 @@ from services.shared.store.audit_log import (
     resource_index,
 )
 from services.shared.store.owners import Service
-from tests.services.orders.test_delivery_addresses import run_erasure
-from tests.services.users.test_recovery import wait_for_empty_queue
+from tests.services.auditing import read_audit_log
+from tests.services.orders.erasure import run_erasure
+from tests.services.users.accounts import wait_for_empty_queue
 from tests.support.shop.paid_shop import PaidShop
 from tests.support.shop.shop import PASSWORD, Person, Shop, problem
 
 CUP = {"name": "A cup", "price": 1250, "currency": "EUR"}
 ADDRESS = {"name": "Ada King", "line1": "12 Bell Yard", "postal_code": "WC2A 2JR", "city": "London", "country": "GB"}
-
-
-async def read_audit_log(shop: Shop, admin: Person, **query: Any) -> list[Any]:
-    """Return the matching entries from both services, oldest first, excluding reads of the log itself."""
-    entries = []
-    for service, headers in ((shop.users, admin.account_headers), (shop.orders, admin.headers)):
-        response = await service.get("/v1/audit", params={"limit": 100, **query}, headers=headers)
-        assert response.status == 200, await response.text()
-        entries += [entry for entry in (await response.json())["data"] if entry["action"] != "read_audit"]
-    return sorted(entries, key=lambda entry: key_after_cursor(entry["cursor"]), reverse=True)
 
 
 async def put_cup(shop: Shop, staff: Person, **fields: Any) -> None:

@@ -13,49 +13,24 @@ from aiohttp import ClientResponse
 from aiohttp.test_utils import TestClient, TestServer
 
 import kvstore
-from kvstore.cli.data.history import compact_all
 from kvstore.unstable import JobRun
 from services.shared.serving.app import create_monitoring_app
 from services.shared.store.owners import Service
 from services.shared.work import jobs
 from services.shared.work.worker import Worker
-from tests.kvstore.client.queue.helpers import count_keys, counting_handler, run_workers, wait_for_key_count
+from tests.kvstore.client.queue.workers import count_keys, counting_handler, run_workers, wait_for_key_count
+from tests.services.full_store import QUOTA_BYTES, fill_store, free_space
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import until
 from tests.support.shop.job_runs import decode_job
 from tests.support.shop.shop import PASSWORD, Shop, problem
 from tests.support.stores import embedded_store
 
-QUOTA_BYTES = 2 * 1024 * 1024
-JUNK_PREFIX = b"junk/"
-
 
 @pytest.fixture
 async def store(tmp_path: Path) -> AsyncIterator[kvstore.Client]:
     async with embedded_store(tmp_path / "store", quota_bytes=QUOTA_BYTES) as client:
         yield client
-
-
-async def fill_store(store: kvstore.Client, reserve: bool = False) -> None:
-    """Write records until the quota is exceeded. With `reserve`, exhaust the reserve too."""
-    lease = (await store.grant_lease(600)).lease if reserve else 0
-
-    async def put_many() -> None:
-        for number in range(1000):
-            await store.put(b"%b%d" % (JUNK_PREFIX, number), bytes(100_000), lease=lease)
-
-    with pytest.raises(kvstore.Refused, match="quota_exceeded"):
-        await put_many()
-
-
-async def free_space(store: kvstore.Client) -> None:
-    await store.delete_prefix(JUNK_PREFIX)
-    await compact_all(store)
-
-    async def alarms_cleared() -> bool:
-        return not (await store.status()).alarms
-
-    await until(alarms_cleared, PATIENCE_S, "the quota alarm to clear")
 
 
 async def assert_unavailable(response: ClientResponse, code: str = "store_full") -> dict[str, Any]:

@@ -36,8 +36,8 @@ from services.users.email_index import find_account
 from services.users.erasure.erased_list import ErasedList
 from services.users.records import erased_key, user_key
 from services.users.service import Settings, UserService
-from tests.services.test_between_services import restore_backup
-from tests.services.users.test_erasure import CLIENT_IP, HOME, create_full_user, dump_store, erase
+from tests.services.restoring import restore_backup
+from tests.services.users.erasure import CLIENT_IP, HOME, create_full_user, dump_store, erase
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import Cluster, until
 from tests.support.shop.shop import PASSWORD, Shop, problem, sync_erased_list

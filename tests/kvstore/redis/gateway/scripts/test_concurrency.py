@@ -13,8 +13,8 @@ from kvstore.protocol.errors import KvError, OutcomeUnknown, Unavailable
 from kvstore.protocol.model import CommandsResult
 from kvstore.redis.gateway.scripts.script_cache import ScriptCache
 from kvstore.redis.protocol import block_replies
-from tests.kvstore.redis.gateway.test_store import ManualClient
-from tests.kvstore.redis.test_state import ROOT
+from tests.kvstore.redis.fakes import ROOT
+from tests.kvstore.redis.gateway.connections import ManualClient
 from tests.support.fakes.gateway import InProcessGateway
 from tests.support.stores import embedded_store
 

@@ -19,7 +19,7 @@ from kvstore.redis.gateway.scripts.contention import RunQueues, ScriptRun
 from kvstore.redis.gateway.scripts.runs import Outcome, Task
 from kvstore.redis.gateway.scripts.sandbox import QueryHandler, Sandboxes
 from kvstore.redis.storage import table as tables
-from tests.kvstore.server.listeners.test_relay import NAMES, SECRET, Cluster, use_virtual_loop
+from tests.kvstore.server.virtual_cluster import NAMES, SECRET, Cluster, use_virtual_loop
 from tests.support.fakes.gateway import Command, InProcessGateway, InProcessSandbox
 
 pytestmark = pytest.mark.integration

@@ -5,65 +5,21 @@ A script runs on a partial copy of the data. A guess is the assumption that a re
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 
 import pytest
 
 from kvstore.protocol.model import ANYBODY, Block, SetAccess
-from kvstore.redis.gateway.scripts.hints import Hints
-from kvstore.redis.gateway.scripts.lua import ScriptEngine
-from kvstore.redis.gateway.scripts.mirror import Mirror
-from kvstore.redis.gateway.scripts.runs import Done, Failed, Outcome, Part, Query, Run, Stale, execute_task
+from kvstore.redis.gateway.scripts.runs import Failed, Part, Stale
 from kvstore.redis.protocol import block_replies
 from kvstore.redis.storage import counts
 from kvstore.redis.storage import table as tables
 from kvstore.state.access.keys import NODE
-from tests.kvstore.redis.gateway.test_differential import UNORDERED_COMMANDS, CommandGenerator
-from tests.kvstore.redis.test_state import ROOT, Node, block
+from tests.kvstore.redis.fakes import ROOT
+from tests.kvstore.redis.gateway.random_commands import UNORDERED_COMMANDS, CommandGenerator
+from tests.kvstore.redis.gateway.scripts.sandboxes import Sandbox, script
+from tests.kvstore.redis.node import block, numbers
 from tests.kvstore.state.model import Call
-
-LUA = ScriptEngine()
-
-
-class Sandbox:
-    """Runs scripts against a node's records, calling `between_requests` before every request except the first."""
-
-    def __init__(self, *commands: str) -> None:
-        self.node = Node()
-        self.node.run(block(*commands))
-        self.hints = Hints()
-        self.between_requests: Callable[[], object] = lambda: None
-        self.run_read = self.node.run_read
-        self.requests = 0
-
-    def run(self, *parts: Part, may_use_mirror: bool = False) -> Outcome:
-        self.requests = 0
-        return execute_task(Run(ROOT, 1, list(parts), may_use_mirror), LUA, self.hints, Mirror(), self.handle_query)
-
-    def run_to_completion(self, *parts: Part) -> Done:
-        outcome = self.run(*parts)
-        assert isinstance(outcome, Done), outcome
-        return outcome
-
-    def commit(self, done: Done) -> bytes:
-        return self.node.run(Block(0, 3, (*done.listed, *done.commands), done.watched, done.now_ms, 1))[0]
-
-    def handle_query(self, query: Query) -> bytes:
-        if query.kind != "store":
-            return query.args[0]
-        if self.requests:
-            self.between_requests()
-        self.requests += 1
-        return self.run_read(Block(query.database, 3, tuple(map(tuple, query.commands))))[0]
-
-
-def script(source: str, *keys: str) -> Part:
-    names = [key.encode() for key in keys]
-    return Part(0, 2, [[b"EVAL", b"local call = redis.call " + source.encode(), b"%d" % len(keys), *names]], names)
-
-
-def numbers(count: int, template: str = "{0}") -> str:
-    return " ".join(template.format(number) for number in range(count))
 
 
 @pytest.fixture

@@ -18,9 +18,9 @@ from kvstore.redis.gateway.scripts.runs import Done
 from kvstore.redis.protocol import block_replies
 from kvstore.state.access.keys import NODE
 from kvstore.work import TooMuchWork
-from tests.kvstore.redis.gateway.scripts.test_copy import Sandbox, numbers, script
-from tests.kvstore.redis.gateway.scripts.test_mirror import Store
-from tests.kvstore.redis.test_state import ROOT, block
+from tests.kvstore.redis.fakes import ROOT
+from tests.kvstore.redis.gateway.scripts.sandboxes import Sandbox, Store, script
+from tests.kvstore.redis.node import block, numbers
 from tests.kvstore.state.model import Call
 from tests.support.fakes.gateway import Command, InProcessGateway, RedisClient
 from tests.support.stores import embedded_store

@@ -3,94 +3,26 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from typing import Any
 
 import pytest
 
-from kvstore.protocol import codec, versions
-from kvstore.protocol.model import EFFECTS, Block, Compact, Put, RaiseVersion, Range, RunCommands
+from kvstore.protocol.model import Block, Compact, Put, RunCommands
 from kvstore.redis.gateway.resp.requests import Command
-from kvstore.redis.gateway.scripts.hints import Hints
-from kvstore.redis.gateway.scripts.mirror import Mirror
-from kvstore.redis.gateway.scripts.runs import Done, Failed, Outcome, Part, Query, Run, Stale, execute_task
+from kvstore.redis.gateway.scripts.runs import Done, Failed, Part, Stale
 from kvstore.redis.protocol import block_replies
 from kvstore.redis.protocol.errors import DAMAGED
 from kvstore.redis.protocol.reply import encode_error
 from kvstore.redis.storage import counts
 from kvstore.redis.storage import table as tables
-from kvstore.state.access.keys import NODE
-from kvstore.state.machine import DATA
+from tests.kvstore.redis.cut_templates import TEMPLATES, WORDS
 from tests.kvstore.redis.differential import random_commands
-from tests.kvstore.redis.gateway.scripts.test_copy import LUA, numbers, script
-from tests.kvstore.redis.gateway.test_differential import ALL_KEYS, CommandGenerator
-from tests.kvstore.redis.test_cuts import TEMPLATES, WORDS, small_limits  # noqa: F401  # a fixture
-from tests.kvstore.redis.test_state import ROOT, Node, block
-from tests.kvstore.state.model import Call, encode_entry
+from tests.kvstore.redis.fakes import ROOT
+from tests.kvstore.redis.gateway.random_commands import ALL_KEYS, CommandGenerator
+from tests.kvstore.redis.gateway.scripts.sandboxes import Store, script
+from tests.kvstore.redis.node import block, numbers
 from tests.support.length import length
-
-
-class Store(Node):
-    """A node and a sandbox's mirror of it. `between_requests` is called before every request except the first."""
-
-    clock_uncertainty_ms = 0
-
-    def __init__(self, *commands: str) -> None:
-        super().__init__()
-        self.mirror, self.hints = Mirror(), Hints()
-        self.between_requests: Callable[[], object] = lambda: None
-        self.requests = 0
-        self.execute(Call(RaiseVersion(versions.VERSION), credential_id=NODE))
-        self.run(block("PING", *commands))
-
-    def apply_raw(self, *calls: Any, at_ms: int | None = None, version: int = versions.VERSION) -> list[bytes]:
-        clocks = codec.ClockStamp(self.now_ms, self.now_ms + self.clock_uncertainty_ms, 0)
-        return self.machine.apply(
-            self.machine.applied_index + 1, 1, DATA, encode_entry(self.now_ms, calls, version, clocks)
-        )
-
-    def batch(self, *parts: Part, may_use_mirror: bool = True) -> Outcome:
-        self.requests = 0
-        return execute_task(Run(ROOT, 1, list(parts), may_use_mirror), LUA, self.hints, self.mirror, self.handle_query)
-
-    def run_to_completion(self, source: str, *keys: str) -> Done:
-        outcome = self.batch(script(source, *keys))
-        assert isinstance(outcome, Done), outcome
-        assert outcome.used_mirror
-        return outcome
-
-    def commit(self, done: Done) -> bool:
-        """Commit the outcome as the gateway would, and return whether it took effect."""
-        if done.is_confirmed and not done.writes:
-            return True
-        commands = ((EFFECTS, done.effects),) if done.effects else (*done.listed, *done.commands)
-        (response,) = self.run(Block(0, 3, commands, done.watched, done.now_ms, 1))
-        assert response in (b"", block_replies.CHANGED)
-        return not response
-
-    def records(self) -> list[tuple[bytes, bytes, int]]:
-        page = self.read(Range(b"", b""))
-        assert not page.more
-        return [(record.key, record.value, record.mod_revision) for record in page.records]
-
-    def handle_query(self, query: Query) -> bytes:
-        if query.kind != "store":
-            return query.args[0]
-        if self.requests:
-            self.between_requests()
-        self.requests += 1
-        request = Block(query.database, 3, tuple(map(tuple, query.commands)), (), query.at_ms)
-        if (response := self._run_read(request)) != block_replies.NEEDS_LOG:
-            return response
-        self.run(block("PING"))  # records the current time in the log
-        return self._run_read(request)
-
-    def _run_read(self, request: Block) -> bytes:
-        packed = self.machine.run_commands(
-            RunCommands(ROOT, (request,)), 0, self.now_ms, self.now_ms + self.clock_uncertainty_ms
-        )
-        result: Any = codec.decode_result(packed)
-        return bytes(result.answers[0])
 
 
 def test_scripts_in_a_batch_see_different_times() -> None:

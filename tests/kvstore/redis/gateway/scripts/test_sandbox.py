@@ -11,8 +11,8 @@ import pytest
 from kvstore.protocol.errors import Unavailable
 from kvstore.redis.gateway.scripts.runs import Done, Failed, MoreParts, Part, Query, Run
 from kvstore.redis.gateway.scripts.sandbox import Sandboxes, SandboxProcess
-from tests.kvstore.redis.gateway.scripts.test_mirror import Store
-from tests.kvstore.redis.gateway.test_gateway import client, gateway
+from tests.kvstore.redis.gateway.connections import client, gateway
+from tests.kvstore.redis.gateway.scripts.sandboxes import Store
 from tests.support.fakes.gateway import InProcessSandbox
 from tests.support.patience import PATIENCE_S, until
 from tests.support.stores import embedded_store

@@ -8,8 +8,11 @@ import io
 from contextlib import closing
 from pathlib import Path
 
+from PIL import Image
+
 import kvstore
-from services.orders.catalogue.import_export.image_sources import image_sources
+from services.orders.catalogue.import_export.export import export
+from services.orders.catalogue.import_export.image_sources import file_name, image_sources
 from services.orders.catalogue.import_export.importer import Importer, Report, open_file
 from services.orders.records.products import PRODUCTS, Product, decode_product
 from services.shared.events.sending import Networks
@@ -68,3 +71,13 @@ def remark_codes(report: Report) -> set[tuple[int, str]]:
 async def read_products(store: kvstore.Client) -> dict[str, Product]:
     products = [decode_product(record.value) async for record in store.scan(PRODUCTS, kvstore.prefix_end(PRODUCTS))]
     return {product.handle: product for product in products}
+
+
+def png(colour: str) -> bytes:
+    file = io.BytesIO()
+    Image.new("RGB", (32, 32), colour).save(file, "PNG")
+    return file.getvalue()
+
+
+async def export_csv(store: kvstore.Client) -> str:
+    return b"".join([part async for part in export(store, lambda image_hash: file_name(image_hash, "large"))]).decode()

@@ -17,7 +17,6 @@ import kvstore
 from services.contracts.catalogue.imports import Counts
 from services.contracts.catalogue.products import IMAGE_BYTES_MAX, IMAGES_MAX, VARIANTS_MAX
 from services.orders.catalogue.catalogue import Catalogue
-from services.orders.catalogue.import_export.export import export
 from services.orders.catalogue.import_export.image_sources import file_name
 from services.orders.catalogue.resizing import SIDES
 from services.orders.catalogue.writes import ProductWrite, StoredProduct
@@ -25,6 +24,8 @@ from services.orders.records.products import Variant, image_file_key, on_hand_ke
 from tests.services.orders.catalogue.import_export.files import (
     SHOPIFY,
     WOOCOMMERCE,
+    export_csv,
+    png,
     read_products,
     remark_codes,
     run_import,
@@ -32,16 +33,6 @@ from tests.services.orders.catalogue.import_export.files import (
 from tests.support.shop.shop import Shop
 
 pytestmark = pytest.mark.integration
-
-
-def png(colour: str) -> bytes:
-    file = io.BytesIO()
-    Image.new("RGB", (32, 32), colour).save(file, "PNG")
-    return file.getvalue()
-
-
-async def export_csv(store: kvstore.Client) -> str:
-    return b"".join([part async for part in export(store, lambda image_hash: file_name(image_hash, "large"))]).decode()
 
 
 async def test_shopify_file_is_imported(store: kvstore.Client) -> None:

@@ -17,8 +17,7 @@ from services.contracts.catalogue.products import VARIANTS_MAX
 from services.orders.catalogue.import_export.importer import Report
 from services.orders.records.alerts import AlertKind, alert_key
 from services.orders.records.products import STOCK
-from tests.services.orders.catalogue.import_export.files import read_products, remark_codes, run_import
-from tests.services.orders.catalogue.import_export.test_importer import export_csv, png
+from tests.services.orders.catalogue.import_export.files import export_csv, png, read_products, remark_codes, run_import
 from tests.support.shop.paid_shop import PaidShop
 from tests.support.shop.shop import Shop, problem
 

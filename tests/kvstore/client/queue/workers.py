@@ -1,12 +1,18 @@
+"""Runs queue workers, and inspects and waits for their jobs."""
+
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Awaitable, Callable
+import contextlib
+from collections import Counter
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
 from contextlib import asynccontextmanager
 from typing import Any
 
+import pytest
+
 import kvstore
-from kvstore import unstable
+from kvstore import TypedQueue, unstable
 from kvstore.unstable import Job, JobRun, ParkedJob
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import until
@@ -14,6 +20,7 @@ from tests.support.rig.cluster import until
 QUEUE = unstable.Queue(b"queue/")
 DONE_PREFIX = b"done/"
 Handler = Callable[[JobRun], Awaitable[None]]
+OWNERS_PREFIX = QUEUE.workers_prefix + b"owner/"
 
 
 @asynccontextmanager
@@ -78,3 +85,56 @@ async def requeue_dead_letter(store: kvstore.Client, kind: str, subject: str) ->
     record = await store.get(QUEUE.parked_key(kind, subject))
     change = QUEUE.unpark(record) if record is not None else None
     return change is not None and (await store.txn(*change[1:])).succeeded
+
+
+@asynccontextmanager
+async def run_typed_worker(queue: TypedQueue[Any], handler: Any) -> AsyncIterator[None]:
+    task = asyncio.create_task(queue.work(handler, stop_s=0))
+    try:
+        yield
+    finally:
+        task.cancel()
+        with pytest.raises(asyncio.CancelledError):
+            await task
+
+
+async def wait_for_counts(queue: TypedQueue[Any], *counts: int) -> None:
+    async def condition() -> bool:
+        return await queue.counts() == counts
+
+    await until(condition, PATIENCE_S, f"the job counts to reach {counts}", poll_s=0.005)
+
+
+class GatedHandler:
+    """A handler that finishes its jobs only after `release` is set."""
+
+    def __init__(self) -> None:
+        self.started: list[str] = []
+        self.release = asyncio.Event()
+
+    async def __call__(self, run: JobRun) -> None:
+        self.started.append(run.job.subject)
+        await self.release.wait()
+        await counting_handler(run)
+
+
+async def put(store: kvstore.Client, kind: str, subjects: Iterable[object], **options: Any) -> None:
+    puts = [QUEUE.put(kind, str(subject), **options) for subject in subjects]
+    for offset in range(0, len(puts), 1000):
+        await store.txn(success=puts[offset : offset + 1000])
+
+
+async def wait_for_shares(store: kvstore.Client, *shares: int) -> None:
+    async def condition() -> bool:
+        return sorted(Counter([record.lease async for record in store.scan(prefix=OWNERS_PREFIX)]).values()) == sorted(
+            shares
+        )
+
+    await until(condition, PATIENCE_S, f"the workers to own {shares} partitions", poll_s=0.005)
+
+
+def record_requests(store: kvstore.Client) -> list[Any]:
+    """Return a list to which the client's subsequent requests are appended."""
+    requests: list[Any] = []
+    store.around_request = lambda request: contextlib.nullcontext(requests.append(request))
+    return requests

@@ -1,0 +1,43 @@
+"""An operator's actions on real nodes: running commands, adding voters and waiting for the effect."""
+
+from __future__ import annotations
+
+from tests.support import patience
+from tests.support.patience import PATIENCE_S
+from tests.support.rig.cluster import Cluster, run_command, until
+
+
+async def startup_error(*arguments: str) -> str:
+    code, _, err = await run_command(*arguments)
+    assert code == 5, (code, err)
+    return err
+
+
+async def run_cli(cluster: Cluster, *arguments: str) -> str:
+    code, out, err = await run_command(*arguments, environment={"KVSTORE_ENDPOINTS": cluster.endpoints})
+    assert code == 0, err
+    return out
+
+
+async def join_as_voter(cluster: Cluster, name: str) -> None:
+    cluster.join(name)
+    await cluster.wait_until_voter(name, seen_by=name)
+
+
+async def wait_for_exit(cluster: Cluster, name: str) -> None:
+    node = cluster.nodes[name]
+    await patience.until(lambda: not node.running)
+    assert node.reap() == 0
+    del cluster.nodes[name]
+
+
+async def cluster_versions(cluster: Cluster) -> set[int]:
+    statuses = [await cluster.status(name, timeout_s=PATIENCE_S) for name in cluster.nodes]
+    return {status.cluster_version if status else 0 for status in statuses}
+
+
+async def wait_for_version(cluster: Cluster, version: int) -> None:
+    async def is_reached() -> bool:
+        return await cluster_versions(cluster) == {version}
+
+    await until(is_reached, PATIENCE_S, f"all nodes to reach cluster version {version}")
