@@ -8,7 +8,7 @@ from yarl import URL
 from services.shared.auth.tokens import Role
 from services.shared.store.owners import Service
 from services.users.service import create_staff
-from tests.services.pages.visitor import ADDRESS, Visitor
+from tests.services.pages.browsing import ADDRESS, Visitor
 from tests.support.rig.cluster import Cluster, free_ports
 from tests.support.rig.shop import (
     SANDBOX_AUDIT_OPTION,

@@ -26,7 +26,7 @@ from tests.services.admin.guide_reader import GuideReader, open_page, ship, sign
 from tests.services.admin.make_shop import own_shop
 from tests.services.pages.catalogue import read_translations
 from tests.services.pages.journeys import Person
-from tests.services.pages.overlays import HOME_TEMPLATE, docs_example, po_entry, write_files
+from tests.services.pages.presentation.overlays import HOME_TEMPLATE, docs_example, po_entry, write_files
 from tests.support.browser import CHROMIUM_ARGS, NARROW, find_chromium
 from tests.support.fakes.mail_server import EmailServer
 from tests.support.patience import PATIENCE_S, block_until

@@ -63,7 +63,7 @@ TESTS: Final[dict[str, tuple[str, ...]]] = {
     "curious-redis-client": ("kvstore/redis/gateway/test_declared_permissions.py",),
     "filled-log": ("kvstore/server/writes/test_admission_control.py",),
     "stalled-clients": (
-        "services/pages/test_stalled_clients.py",
+        "services/pages/serving/test_stalled_clients.py",
         "repository/test_nginx_curves.py",
         "repository/test_proxies.py::test_slow_clients_stay_out_of_the_pool",
         "repository/test_proxies.py::test_http2_is_off_because_its_streams_would_evade_the_connection_limit",
@@ -76,42 +76,42 @@ TESTS: Final[dict[str, tuple[str, ...]]] = {
     ),
     "crowding-out": (
         "services/shared/http/test_admission.py::test_flooding_address_is_deprioritised",
-        "services/pages/test_waiting_room.py::test_rate_limit_counts_only_uncached_requests",
+        "services/pages/serving/test_waiting_room.py::test_rate_limit_counts_only_uncached_requests",
     ),
-    "front-door-flood": ("services/pages/test_floods.py",),
+    "front-door-flood": ("services/pages/serving/test_floods.py",),
     "costly-flood": (
         "services/shared/http/test_time_shares.py",
-        "services/pages/test_throttling.py",
-        "services/pages/test_costly_floods.py",
+        "services/pages/serving/test_throttling.py",
+        "services/pages/serving/test_costly_floods.py",
     ),
     "unpaid-priority": (
         "services/shared/http/test_admission.py::test_unpaid_orders_from_one_address_share_its_priority_budget",
     ),
-    "costly-cookies": ("services/pages/test_cookie_costs.py",),
+    "costly-cookies": ("services/pages/visitor/test_cookie_costs.py",),
     "skipped-admission": (
-        "services/pages/test_admission_control.py",
-        "services/pages/test_cache.py::test_requests_waiting_for_a_render_do_not_block_orders",
+        "services/pages/serving/test_admission_control.py",
+        "services/pages/serving/test_cache.py::test_requests_waiting_for_a_render_do_not_block_orders",
     ),
     "false-pages": (
         "services/shared/http/test_admission.py::test_storefront_marker_is_ignored_behind_a_proxy",
-        "services/pages/test_queue.py::test_only_the_storefront_may_report",
+        "services/pages/serving/test_queue.py::test_only_the_storefront_may_report",
     ),
-    "many-locales": ("services/pages/test_reader.py::test_number_of_locales_clients_can_load_is_bounded",),
+    "many-locales": ("services/pages/presentation/test_reader.py::test_number_of_locales_clients_can_load_is_bounded",),
     "queue-jumping": (
-        "services/pages/test_queue.py::test_forged_or_expired_ticket_goes_to_the_back",
-        "services/pages/test_waiting_room.py::test_priority_covers_only_the_admitted_items",
-        "services/pages/test_queue.py::test_api_orders_take_their_turn",
+        "services/pages/serving/test_queue.py::test_forged_or_expired_ticket_goes_to_the_back",
+        "services/pages/serving/test_waiting_room.py::test_priority_covers_only_the_admitted_items",
+        "services/pages/serving/test_queue.py::test_api_orders_take_their_turn",
     ),
     "ticket-reuse": (
-        "services/pages/test_queue.py::test_copies_of_a_ticket_admit_one_order_across_processes",
-        "services/pages/test_floods.py::test_guests_can_buy_during_ticket_reuse",
+        "services/pages/serving/test_queue.py::test_copies_of_a_ticket_admit_one_order_across_processes",
+        "services/pages/serving/test_floods.py::test_guests_can_buy_during_ticket_reuse",
     ),
     "ticket-hoarding": (
-        "services/pages/test_queue.py::test_one_address_cannot_hoard_tickets_or_close_a_queue",
-        "services/pages/test_floods.py::test_guests_can_buy_during_ticket_hoarding",
+        "services/pages/serving/test_queue.py::test_one_address_cannot_hoard_tickets_or_close_a_queue",
+        "services/pages/serving/test_floods.py::test_guests_can_buy_during_ticket_hoarding",
     ),
     "waiting-form": (
-        "services/pages/test_waiting_room.py::test_waiting_page_never_resubmits_passwords_or_cross_site_forms",
+        "services/pages/serving/test_waiting_room.py::test_waiting_page_never_resubmits_passwords_or_cross_site_forms",
     ),
     "slow-clients": ("services/shared/http/test_slow_clients.py",),
     "hidden-request": (
@@ -202,17 +202,17 @@ TESTS: Final[dict[str, tuple[str, ...]]] = {
     "planted-files": ("services/admin/test_forged_backups.py::test_only_the_newest_archive_is_restored",),
     # the author of a theme
     "linked-secret": (
-        "services/pages/test_overlay.py::test_links_are_rejected_or_ignored",
-        "services/pages/test_overlay.py::test_named_pipe_is_rejected",
-        "services/pages/test_overlay.py::test_link_created_after_startup_is_not_served",
+        "services/pages/presentation/test_overlay.py::test_links_are_rejected_or_ignored",
+        "services/pages/presentation/test_overlay.py::test_named_pipe_is_rejected",
+        "services/pages/presentation/test_overlay.py::test_link_created_after_startup_is_not_served",
         "services/admin/test_root.py::test_link_in_overlay_is_neither_installed_nor_moved",
         "services/admin/test_root.py::test_move_follows_only_the_owners_links",
         "services/admin/test_backups.py::test_links_in_overlay_are_not_backed_up",
         "services/admin/test_backups.py::test_file_replaced_by_link_after_listing_is_rejected",
     ),
     "template-code": (
-        "services/pages/test_overlay.py::test_page_template_cannot_access_secrets_or_files",
-        "services/pages/test_overlay.py::test_email_template_cannot_execute_code",
+        "services/pages/presentation/test_overlay.py::test_page_template_cannot_access_secrets_or_files",
+        "services/pages/presentation/test_overlay.py::test_email_template_cannot_execute_code",
     ),
     "root-code": (
         "services/admin/test_root.py::test_owner_code_and_settings_are_loaded_only_without_privileges",
@@ -384,17 +384,17 @@ TESTS: Final[dict[str, tuple[str, ...]]] = {
         "services/users/test_recovery.py::test_reset_request_does_not_reveal_whether_account_exists",
     ),
     "shared-cache": (
-        "services/pages/test_cache.py::test_cached_responses_never_leak_data_between_visitors",
-        "services/pages/test_cache.py::test_user_content_cannot_forge_a_personal_fragment",
-        "services/pages/test_cache.py::test_junk_urls_neither_evict_real_pages_nor_exhaust_memory",
+        "services/pages/serving/test_cache.py::test_cached_responses_never_leak_data_between_visitors",
+        "services/pages/serving/test_cache.py::test_user_content_cannot_forge_a_personal_fragment",
+        "services/pages/serving/test_cache.py::test_junk_urls_neither_evict_real_pages_nor_exhaust_memory",
     ),
     "foreign-form": (
-        "services/pages/test_cache.py::test_add_to_cart_without_token_requires_same_origin_headers",
-        "services/pages/test_safety.py::test_cross_site_forms_and_open_redirects_are_blocked",
-        "services/pages/test_safety.py::test_demo_controls_reject_non_local_requests",
+        "services/pages/serving/test_cache.py::test_add_to_cart_without_token_requires_same_origin_headers",
+        "services/pages/serving/test_safety.py::test_cross_site_forms_and_open_redirects_are_blocked",
+        "services/pages/serving/test_safety.py::test_demo_controls_reject_non_local_requests",
     ),
-    "planted-script": ("services/pages/test_safety.py::test_user_input_is_escaped",),
-    "closed-pages": ("services/pages/test_safety.py::test_page_access_depends_on_role",),
+    "planted-script": ("services/pages/serving/test_safety.py::test_user_input_is_escaped",),
+    "closed-pages": ("services/pages/serving/test_safety.py::test_page_access_depends_on_role",),
     "false-payment": ("services/orders/test_order_endpoints.py::test_forged_webhook_is_rejected",),
     "hostile-receiver": (
         "services/shared/events/test_delivery.py::test_internal_addresses_are_blocked_in_every_notation",
@@ -437,7 +437,7 @@ TESTS: Final[dict[str, tuple[str, ...]]] = {
     "handshakes": ("campaigns/security/test_ports.py::test_tampered_tls_handshake_never_delivers_forged_data",),
     "certificates": ("campaigns/security/test_ports.py::test_corrupt_certificate_error_includes_path",),
     "urls": ("campaigns/security/test_ports.py::test_malformed_url_never_leaks_its_secret",),
-    "hostile-input": ("services/pages/test_hostile_input.py",),
+    "hostile-input": ("services/pages/serving/test_hostile_input.py",),
 }
 
 

@@ -123,8 +123,8 @@ GROUPS: Final = {
             f'PATH="$PWD/build/newest/proxies/bin:$PATH" {_PYTEST} --fail-on-skip tests/campaigns/newest/checks.py'
             " tests/repository/test_proxies.py tests/repository/test_nginx_file_cache.py"
             " tests/repository/test_deploy.py::test_nginx_routes_by_host_name_and_hides_internal_paths"
-            " tests/services/pages/test_proxy_files.py tests/services/pages/test_no_transform.py"
-            " tests/services/pages/test_stalled_clients.py",
+            " tests/services/pages/serving/test_proxy_files.py tests/services/pages/serving/test_no_transform.py"
+            " tests/services/pages/serving/test_stalled_clients.py",
             8, needs=("micromamba",),
             install=f"rm -rf build/newest && {_CREATE_NEWEST}/python python && {_CREATE_NEWEST}/proxies caddy nginx",
         ),

@@ -18,7 +18,7 @@ from click.testing import CliRunner
 
 from services.admin.own_shop import layout, server
 from services.admin.own_shop.backup import require_disk
-from tests.services.pages.overlays import write_files
+from tests.services.pages.presentation.overlays import write_files
 from tests.support.imports import ROOT
 
 needs_root = pytest.mark.skipif(

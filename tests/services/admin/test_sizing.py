@@ -10,7 +10,7 @@ import pytest
 import kvstore
 from services.admin.own_shop import sizing
 from services.admin.own_shop.server import build_environments
-from tests.services.pages.overlays import write_files
+from tests.services.pages.presentation.overlays import write_files
 
 
 def service_options(**settings: str) -> tuple[str, str]:

@@ -25,7 +25,7 @@ from services.shared.http.limits import Limit
 from services.shared.overlay import OverlaidTemplates
 from services.users.service import create_staff
 from tests.services.conftest import cheap_hashes, store, target_cluster
-from tests.services.pages.visitor import ADDRESS, Visitor
+from tests.services.pages.browsing import ADDRESS, Visitor
 from tests.support.browser import find_chromium
 from tests.support.patience import PATIENCE_S
 from tests.support.shop.paid_shop import PaidShop

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+from tests.services.pages.browsing import Visitor
 from tests.services.pages.conftest import Pages
-from tests.services.pages.visitor import Visitor
 
 BEIJING = {"name": "收件人", "country": "CN", "region": "北京市", "city": "北京市", "line1": "建国路1号"}
 PHONE = {"phone": "13800138000"}

@@ -6,9 +6,9 @@ import aiohttp
 import pytest
 
 from demo.seed.prices import INVOICING
+from tests.services.pages.browsing import ADDRESS, Visitor
 from tests.services.pages.conftest import Pages
 from tests.services.pages.purchases import buy_now
-from tests.services.pages.visitor import ADDRESS, Visitor
 from tests.support.shop.shop import PASSWORD
 
 pytestmark = pytest.mark.integration

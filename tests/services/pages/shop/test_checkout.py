@@ -1,8 +1,8 @@
 from __future__ import annotations
 
 from demo.seed.load import load_prices, load_texts
+from tests.services.pages.browsing import ADDRESS
 from tests.services.pages.conftest import Pages
-from tests.services.pages.visitor import ADDRESS
 
 
 async def test_cart_checkout_and_order_show_same_totals_for_foreign_address(pages: Pages) -> None:

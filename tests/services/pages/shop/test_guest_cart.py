@@ -8,8 +8,8 @@ from copy import copy
 import pytest
 
 from services.admin.audit.run import audit
+from tests.services.pages.browsing import ADDRESS, Visitor
 from tests.services.pages.conftest import Pages
-from tests.services.pages.visitor import ADDRESS, Visitor
 
 pytestmark = pytest.mark.integration
 

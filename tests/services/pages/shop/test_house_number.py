@@ -4,8 +4,8 @@ import pytest
 
 from services.contracts.addresses import AddressInput, lacks_house_number, validate_address
 from services.pages.serving.waiting_room import WaitingRoom
+from tests.services.pages.browsing import ADDRESS
 from tests.services.pages.conftest import Pages
-from tests.services.pages.visitor import ADDRESS
 
 pytestmark = pytest.mark.integration
 

@@ -17,10 +17,10 @@ from services.shared.http.client_addresses import PROXIES, Proxies
 from services.shared.problems import Problem
 from services.shared.queue.member import QUEUE
 from services.shared.queue.messages import QueueStatus
+from tests.services.pages.browsing import ADDRESS
 from tests.services.pages.conftest import Pages
 from tests.services.pages.purchases import buy_now
-from tests.services.pages.queueing import ManualQueue, place_of, queue
-from tests.services.pages.visitor import ADDRESS
+from tests.services.pages.serving.queueing import ManualQueue, place_of, queue
 from tests.support.browser import NO_CHROMIUM, TIMEOUT_MS, find_chromium
 from tests.support.patience import PATIENCE_S
 from tests.support.rig import cluster

@@ -21,8 +21,8 @@ from services.shared.store.personal_data import personal_data
 from services.shared.work import jobs
 from services.users.records import ERASED_ORDERS, User, user_key
 from tests.services.orders.ordering import CUP
+from tests.services.pages.browsing import ADDRESS as TYPED_ADDRESS
 from tests.services.pages.conftest import Pages
-from tests.services.pages.visitor import ADDRESS as TYPED_ADDRESS
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import until
 from tests.support.shop.paid_shop import ADDRESS

@@ -18,9 +18,9 @@ from services.shared.queue.member import QUEUE
 from services.shared.store.ids import now_ms, timestamp
 from services.shared.store.migrations import Release
 from tests.services.orders.catalogue.import_export.files import run_import
+from tests.services.pages.browsing import ADDRESS, Visitor
 from tests.services.pages.conftest import Pages
-from tests.services.pages.queueing import ManualQueue, place_of, queue
-from tests.services.pages.visitor import ADDRESS, Visitor
+from tests.services.pages.serving.queueing import ManualQueue, place_of, queue
 from tests.support.patience import until
 from tests.support.shop.limited_releases import read_places, release_shoe, shoe
 from tests.support.shop.shop import Shop, problem

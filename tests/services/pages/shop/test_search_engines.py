@@ -16,8 +16,8 @@ from services.orders.catalogue.search import search
 from services.shared.auth.tokens import Role
 from tests.services.orders.catalogue.import_export.files import run_import
 from tests.services.orders.catalogue.products import seed_catalogue
+from tests.services.pages.browsing import Visitor
 from tests.services.pages.conftest import Pages
-from tests.services.pages.visitor import Visitor
 
 pytestmark = pytest.mark.integration
 

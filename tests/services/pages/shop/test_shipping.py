@@ -9,8 +9,8 @@ import pytest
 from demo.seed.load import load_prices
 from services.shared.store.audit_log import entries_prefix
 from services.shared.store.owners import Service
+from tests.services.pages.browsing import ADDRESS, Visitor
 from tests.services.pages.conftest import Pages
-from tests.services.pages.visitor import ADDRESS, Visitor
 from tests.support.shop.shop import problem
 
 pytestmark = pytest.mark.integration

@@ -9,8 +9,8 @@ import re
 import pytest
 
 from services.shared.emails.rendering import SHOP_URL
+from tests.services.pages.browsing import ADDRESS
 from tests.services.pages.conftest import Pages
-from tests.services.pages.visitor import ADDRESS
 from tests.support.shop.many_products import COOKIE_SKUS, stock_all
 from tests.support.shop.shop import PASSWORD
 

@@ -16,8 +16,8 @@ from services.pages.serving.compression import deflate_segment, gzip_encode
 from services.shared.auth.tokens import Role
 from services.shared.colours import contrast, readable_colour, text_colour_for
 from services.shared.emails.rendering import Templates
+from tests.services.pages.browsing import ADDRESS, Visitor
 from tests.services.pages.conftest import Pages
-from tests.services.pages.visitor import ADDRESS, Visitor
 
 
 async def upload(admin: Visitor, form: str, values: dict[str, str]) -> None:

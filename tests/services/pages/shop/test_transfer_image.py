@@ -13,8 +13,8 @@ from services.pages.app import load_site
 from services.shared.overlay import Overlay
 from services.shared.serving.serve import CannotServe
 from services.shared.transfer_image import transfer_image_url
+from tests.services.pages.browsing import ADDRESS
 from tests.services.pages.conftest import SECRET, Pages
-from tests.services.pages.visitor import ADDRESS
 
 
 @pytest.fixture

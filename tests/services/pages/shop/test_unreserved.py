@@ -6,8 +6,8 @@ import pytest
 
 from tests.services.orders.checkout.unpaid_orders import mark_paid, place_order, set_budget
 from tests.services.orders.ordering import CASH, PAGE, TRANSFER
+from tests.services.pages.browsing import ADDRESS
 from tests.services.pages.conftest import Pages
-from tests.services.pages.visitor import ADDRESS
 
 pytestmark = pytest.mark.integration
 

@@ -7,8 +7,8 @@ import pytest
 from services.orders.records.withdrawals import DECLARATIONS
 from tests.services.orders.emails.mailing import place_guest_order, wait_for_count
 from tests.services.orders.ordering import CARD, configure_eu_shop
+from tests.services.pages.browsing import Visitor
 from tests.services.pages.conftest import Pages
-from tests.services.pages.visitor import Visitor
 
 pytestmark = pytest.mark.integration
 

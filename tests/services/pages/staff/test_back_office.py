@@ -15,8 +15,8 @@ from services.shared.store.owners import Service
 from services.shared.store.records import encode
 from services.shared.work import jobs
 from services.users.migrations import MIGRATIONS, RELEASE_3_4
+from tests.services.pages.browsing import ADDRESS
 from tests.services.pages.conftest import Pages
-from tests.services.pages.visitor import ADDRESS
 from tests.support.shop.shop import PASSWORD
 
 pytestmark = pytest.mark.integration

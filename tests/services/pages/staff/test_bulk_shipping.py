@@ -9,8 +9,8 @@ from services.pages.staff import bulk_shipping
 from services.pages.staff.tracking_file import TrackingFile
 from services.pages.visitor.backend import Refusal
 from services.shared.store.ids import order_number
+from tests.services.pages.browsing import Visitor
 from tests.services.pages.conftest import Pages
-from tests.services.pages.visitor import Visitor
 from tests.support.shop.paid_shop import ADDRESS
 
 

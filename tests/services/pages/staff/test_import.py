@@ -14,8 +14,8 @@ import kvstore
 from services.orders.api import import_export
 from services.pages.staff import imports
 from tests.services.orders.catalogue.import_export.files import WOOCOMMERCE, run_import
+from tests.services.pages.browsing import Visitor
 from tests.services.pages.conftest import Pages
-from tests.services.pages.visitor import Visitor
 from tests.support.shop.paid_shop import PaidShop
 
 pytestmark = pytest.mark.integration

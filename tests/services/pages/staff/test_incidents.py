@@ -23,8 +23,8 @@ from services.shared.incidents import tracker
 from services.shared.incidents.records import read_incidents
 from services.shared.store.owners import Service
 from services.users.email_jobs import NOTICE_PASSWORD, email_job
+from tests.services.pages.browsing import Visitor
 from tests.services.pages.conftest import Pages
-from tests.services.pages.visitor import Visitor
 from tests.support.fakes.fake_stripe import RETURN_URL, FakeStripe, error_body, fake_stripe
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import until

@@ -11,8 +11,8 @@ from services.shared.store.ids import now_ms
 from services.shared.store.owners import Service
 from services.shared.store.records import encode
 from tests.services.orders.emails.mailing import pop_summaries
+from tests.services.pages.browsing import ADDRESS
 from tests.services.pages.conftest import Pages
-from tests.services.pages.visitor import ADDRESS
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import until
 

@@ -18,8 +18,8 @@ from services.shared.store import migrations
 from services.shared.store.ids import now_ms
 from services.shared.store.records import encode
 from tests.services.orders.staff.api_keys import new_key
+from tests.services.pages.browsing import Visitor
 from tests.services.pages.conftest import Pages
-from tests.services.pages.visitor import Visitor
 from tests.support.shop.paid_shop import ADDRESS
 
 pytestmark = pytest.mark.integration

@@ -11,8 +11,8 @@ import pytest
 from demo.seed.drawings import image_for
 from services.admin.audit.run import audit
 from services.shared.auth.tokens import Role
+from tests.services.pages.browsing import ADDRESS, Visitor
 from tests.services.pages.conftest import Pages
-from tests.services.pages.visitor import ADDRESS, Visitor
 
 pytestmark = pytest.mark.integration
 

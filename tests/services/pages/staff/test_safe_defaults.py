@@ -8,9 +8,9 @@ from unittest.mock import AsyncMock
 import pytest
 
 from services.orders.records.software_releases import RELEASE_3_2
+from tests.services.pages.browsing import ADDRESS
 from tests.services.pages.conftest import Pages
 from tests.services.pages.purchases import open_paid_order
-from tests.services.pages.visitor import ADDRESS
 
 pytestmark = pytest.mark.integration
 

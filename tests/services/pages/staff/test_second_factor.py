@@ -6,8 +6,8 @@ import pyotp
 import pytest
 
 from services.shared.auth.tokens import Role
+from tests.services.pages.browsing import Visitor
 from tests.services.pages.conftest import Pages
-from tests.services.pages.visitor import Visitor
 from tests.support.shop import paid_shop
 from tests.support.shop.shop import PASSWORD, Shop
 

@@ -14,8 +14,8 @@ from services.shared.api.endpoints import Call
 from services.shared.http import retries
 from services.shared.problems import Problem
 from tests.services.clocks import set_clock_ahead
+from tests.services.pages.browsing import ADDRESS
 from tests.services.pages.conftest import Pages
-from tests.services.pages.visitor import ADDRESS
 from tests.support.shop.shop import PASSWORD
 
 pytestmark = pytest.mark.integration

@@ -26,7 +26,7 @@ from services.pages.serving import page_cache, proxy_files
 from services.pages.serving.proxy_files import PERIOD_S
 from tests.services.orders.catalogue.products import RED, add_image
 from tests.services.pages.conftest import Pages
-from tests.services.pages.overlays import write_files
+from tests.services.pages.presentation.overlays import write_files
 from tests.support.imports import ROOT
 from tests.support.rig.cluster import free_ports
 from tests.support.rig.process import Process

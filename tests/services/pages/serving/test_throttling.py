@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 from yarl import URL
 
+from tests.services.pages.browsing import ADDRESS
 from tests.services.pages.conftest import Pages
-from tests.services.pages.queueing import ManualQueue, buy_now, place_of, queue, throttled
-from tests.services.pages.visitor import ADDRESS
+from tests.services.pages.serving.queueing import ManualQueue, buy_now, place_of, queue, throttled
 
 __all__ = ["queue"]
 pytestmark = pytest.mark.integration

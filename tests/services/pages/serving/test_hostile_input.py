@@ -28,8 +28,8 @@ from services.shared.events.signatures import sign
 from services.shared.http.connections import BoundedRunner
 from tests.campaigns.security.run_options import get_run_options
 from tests.kvstore.server.fakes import RecordingLog
+from tests.services.pages.browsing import Visitor
 from tests.services.pages.conftest import Pages
-from tests.services.pages.visitor import Visitor
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import ROOT
 from tests.support.shop.psp import API_KEY, WEBHOOK_SECRET

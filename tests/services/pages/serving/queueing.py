@@ -20,8 +20,8 @@ from services.shared.http.client_addresses import PROXIES, Proxies
 from services.shared.queue import counters, member
 from services.shared.queue.member import QUEUE, QueueMember
 from services.shared.queue.messages import REPORTS_PATH
+from tests.services.pages.browsing import Visitor
 from tests.services.pages.conftest import Pages
-from tests.services.pages.visitor import Visitor
 from tests.support.patience import until
 
 

@@ -11,8 +11,8 @@ import pytest
 from demo.seed.load import load_prices
 from services.orders.records.invoices import SUMMARIES
 from services.pages.visitor.backend import Service
+from tests.services.pages.browsing import ADDRESS, Visitor
 from tests.services.pages.conftest import Pages
-from tests.services.pages.visitor import ADDRESS, Visitor
 from tests.support.shop.programs import client_for
 from tests.support.shop.round_trips import BUYER_AGENT, round_trips
 

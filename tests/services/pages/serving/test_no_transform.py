@@ -5,7 +5,7 @@ from __future__ import annotations
 import aiohttp
 import pytest
 
-from tests.services.pages.front_door import FrontDoor, door
+from tests.services.pages.serving.front_door import FrontDoor, door
 
 __all__ = ["door"]
 pytestmark = pytest.mark.integration

@@ -22,7 +22,7 @@ from services.shared.serving.serve import CannotServe
 from services.shared.time_zone import shop_zone
 from tests.services.pages.catalogue import TEMPLATE
 from tests.services.pages.conftest import SECRET, Pages
-from tests.services.pages.overlays import HOME_TEMPLATE, docs_example, po_entry, write_files
+from tests.services.pages.presentation.overlays import HOME_TEMPLATE, docs_example, po_entry, write_files
 from tests.support.patience import until
 
 pytestmark = pytest.mark.integration

@@ -26,9 +26,9 @@ from services.shared.http import admission
 from services.shared.http.in_flight import STATE
 from services.shared.serving.app import METRICS
 from tests.services.orders.catalogue.products import RED, add_image, encode, set_images, solid_image
+from tests.services.pages.browsing import ADDRESS, Visitor
 from tests.services.pages.conftest import Pages
-from tests.services.pages.queueing import overloaded
-from tests.services.pages.visitor import ADDRESS, Visitor
+from tests.services.pages.serving.queueing import overloaded
 from tests.support.patience import PATIENCE_S, until
 from tests.support.shop.shop import PASSWORD
 

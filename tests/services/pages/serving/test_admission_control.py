@@ -17,9 +17,9 @@ from services.shared.http.connections import rejection_reason
 from services.shared.http.limits import Limit
 from services.shared.http.responses import CONTEXT
 from services.users.app import create_app
+from tests.services.pages.browsing import ADDRESS
 from tests.services.pages.conftest import Pages
-from tests.services.pages.queueing import throttled
-from tests.services.pages.visitor import ADDRESS
+from tests.services.pages.serving.queueing import throttled
 
 pytestmark = pytest.mark.integration
 

@@ -23,8 +23,8 @@ from yarl import URL
 from bench.crowd.shop import PROXIES, ShopBehindProxy
 from bench.sale import measure as sale
 from services.contracts.orders import LINES_MAX
-from tests.services.pages.front_door import Door, cookie_header
-from tests.services.pages.visitor import ADDRESS, Visitor
+from tests.services.pages.browsing import ADDRESS, Visitor
+from tests.services.pages.serving.front_door import Door, cookie_header
 from tests.support.patience import until
 from tests.support.rig.shop import ServiceProcess
 from tests.support.shop.shop import PASSWORD
@@ -87,7 +87,7 @@ def shop(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactor
     start = ServiceProcess.start
 
     def start_costly(process: ServiceProcess) -> Any:
-        process.command[2] = "tests.services.pages.costly_service"
+        process.command[2] = "tests.services.pages.serving.costly_service"
         return start(process)
 
     shop = ShopBehindProxy(10, 1, request.param, 1, has_tls=False)

@@ -15,10 +15,10 @@ from services.pages.serving import waiting_room
 from services.pages.visitor.backend import Reply, Service
 from services.pages.visitor.cookie import Cookies, Memory
 from services.shared.queue.member import QUEUE, QueueMember
+from tests.services.pages.browsing import ADDRESS, Visitor
 from tests.services.pages.conftest import SECRET
-from tests.services.pages.front_door import ATTACKER, SCALE, FrontDoor, cookie_header, door
-from tests.services.pages.queueing import buy_now, place_of
-from tests.services.pages.visitor import ADDRESS, Visitor
+from tests.services.pages.serving.front_door import ATTACKER, SCALE, FrontDoor, cookie_header, door
+from tests.services.pages.serving.queueing import buy_now, place_of
 from tests.support.patience import until
 
 __all__ = ["door"]

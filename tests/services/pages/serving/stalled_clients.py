@@ -13,7 +13,7 @@ from contextlib import ExitStack, suppress
 
 import pytest
 
-from tests.services.pages.front_door import ATTACKER, SCALE, FrontDoor, door, limit_connections
+from tests.services.pages.serving.front_door import ATTACKER, SCALE, FrontDoor, door, limit_connections
 from tests.support.patience import PATIENCE_S
 
 __all__ = ["door"]

@@ -13,8 +13,8 @@ from services.pages.visitor.backend import Refusal
 from services.shared.auth.tokens import Role
 from services.shared.http.limits import Limit
 from services.shared.problems import PROBLEMS
+from tests.services.pages.browsing import ADDRESS, Visitor
 from tests.services.pages.conftest import Pages
-from tests.services.pages.visitor import ADDRESS, Visitor
 from tests.support.shop.shop import PASSWORD
 
 pytestmark = pytest.mark.integration

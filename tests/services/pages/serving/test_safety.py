@@ -19,8 +19,8 @@ from services.pages.visitor.cookie import needs_secure
 from services.shared.auth.tokens import Role
 from services.shared.serving.serve import CannotServe
 from services.users.service import rotate_keys
+from tests.services.pages.browsing import ADDRESS, Visitor
 from tests.services.pages.conftest import Pages
-from tests.services.pages.visitor import ADDRESS, Visitor
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.shop import command
 from tests.support.shop.shop import PASSWORD

@@ -17,8 +17,8 @@ from services.shared.auth.tokens import Role
 from services.shared.http import retries
 from services.shared.serving import monitor
 from tests.services.clocks import set_clock_ahead
+from tests.services.pages.browsing import ADDRESS, Visitor
 from tests.services.pages.conftest import Pages
-from tests.services.pages.visitor import ADDRESS, Visitor
 from tests.support.patience import PATIENCE_S, until
 from tests.support.rig.cluster import until as eventually
 from tests.support.shop.shop import PASSWORD

@@ -13,8 +13,8 @@ from services.orders.records.products import item_key
 from services.shared.auth.tokens import Role
 from tests.services.orders.catalogue.import_export.files import read_products, remark_codes, run_import
 from tests.services.orders.catalogue.products import RED, encode, solid_image
+from tests.services.pages.browsing import Visitor
 from tests.services.pages.conftest import Pages
-from tests.services.pages.visitor import Visitor
 
 SHOPIFY = (
     "Handle,Title,Vendor,Variant SKU,Variant Price,Variant Compare At Price,Unit Price Total Measure,"

@@ -17,9 +17,9 @@ from services.shared.http.client_addresses import PROXIES, Proxies
 from services.shared.problems import Problem
 from services.shared.queue import counters, member
 from services.shared.queue.member import QUEUE
+from tests.services.pages.browsing import ADDRESS, Visitor
 from tests.services.pages.conftest import Pages
-from tests.services.pages.queueing import ManualQueue, buy_now, overloaded, place_of, queue, resubmit
-from tests.services.pages.visitor import ADDRESS, Visitor
+from tests.services.pages.serving.queueing import ManualQueue, buy_now, overloaded, place_of, queue, resubmit
 from tests.support.patience import until
 
 __all__ = ["queue"]

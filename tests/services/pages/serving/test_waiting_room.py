@@ -12,9 +12,9 @@ from services.shared.http import admission
 from services.shared.http.admission import GATE, Gate, Stage
 from services.shared.http.in_flight import STATE
 from services.shared.http.limits import Limit
+from tests.services.pages.browsing import ADDRESS, Visitor
 from tests.services.pages.conftest import Pages
-from tests.services.pages.queueing import overloaded, resubmit
-from tests.services.pages.visitor import ADDRESS, Visitor
+from tests.services.pages.serving.queueing import overloaded, resubmit
 from tests.support.patience import until
 from tests.support.shop.shop import PASSWORD
 

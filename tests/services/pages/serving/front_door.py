@@ -33,8 +33,8 @@ from bench.common import nginx, proxy
 from services.pages.visitor import cookie
 from services.shared.http.connections import BoundedRunner, raise_descriptor_limit
 from services.shared.http.limits import Limit
+from tests.services.pages.browsing import ADDRESS, Visitor
 from tests.services.pages.conftest import Pages
-from tests.services.pages.visitor import ADDRESS, Visitor
 from tests.support.imports import ROOT
 from tests.support.rig.cluster import free_ports
 from tests.support.rig.process import Process
