@@ -10,32 +10,14 @@ from contextlib import nullcontext
 from pathlib import Path
 
 import pytest
-from opentelemetry.sdk.trace import TracerProvider
-from opentelemetry.sdk.trace.export import SimpleSpanProcessor
-from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 from opentelemetry.trace import SpanKind, StatusCode
 
 import kvstore
 from tests.kvstore.client.queue.workers import run_typed_worker, wait_until
+from tests.kvstore.client.traces import Traces
 from tests.support.patience import PATIENCE_S
 
 JOB_SPAN = "process _queue/emails/"
-
-
-class Traces:
-    def __init__(self) -> None:
-        exporter = InMemorySpanExporter()
-        self.provider = TracerProvider(shutdown_on_exit=False)
-        self.provider.add_span_processor(SimpleSpanProcessor(exporter))
-        self.span = self.provider.get_tracer("test").start_as_current_span
-        self.finished = exporter.get_finished_spans
-
-    def paths(self) -> list[str]:
-        """Return each span with its ancestors, as `root > child`, sorted."""
-        paths: dict[int, str] = {}
-        for span in sorted(self.finished(), key=lambda span: span.start_time or 0):
-            paths[span.context.span_id] = f"{paths[span.parent.span_id]} > {span.name}" if span.parent else span.name
-        return sorted(paths.values())
 
 
 @pytest.fixture
@@ -177,7 +159,7 @@ pytest.raises(kvstore.Unavailable, kv.get, "a")
 assert "opentelemetry" not in sys.modules
 
 from opentelemetry import trace
-from tests.kvstore.client.test_tracing import Traces
+from tests.kvstore.client.traces import Traces
 kvstore.instrument(kv)
 trace.set_tracer_provider((traces := Traces()).provider)
 if os.fork() == 0:
