@@ -256,6 +256,7 @@ def connect_sync(
         kv.close()
 
     See `connect` for the arguments and errors. Under gevent or eventlet, raises `StartupError` (`threads_patched`).
+    With `--preload`, gunicorn patches threads only after the fork, so each call raises it instead.
     """
 
     client = connect(
@@ -279,6 +280,16 @@ def instrument(kv: Client | SyncClient, tracer_provider: TracerProvider | None =
 
     `tracer_provider` defaults to the global provider. A second call only replaces the provider. Spans contain no keys,
     values or error messages. Raises `ModuleNotFoundError` unless the `otel` extra is installed.
+
+    - A read or write, including its retries, is a span such as `Put`, `Range` or `Txn`, with the attributes
+      `db.system.name` and `db.operation.name`. Watches and a worker's own polling create no spans.
+    - An attempt at a job is a span such as `process _queue/emails/`, with `messaging.system`,
+      `messaging.destination.name` and `messaging.operation.*`.
+    - A failed span has the error's code in `error.type`. A job that is cancelled, replaced or taken over by another
+      worker while it runs is not marked as failed.
+    - A job that reschedules itself stays in one trace indefinitely, unless you add it inside a new root span.
+
+    Tracing stays in effect after a fork. Workers that are not instrumented run traced jobs as usual.
     """
     try:
         from kvstore.client.spans import Spans

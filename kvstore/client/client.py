@@ -170,6 +170,10 @@ class Client(Traceable):
     - A malformed argument raises `TypeError`, `ValueError` or `Refused`, and is not sent.
     - If a node fails, the client retries automatically. These retries never apply a write twice.
     - You can cancel it. A write that was already sent may still take effect.
+
+    A cluster client works on any event loop. An embedded store, watch, lease or lock belongs to the loop that opened
+    it. A cancelled task still releases its locks and leases, and closes its watches and clients. Cancellation waits up
+    to 5 seconds for each clean-up, which then continues in the background.
     """
 
     # --- lifecycle ----------------------------------------------------------------------------------------------------
@@ -348,6 +352,9 @@ class Client(Traceable):
 
         A later write always gets a greater key, so a reader that resumes at `key_after(last)` misses nothing. See `put`
         for `ttl` and `lease`.
+
+        Write only appends under the prefix. An append-only access key can still create keys far ahead of the log, so if
+        you do not trust every writer, skip records whose position's `revision` differs from their `create_revision`.
 
         Raises `Refused` as `put` does, and with the code `record_exists` if the new key is already taken.
         """
@@ -579,6 +586,8 @@ class Client(Traceable):
         - `pause_min_s`, `pause_max_s`: the bounds of the exponential backoff between attempts.
 
         Only workers use the last three. With the defaults, they retry a job for about two hours.
+
+        An access key for this queue needs `--read-write _queue/emails/`.
         """
         return TypedQueue(self, QueueLayout(name, kind, attempts_max, pause_min_s, pause_max_s, self._tracing))
 

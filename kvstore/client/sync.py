@@ -591,7 +591,7 @@ class SyncClient(Traceable):
             with kv.lock("reports") as lock:
                 kv.txn(compare=[lock.held], success=[kvstore.Put(b"report/1", b"...")])
 
-        `on_lost` is called in another thread. See `Client.lock`.
+        `on_lost` is called in another thread, and must not use the client. See `Client.lock`.
         """
         thread = self._thread()
         return SyncContext(thread, thread.client.lock(name, ttl_s=ttl_s, wait_s=wait_s, on_lost=on_lost))
@@ -854,6 +854,8 @@ class SyncTypedQueue(Generic[T]):
         Runs until Ctrl-C (raises `KeyboardInterrupt`), SIGTERM (exits the process) or `close()` in another thread
         (returns). In each case, running jobs first get `stop_s` seconds to finish, unless a second signal interrupts
         them. An interrupted handler keeps running in its thread, but its transaction writes nothing.
+
+        Signals never interrupt these threads, so everything that a handler raises is a failed attempt.
         """
         check_callback("handler", handler)
         thread, queue = self._unwrap()

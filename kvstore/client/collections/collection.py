@@ -273,6 +273,18 @@ class Collection(BaseCollection[T]):
       unchanged (JSON cannot represent `nan`, for example). In both cases nothing is sent.
     - A record that does not match the type raises `RecordMismatch`, which names its key. `get` and `get_many` raise it
       immediately. An `Item` or a `Change` raises it only when you access `value`, so a loop can continue.
+
+    A Pydantic model is stored as its JSON, with aliases, and must be able to read that JSON back:
+
+    - A write is rejected if it would lose a `SecretStr`, an excluded field, or a field whose validation and
+      serialization aliases differ.
+    - Private attributes are not stored, and default values are, so `exclude_unset=True` omits nothing after a read.
+    - Pydantic's dataclasses and constrained types, such as `PositiveInt`, are validated only inside a model.
+    - With `extra="forbid"`, a model cannot read a record with a field that it lacks, even a null one.
+    - A default that needs conversion, such as a string for an `HttpUrl`, requires `validate_default=True`.
+    - A transaction treats any field that the model does not write as unknown, including a computed field or an old name
+      in `AliasChoices`, so follow the guide's recipe to rename one.
+    - Wrap a union of several models in a `RootModel`.
     """
 
     def __init__(self, client: CollectionClient, layout: Layout[T]) -> None:

@@ -199,13 +199,17 @@ class TypedQueue(Generic[T]):
         """Atomically `cancel` any job with this id and add a new one. Return True if there was one to cancel.
 
         The new job starts with no failed attempts, after any running handler of the old one has returned.
+
+        In a handler's transaction, its own job has already finished. To repeat a job, call
+        `queue.within(txn).replace(job.id, job.value, delay_s=60)`.
         """
         return await self._store.run_transaction(lambda txn: self.within(txn).replace(id, value, delay_s=delay_s))
 
     async def cancel(self, id: str) -> bool:
         """Delete a job that `put_if_absent` or `replace` added, or its dead letter. Return False if there is none.
 
-        A running handler is not interrupted, but its transaction writes nothing, and it is not retried.
+        A running handler is not interrupted, but its transaction writes nothing, and it is not retried. A waiting job
+        cannot be cancelled or replaced if it was added with `put`, or if a 3.0.0 worker has retried it.
         """
         return await self._store.run_transaction(lambda txn: self.within(txn).cancel(id))
 
@@ -235,7 +239,18 @@ class TypedQueue(Generic[T]):
 
         Repeated conflicts count as a failed attempt, with the code `conflict`. After a crash, the jobs that were
         running are retried one at a time. Only a crash during such a run counts as a failed attempt, with the code
-        `interrupted`, so a job that kills its workers does not take other jobs with it.
+        `interrupted`, so a job that kills its workers does not take other jobs with it. It becomes a dead letter after
+        up to three more crashes than `attempts_max`. The process's other queues wait during these runs.
+
+        If the store is unavailable, running jobs are interrupted and restarted later, which is not a failed attempt.
+        Retries stay with the same worker, so stop a worker whose machine cannot reach a system that its jobs need. To
+        avoid conflicts, do slow work first, and read busy records last.
+
+        `KeyboardInterrupt` in a handler stops the worker, whereas `SystemExit` is a failed attempt. A `signal.signal`
+        handler that calls `sys.exit()` may therefore only fail the job that it interrupts: use
+        `loop.add_signal_handler` instead. In a task that the handler starts, `sys.exit()` stops the event loop if your
+        program has set its own task factory. Forked children inherit your own SIGTERM handler and may then ignore
+        `terminate()`, so start them with `multiprocessing.get_context("spawn")`.
 
         - `at_once`: at most this many handlers run at the same time. Each must enforce its own timeouts.
         - `lease_s`: if this worker dies, others take over its jobs after this many seconds.
