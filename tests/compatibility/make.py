@@ -13,6 +13,7 @@ from hashlib import sha256
 from pathlib import Path
 from random import Random
 from typing import Any, Final
+from unittest.mock import AsyncMock, patch
 from uuid import UUID
 
 import click
@@ -29,7 +30,10 @@ from services.orders.invoices.issuing import issue_all
 from services.orders.order.order_store import OrderStore
 from services.orders.payments.reconciliation_rounds import ensure_reconciliation_jobs
 from services.orders.privacy.erasure import FORGET_CUSTOMER_JOB
+from services.orders.providers.provider import ProviderUnknown
+from services.orders.records.backups import BACKUP_KEY, StoredBackup
 from services.orders.records.orders import UNREPORTED_ERASURES
+from services.orders.records.places import MAILBOXES
 from services.orders.records.withdrawals import DECLARATIONS
 from services.orders.rules.contact_rules import flag_rejected_email
 from services.orders.staff.index import OrderIndex
@@ -52,6 +56,7 @@ from tests.support.fakes.gateway import InProcessGateway
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import ROOT, until
 from tests.support.shop.busy_shop import run_scenarios
+from tests.support.shop.job_runs import create_job_run, decode_job
 from tests.support.shop.limited_releases import release_shoe
 from tests.support.shop.paid_shop import ADDRESS, PaidShop
 from tests.support.shop.programs import service_clients
@@ -118,14 +123,18 @@ async def _populate(directory: Path, keys: dict[str, str]) -> Manifest:
             | await _add_orders_awaiting_stock(paid_shop)
             | await _add_limited_release(paid_shop)
         )
-        orders |= special_orders
         await _correct_email(paid_shop, orders["guest"])
         erased_email, orders["erased"] = await _add_erased_customer(paid_shop)
         factors = await _add_staff_with_totp(paid_shop)
         key = await paid_shop.post_ok(paid_shop.staff, "/v1/api-keys", {"name": "Warehouse", "scopes": ["orders:read"]})
         paths += await _add_store_alarm(paid_shop)
         await _add_served_queue(store)
+        paths += await _add_announced_release(paid_shop)
+        await store.put(BACKUP_KEY, encode(StoredBackup(has_failed=True, has_check_failed=True)))
+        stuck_order = await paid_shop.place_paid_order({"cup": 1})
         await paid_shop.stop_workers()
+        special_orders |= await _record_refund_outcome(paid_shop, stuck_order["id"])
+        orders |= special_orders
         await paid_shop.post_ok(
             paid_shop.staff, f"/v1/orders/{orders['express']}/refunds", {"shipping": 1290, "reason": "late"}
         )
@@ -387,9 +396,7 @@ async def _add_withdrawals(paid_shop: PaidShop, unpaid_id: int) -> int:
     await paid_shop.post_ok(paid_shop.staff, f"{path}/withdrawals/2/close", {"note": "not from the customer"})
     await _declare_withdrawal(paid_shop, str(order["number"]), paid_shop.buyer.email)
     await until(only_unknown_order_is_unmatched, PATIENCE_S, "a matched withdrawal")
-    # Detach the record from its 90-day lease, which could expire as soon as a test opens the archive.
-    (unmatched,) = (await paid_shop.shop.store.range(prefix=DECLARATIONS)).records
-    await paid_shop.shop.store.put(unmatched.key, unmatched.value)
+    await _detach_from_lease(paid_shop.shop.store, DECLARATIONS)
     return int(order["id"])
 
 
@@ -486,7 +493,41 @@ async def _add_limited_release(paid_shop: PaidShop) -> dict[str, int]:
     await paid_shop.wait_for_order(order, payment_status="paid")
     await OrderStore(paid_shop.shop.store).apply(order["id"], partial(flag_rejected_email, email_changed_ms=0))
     assert await paid_shop.attention_codes(order) == ["email_rejected"]
+    await _detach_from_lease(paid_shop.shop.store, MAILBOXES)
     return {"limited": order["id"]}
+
+
+async def _add_announced_release(paid_shop: PaidShop) -> list[str]:
+    """Add a limited release that starts in the distant future. Return the API paths that read it back."""
+    boot = {
+        "name": "Boot",
+        "currency": "EUR",
+        "variants": [{"sku": "boot", "price": 9000, "customer_limit": 1}],
+        "is_limited_release": True,
+        "starts_at": "2099-01-01T09:00:00Z",
+    }
+    product = await paid_shop.post_ok(paid_shop.staff, "/v1/catalogue/products", boot)
+    return [f"/v1/catalogue/products/{product['id']}", "/v1/products/boot"]
+
+
+async def _record_refund_outcome(paid_shop: PaidShop, order_id: int) -> dict[str, int]:
+    """Add a refund whose job is parked, and record that it failed. Return {scenario: id}.
+
+    Stop the workers first, so that the resulting best-effort job stays in the archive.
+    """
+    store = paid_shop.shop.store
+    path = f"/v1/orders/{order_id}/refunds"
+    await paid_shop.post_ok(paid_shop.staff, path, {"amount": 100, "reason": "late"})
+    error = ProviderUnknown("missing", "no such payment")
+    with patch.multiple(paid_shop.provider, find=AsyncMock(side_effect=error), refund=AsyncMock(side_effect=error)):
+        while records := [
+            record
+            async for record in store.scan(prefix=jobs.queue_of(Service.ORDERS).jobs_prefix)
+            if (job := decode_job(record.value)).kind == "refund" and job.subject == f"{order_id}-1"
+        ]:
+            await paid_shop.worker.attempt(create_job_run(store, Service.ORDERS, records[0]))
+    await paid_shop.post_ok(paid_shop.staff, f"{path}/1/record-outcome", {"outcome": "failed"})
+    return {"refund outcome": order_id}
 
 
 async def _correct_email(paid_shop: PaidShop, order_id: int) -> None:
@@ -543,6 +584,12 @@ async def _add_served_queue(store: kvstore.Client) -> None:
     counters.apply(QueueReport(process=1), now_s)
     assert counters.serving == counters.issued
     await store.put(COUNTERS_KEY, encode(counters))
+
+
+async def _detach_from_lease(store: kvstore.Client, prefix: bytes) -> None:
+    """Make the only record under `prefix` permanent, because it could expire as soon as a test opens the archive."""
+    (record,) = (await store.range(prefix=prefix)).records
+    await store.put(record.key, record.value)
 
 
 async def _wait_for_field(paid_shop: PaidShop, path: str, field: str, value: object) -> None:
