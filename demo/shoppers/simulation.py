@@ -135,6 +135,10 @@ class Simulation:
         """Stop admitting new customers."""
         self._ends_at = time.monotonic()
 
+    def hide_from_staff(self, order_id: int) -> None:
+        """Keep the simulated staff from shipping or changing an order."""
+        self._staff.hidden_orders.add(order_id)
+
     async def _wait_for_shoppers(self, shoppers: list[asyncio.Task[None]], staff: list[asyncio.Task[None]]) -> None:
         """Wait for all customers to finish. Exceptions from tasks indicate a simulation bug, and are propagated."""
         pending = set(shoppers)

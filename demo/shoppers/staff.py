@@ -93,6 +93,7 @@ class Staff:
         self._tally = tally
         self._desk = desk
         self._rng = rng
+        self.hidden_orders: set[int] = set()
         self._in_progress: set[int] = set()
         self._owns_tables = False  # never modify price tables that the simulation did not create
 
@@ -240,12 +241,12 @@ class Staff:
             await self._attempt(self._process_return(*pending))
 
     async def _for_each_order(self, query: str, handle: Callable[[Any], Awaitable[None]]) -> None:
-        """Call `handle` for every order that matches `query`, skipping those already in progress."""
+        """Call `handle` for every order that matches `query`, skipping those hidden or already in progress."""
         cursor = ""
         while True:
             page = (await self._account.request("GET", "/v1/orders", query=query + cursor)).body
             for order in page["data"]:
-                if order["id"] in self._in_progress:
+                if order["id"] in self._in_progress or order["id"] in self.hidden_orders:
                     continue
                 self._in_progress.add(order["id"])
                 try:

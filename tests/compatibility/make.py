@@ -32,8 +32,8 @@ from services.orders.payments.reconciliation_rounds import ensure_reconciliation
 from services.orders.privacy.erasure import FORGET_CUSTOMER_JOB
 from services.orders.providers.provider import ProviderUnknown
 from services.orders.records.backups import BACKUP_KEY, StoredBackup
+from services.orders.records.limited_releases import MAILBOXES
 from services.orders.records.orders import UNREPORTED_ERASURES
-from services.orders.records.places import MAILBOXES
 from services.orders.records.withdrawals import DECLARATIONS
 from services.orders.rules.contact_rules import flag_rejected_email
 from services.orders.staff.index import OrderIndex

@@ -9,7 +9,7 @@ import random
 import time
 import uuid
 from collections import Counter
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -19,7 +19,7 @@ import aiohttp
 import msgspec
 
 import kvstore
-from demo.shoppers.accounts import Account, open_accounts
+from demo.shoppers.accounts import open_accounts
 from demo.shoppers.client import Refused
 from demo.shoppers.command import ShoppersReport, build_report, create_staff_account
 from demo.shoppers.simulation import Options as ShoppersOptions
@@ -33,7 +33,6 @@ from services.orders.providers.provider import Books
 from services.shared.store.ids import now_ms
 from services.shared.store.owners import Service
 from services.shared.work import jobs
-from services.users.authentication.credentials import read_user, write_user
 from tests.campaigns.chaos.cluster import ProxiedCluster
 from tests.campaigns.chaos_shop import books, stripe_adapter
 from tests.campaigns.chaos_shop.cut_off import CutOff, away_revision, cut_off_machine
@@ -41,7 +40,7 @@ from tests.campaigns.chaos_shop.departing_users import DepartingUsers
 from tests.campaigns.chaos_shop.emails import lost_emails
 from tests.campaigns.chaos_shop.kills import SERVICE_ROUND, STORE_ROUND, Kill, KillContext, kill_schedule
 from tests.campaigns.chaos_shop.late_events import LateEvents, fast_forward_reconciliation
-from tests.campaigns.chaos_shop.limited_release import ReleaseBuyers
+from tests.campaigns.chaos_shop.limited_release import ReleaseBuyers, verify_emails
 from tests.campaigns.chaos_shop.outages import OUTAGES, REQUIRED_WORK, Outage, OutageResult, schedule
 from tests.campaigns.chaos_shop.provider import RATES, ProviderControl
 from tests.campaigns.chaos_shop.restore import restore_orders
@@ -202,7 +201,7 @@ class ShopChaos(Campaign[Options]):
                     await simulation.staff_account.request("PUT", "/v1/shop/unpaid-budget", body=_EMAIL_BUDGET)
                     release_buyers = ReleaseBuyers(session, simulation)
                     await open_accounts(release_buyers.accounts)
-                    await _verify_emails(shop, simulation.accounts + release_buyers.accounts)
+                    await verify_emails(shop.clusters[Service.USERS], simulation.accounts + release_buyers.accounts)
                     await release_buyers.start_release()
                     departing_users = DepartingUsers(
                         session, shop.url("users"), shopper_options.orders_urls, simulation.tally, options.seed
@@ -717,20 +716,6 @@ class ShopChaos(Campaign[Options]):
             ]
             lines += table("Latencies, faults included", "endpoint | requests | p50 ms | p99 ms | longest ms", rows)
         return lines + super().details()
-
-
-async def _verify_emails(shop: Shop, accounts: Sequence[Account]) -> None:
-    """Mark these accounts' email addresses as verified, which cash on delivery and limited releases require."""
-
-    async def verify(txn: kvstore.Transaction) -> None:
-        for account in accounts:
-            user = (await read_user(store, txn, account.user_id)).user
-            await write_user(store, txn, msgspec.structs.replace(user, is_password_from_email_owner=True))
-
-    async with shop.clusters[Service.USERS].client() as store:
-        await store.run_transaction(verify)
-    for account in accounts:
-        await account.sign_in()  # only a new token carries the verified flag
 
 
 def _stripe_environment(stripe: FailingStripe) -> dict[str, str]:

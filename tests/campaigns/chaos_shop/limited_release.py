@@ -10,20 +10,24 @@ import asyncio
 import itertools
 import secrets
 import uuid
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from random import Random
 from typing import Any, Final
 
 import aiohttp
+import msgspec
 
+import kvstore
 from demo.sandbox.adapter import QR_CODE
 from demo.shoppers.accounts import ADDRESS, Account
 from demo.shoppers.client import Refused, RetryTimeout, ServiceClient, UnexpectedResponse
 from demo.shoppers.ledger import Ledger
 from demo.shoppers.simulation import Simulation
 from services.contracts.limited_releases import PLACES_PATH
+from services.users.authentication.credentials import read_user, write_user
 from tests.campaigns.runner import run_concurrently
+from tests.support.rig.cluster import Cluster
 
 _FIRST_ACCOUNT_NUMBER: Final = 10_000  # the numbers determine the IP addresses, which the shoppers must not share
 _LIMIT: Final = 3
@@ -59,9 +63,9 @@ class ReleaseBuyers:
         staff = self._simulation.staff_account
         variants = [{"sku": sku, "options": [sku], "price": 1500, "customer_limit": _LIMIT} for sku in _STOCK]
         product = {"name": "Sneaker", "currency": "EUR", "options": ["Size"], "variants": variants}
-        await _command(staff, "/v1/catalogue/products", body=product | {"is_limited_release": True})
+        await send_command(staff, "/v1/catalogue/products", body=product | {"is_limited_release": True})
         for sku, units in _STOCK.items():
-            await _command(staff, "/v1/products/{}/stock", sku, body={"delta": units, "reason": "received"})
+            await send_command(staff, "/v1/products/{}/stock", sku, body={"delta": units, "reason": "received"})
         await self.accounts[0].request("POST", PLACES_PATH, body={"sku": _SCARCE_SKU, "quantity": _LIMIT})
 
     async def run(self) -> None:
@@ -82,12 +86,26 @@ class ReleaseBuyers:
         placement = self._ledger.record_request(account, {sku: 1})
         with suppress(Refused, RetryTimeout, UnexpectedResponse):  # already recorded in the tally
             body = {"lines": [{"sku": sku, "quantity": 1}], "ship_to": ADDRESS}
-            order = await _command(account, "/v1/orders", body=body, allowed=_REJECTIONS)
+            order = await send_command(account, "/v1/orders", body=body, allowed=_REJECTIONS)
             self._ledger.record_order(placement, order)
             if follow_up := next(follow_ups):
                 path, fields = follow_up
-                await _command(account, path, order["id"], body=fields, allowed=("order_state",))
+                await send_command(account, path, order["id"], body=fields, allowed=("order_state",))
 
 
-async def _command(account: Account, template: str, *parts: object, **options: Any) -> Any:
+async def verify_emails(cluster: Cluster, accounts: Sequence[Account]) -> None:
+    """Mark these accounts' email addresses as verified, which cash on delivery and limited releases require."""
+
+    async def verify(txn: kvstore.Transaction) -> None:
+        for account in accounts:
+            user = (await read_user(store, txn, account.user_id)).user
+            await write_user(store, txn, msgspec.structs.replace(user, is_password_from_email_owner=True))
+
+    async with cluster.client() as store:
+        await store.run_transaction(verify)
+    for account in accounts:
+        await account.sign_in()  # only a new token carries the verified flag
+
+
+async def send_command(account: Account, template: str, *parts: object, **options: Any) -> Any:
     return (await account.command(template, *parts, key=uuid.uuid4().hex, **options)).body

@@ -16,10 +16,12 @@ import msgspec
 
 import kvstore
 from demo.seed.prices import INVOICING, TABLES
+from demo.shoppers.accounts import open_accounts
 from demo.shoppers.simulation import Options as ShoppersOptions
 from demo.shoppers.simulation import Simulation, StaffCredentials
 from services.shared.private_files import load_secret
 from services.shared.problems import PROBLEMS
+from tests.campaigns.chaos_shop.limited_release import verify_emails
 from tests.campaigns.chaos_shop.provider import ProviderControl
 from tests.campaigns.chaos_shop.restore import confirm_restore, refund_lost_payments, restore_cluster
 from tests.campaigns.runner import Campaign, option, run_concurrently
@@ -33,6 +35,7 @@ from tests.campaigns.upgrade.deployment import (
     ProxyResolver,
     Release,
 )
+from tests.campaigns.upgrade.limited_release import BUYERS, LimitedSale
 from tests.campaigns.upgrade.progress import count_orders, read_position, wait_for_exit, wait_for_position
 from tests.campaigns.upgrade.visitors import SKU, Visitors
 from tests.support.patience import until
@@ -55,6 +58,7 @@ class ShopUpgrade(Campaign[Options]):
 
     _store: kvstore.Client
     _simulation: Simulation
+    _limited_sale: LimitedSale
 
     def __init__(self, options: Options, out: Path) -> None:
         super().__init__(options, out)
@@ -86,7 +90,7 @@ class ShopUpgrade(Campaign[Options]):
 
     async def _open_shop(self, session: aiohttp.ClientSession) -> None:
         await self._run(PREVIOUS, "create-staff", f"--email={_STAFF.email}", "--role=admin")
-        self._simulation = self._new_simulation(session)
+        self._simulation = self._new_simulation(session, extra_accounts=BUYERS)
         admin = self._simulation.staff_account
         await admin.sign_in()
         # The simulation would keep changing tables of its own, and with them the totals of open checkouts.
@@ -95,14 +99,19 @@ class ShopUpgrade(Campaign[Options]):
         await admin.request("PUT", "/v1/products/{}", SKU, body={"name": SKU, "price": 2900, "currency": "EUR"})
         delivery = {"delta": 1_000_000, "reason": "received"}
         await admin.command("/v1/products/{}/stock", SKU, key=uuid.uuid4().hex, body=delivery)
+        buyers = [self._simulation.accounts.pop() for _ in range(BUYERS)]
+        await open_accounts(buyers)
+        await verify_emails(self._deployment.cluster, buyers)
+        self._limited_sale = LimitedSale(self._simulation)
+        await self._limited_sale.start(buyers)
 
-    def _new_simulation(self, session: aiohttp.ClientSession) -> Simulation:
+    def _new_simulation(self, session: aiohttp.ClientSession, extra_accounts: int = 0) -> Simulation:
         options = ShoppersOptions(
             users_urls=["http://users.shop.example"],
             orders_urls=["http://orders.shop.example"],
             seed=self.options.seed,
             shoppers=self.options.shoppers,
-            accounts=4 + _CUSTOMERS,
+            accounts=4 + _CUSTOMERS + extra_accounts,
             hot_products=5,
             stock=10_000,
             packers=1,
@@ -164,6 +173,8 @@ class ShopUpgrade(Campaign[Options]):
         for program in programs:
             for replica in self._deployment.replicas[program]:
                 await self._deployment.replace(replica, release)
+                if self._limited_sale.is_open:
+                    await self._limited_sale.sell_one()
         await self._visitors.pay(guest)
         self.log(f"all processes run {release.name}; {self.status()}")
 
@@ -176,6 +187,9 @@ class ShopUpgrade(Campaign[Options]):
 
     async def _finish(self) -> None:
         await self._run(CURRENT, "orders", "finish-upgrade")
+        await self._limited_sale.sell_one()
+        units = await self._limited_sale.sell_out()
+        self.log(f"the limited release of {PREVIOUS.name} sold its {units} units in order of arrival")
 
     async def _interrupt_migration(self) -> None:
         """Kill the migrating process halfway, take a backup, and wait for the services to complete the migration."""
