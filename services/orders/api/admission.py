@@ -33,7 +33,7 @@ from services.shared.queue.messages import QueueReport, QueueStatus
 
 SLOTS: Final = 128  # concurrent orders share the store's log entries, so fewer would lower the throughput
 _ORDER_PATHS: Final = ("/v1/orders", "/v1/guest-orders", PLACES_PATH)
-_TICKETS_MAX: Final = 50_000  # about 15 MB. Beyond this, the clients that retried longest ago lose their places
+_TICKETS_MAX: Final = 50_000  # about 15 MB. Beyond this, the clients that retried longest ago lose their tickets
 
 log = structlog.get_logger("services")
 

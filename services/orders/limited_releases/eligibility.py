@@ -1,4 +1,4 @@
-"""Checks who may buy a limited release, and connects their place with their order.
+"""Decides who may buy a limited release, from when, and how soon they must pay. Connects their place with their order.
 
 An order contains at most one variant of one limited release. Otherwise a customer would hold one place while waiting
 for another, and the first would lapse.

@@ -13,7 +13,7 @@ from aiohttp import web
 from aiohttp.typedefs import Handler
 
 from services.pages.serving.page_cache import CDN_HEADERS
-from services.pages.serving.queue_page import STATUS_PATH, Place, PlaceState, QueuePage
+from services.pages.serving.queue_page import STATUS_PATH, QueuePage, QueueView, QueueViewState
 from services.pages.serving.waiting_room import WaitingRoom, item_fields
 from services.pages.visitor.cookie import Cookies, Memory, needs_secure
 from services.pages.visitor.localization import negotiate
@@ -88,8 +88,8 @@ class Entrance:
     def _closed_page(self, request: web.Request, language: str, sku: str) -> web.Response:
         url = safe_local_url(request.rel_url.raw_path)
         is_waitlist = sku in self._queue.status.waitlists
-        place = Place(state=PlaceState.CLOSED, url=url, product=url, sku=sku, is_waitlist=is_waitlist)
-        response = self._page.response(language, place)
+        view = QueueView(state=QueueViewState.CLOSED, url=url, product=url, sku=sku, is_waitlist=is_waitlist)
+        response = self._page.response(language, view)
         response.set_status(200)  # CDNs do not cache errors
         if "Cookie" not in request.headers:
             response.headers.update(CDN_HEADERS)

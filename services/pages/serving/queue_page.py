@@ -32,13 +32,13 @@ _SLOTS: Final = {
 }
 
 
-class PlaceState(StrEnum):
+class QueueViewState(StrEnum):
     WAITING = "waiting"
     CLOSED = "closed"
     SOLD_OUT = "sold-out"
 
 
-class Place(Struct, frozen=True, kw_only=True, rename="camel"):
+class QueueView(Struct, frozen=True, kw_only=True, rename="camel"):
     """What the page knows about its visitor.
 
     - `url`: where to continue. `product` is the page that they came from.
@@ -47,7 +47,7 @@ class Place(Struct, frozen=True, kw_only=True, rename="camel"):
     - `is_waitlist`: the units of a limited release are in other checkouts, and `number` is on its waitlist.
     """
 
-    state: PlaceState
+    state: QueueViewState
     url: str
     product: str
     sku: str = ""
@@ -67,10 +67,10 @@ class QueuePage:
         self._chunks: dict[str, list[str]] = {}  # by language: HTML and the names of slots, alternating
         self.paths = frozenset({STATUS_PATH, _WORKER_PATH, *self._languages})
 
-    def response(self, language: str, place: Place) -> web.Response:
-        status = 409 if place.state is PlaceState.SOLD_OUT else 503
-        headers = {**HTML_HEADERS, "Retry-After": str(place.delay), "Shop-Queue": place.state.value}
-        return web.Response(body=self._fill(language, place), status=status, headers=headers)
+    def response(self, language: str, view: QueueView) -> web.Response:
+        status = 409 if view.state is QueueViewState.SOLD_OUT else 503
+        headers = {**HTML_HEADERS, "Retry-After": str(view.delay), "Shop-Queue": view.state.value}
+        return web.Response(body=self._fill(language, view), status=status, headers=headers)
 
     def file_content(self, path: str, status: QueueStatus) -> bytes:
         """Return the content of one of `paths`."""
@@ -90,18 +90,18 @@ class QueuePage:
             }
         return web.Response(body=self.file_content(path, status), headers=headers)
 
-    def _fill(self, language: str, place: Place | None) -> bytes:
-        """Return the page with a visitor's values, or the static page if `place` is None."""
-        shown = place or Place(state=PlaceState.WAITING, url="/", product="/", delay=0)
+    def _fill(self, language: str, view: QueueView | None) -> bytes:
+        """Return the page with a visitor's values, or the static page if `view` is None."""
+        shown = view or QueueView(state=QueueViewState.WAITING, url="/", product="/", delay=0)
         values = {
-            "place": html.escape(msgspec.json.encode(place).decode()) if place else "",
+            "place": html.escape(msgspec.json.encode(view).decode()) if view else "",
             "url": html.escape(shown.url),
             "delay": str(shown.delay),
             "position": str(shown.position),
             "scarce": "" if shown.is_scarce else " hidden",
             "overload": " hidden" if shown.is_waitlist else "",
             "waitlist": "" if shown.is_waitlist else " hidden",
-            **{state.name.lower(): "" if state is shown.state else " hidden" for state in PlaceState},
+            **{state.name.lower(): "" if state is shown.state else " hidden" for state in QueueViewState},
         }
         chunks = self._rendered_chunks(language).copy()
         chunks[1::2] = [values[name] for name in chunks[1::2]]

@@ -1,4 +1,4 @@
-"""The signed cookie that holds a visitor's place in the queue.
+"""The signed cookie that holds a visitor's number in the queue.
 
 It is separate from the session, so it survives signing in and its holder still gets cached pages. It is not bound to an
 address, because phones change theirs. Copies gain nothing, because the order service accepts one order per ticket.

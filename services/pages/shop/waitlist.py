@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from services.contracts.carts import CartLineBody, LineProblem
 from services.contracts.limited_releases import PLACE_POLL_S, PLACES_PATH, PlaceBody, PlaceStatus
 from services.contracts.orders import LineItem
-from services.pages.serving.queue_page import QUEUE_PAGE, Place, PlaceState
+from services.pages.serving.queue_page import QUEUE_PAGE, QueueView, QueueViewState
 from services.pages.serving.rendering import View
 from services.pages.serving.routing import Page, redirect
 from services.pages.shop.cart import read_cart, show_cart
@@ -90,11 +90,11 @@ async def _reject(visit: Visit, refusal: Refusal) -> View:
 def _queue_response(visit: Visit, line: CartLineBody, place: PlaceBody | None) -> web.Response:
     """Return the waiting page, or that of a closed queue if `place` is None."""
     product_url = f"/variant?{urlencode({'sku': line.sku})}"
-    shown = Place(state=PlaceState.CLOSED, url=product_url, product=product_url, sku=line.sku, is_waitlist=True)
+    shown = QueueView(state=QueueViewState.CLOSED, url=product_url, product=product_url, sku=line.sku, is_waitlist=True)
     if place is not None:
         shown = replace(
             shown,
-            state=PlaceState.WAITING,
+            state=QueueViewState.WAITING,
             url=visit.link(),
             delay=PLACE_POLL_S,
             number=place.number,

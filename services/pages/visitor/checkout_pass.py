@@ -1,7 +1,8 @@
 """Checkout passes, which give priority to carts that have already been through the queue.
 
 A pass is stored in the encrypted cookie. It covers the products that were in the cart and in stock just after
-admission. An order for anything else must queue again, as must a second order.
+admission. An order for anything else must queue again, as must a second order, which `ticket_claim` in
+`orders/api/queue.py` detects.
 """
 
 from __future__ import annotations

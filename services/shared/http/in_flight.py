@@ -25,7 +25,7 @@ from services.shared.problems import Problem
 # Enough orders to fill the store's write pipeline. More would only add latency, so they are rejected early.
 IN_FLIGHT_MAX: Final = 1024
 # Partially received bodies. Most hold up to 64 KiB, but an order up to 500 KiB, so even guests can tie up 500 MiB.
-# A legitimate client needs a slot for just one round trip.
+# A legitimate client is counted here for just one round trip.
 PARTIAL_BODIES_MAX: Final = 1024
 BODY_TIMEOUT_S: Final = 10.0  # enough for 64 KiB on a bad connection
 

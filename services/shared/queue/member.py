@@ -35,7 +35,7 @@ log = structlog.get_logger("services")
 
 
 class Ticket(NamedTuple):
-    """A place in the queue. `arrived_s` is the Unix time at which it was issued, and doubles as its id."""
+    """A number in the queue. `arrived_s` is the Unix time at which it was issued, and doubles as its id."""
 
     number: int
     arrived_s: float

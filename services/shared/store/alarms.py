@@ -2,6 +2,8 @@
 
 An alarm is a kind, optionally followed by a node, as in `state_damaged:n1`. Kinds are plain strings, because a newer
 store may add some. Each service checks its own store, because the services may use separate clusters.
+
+`orders/emails/owner.py` emails them, along with the alert for a nearly full disk (`orders/records/backups.py`).
 """
 
 from __future__ import annotations
