@@ -24,7 +24,7 @@ from tests.campaigns.verify.history import STATE_DIR, Result, Run, git
 
 INTERRUPTED: Final = 130
 # Over twice the longest campaign, so that a busy machine does not cause a failure. A larger size gets more time.
-_TIME_LIMIT_S: Final = 60 * 60.0
+_TIME_LIMIT_S: Final = 120 * 60.0
 # How long an interrupted campaign gets to stop its processes and remove their files.
 _GRACE_PERIOD_S: Final = 20.0
 # Large enough that runs rarely share a seed, and small enough that a range of seeds still fits in 32 bits.
