@@ -400,6 +400,17 @@ class Nemesis:
         on_disks = [configuration.members for configuration in world.checks.uncommitted_configurations()]
         return all(self._has_quorum_without(victim, members) for members in (committed.members, *in_use, *on_disks))
 
+    def _can_remove(self, member: Machine) -> bool:
+        """Return whether a removal is either safe or one that the leader must reject.
+
+        The leader counts on every node that responds, and cannot know that its disk has undetected damage.
+        """
+        has_hidden_damage = any(
+            not (machine.is_intact or machine.broken_reason or machine.is_removed)
+            for machine in self.world.machines.values()
+        )
+        return not has_hidden_damage or self._can_lose_disk(member)
+
     def _has_quorum_without(self, victim: Machine, members: Collection[Member]) -> bool:
         world = self.world
         voters = [member for member in members if member.voter]
@@ -1072,7 +1083,10 @@ class Nemesis:
             return False
         members = [machine for machine in world.machines.values() if not machine.is_removed]
         if len(members) > world.options.nodes:
-            world.operator.start("leave", self.rng.choice(members).name)
+            member = self.rng.choice(members)
+            if not self._can_remove(member):
+                return False
+            world.operator.start("leave", member.name)
         else:
             world.operator.start("join", world.add_machine().name)
         for machine in list(world.machines.values()):
@@ -1585,7 +1599,10 @@ class Nemesis:
         if not live or operator.is_busy or world.is_over:
             return
         removed = [machine for machine in machines if machine.is_removed]
-        operator.start("leave", self.rng.choice(live).name)
+        member = self.rng.choice(live)
+        if not self._can_remove(member):
+            return
+        operator.start("leave", member.name)
 
         def poll() -> None:
             if operator.is_busy:
