@@ -66,7 +66,7 @@ class Shop(_OurSystem):
         self._setup, self._provider = cleanup.enter_context(
             running(self._shop, Run(), self._demand.products, directory)
         )
-        self._cluster = self._shop.cluster
+        self._cluster = self._shop.measured_cluster
 
     @asynccontextmanager
     async def connect(self) -> AsyncIterator[Client]:

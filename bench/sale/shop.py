@@ -100,7 +100,7 @@ class OurShop:
         self._set_up_shop(is_new)
 
     @property
-    def cluster(self) -> MeasuredCluster:
+    def measured_cluster(self) -> MeasuredCluster:
         return self._cluster
 
     def cpu_seconds(self) -> Mapping[str, float]:
