@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import re
 import time
+import weakref
 from collections import Counter
 from collections.abc import Callable, Iterator
 from itertools import chain
@@ -58,6 +59,8 @@ class Server:
             retry=Retry(NoBackoff(), 0),  # `Transfer` decides what is safe to retry
             socket_timeout=_REPLY_TIMEOUT_S,
         )
+        # A failed reply's traceback puts this object in a cycle, whose socket could be collected while still open.
+        weakref.finalize(self, self._client.close)
         # The callbacks would lose score precision and drop repeated fields from stream entries.
         self._client.response_callbacks.clear()
 

@@ -1,6 +1,7 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import json
 from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
@@ -238,6 +239,20 @@ def test_connection_error_names_the_unix_socket() -> None:
     with pytest.raises(redis.ConnectionError) as raised:
         Server("unix://:secret@/missing/redis.sock").execute_one(("PING",))
     assert raised.value.__notes__ == ["/missing/redis.sock"]
+
+
+def test_server_in_a_reference_cycle_closes_its_socket(source: str, recwarn: pytest.WarningsRecorder) -> None:
+    server = Server(source)
+    server.execute_one(("PING",))
+    # A younger socket is finalised before the connection that would close it.
+    gc.collect(0)
+    server._client.connection_pool.disconnect()
+    server.execute_one(("PING",))
+    cycle: list[object] = [server]
+    cycle.append(cycle)
+    del server, cycle
+    gc.collect()
+    assert [str(warning.message) for warning in recwarn] == []
 
 
 @pytest.mark.parametrize("size", [3, LARGE_KEY_MEMBERS])
