@@ -68,6 +68,8 @@ class ProgressCheck:
         self._world = world
         # Sorted pair of node names -> time since which the pair has been healthy. Each node is also paired with itself.
         self._healthy_since: dict[tuple[str, str], float] = {}
+        # Voters -> (their configuration, when it was last committed or pending)
+        self._configurations: dict[frozenset[str], tuple[Configuration, float]] = {}
         self._rafts: dict[str, object] = {}  # for detecting a restart between samples
         self._waiting_since = 0.0  # the last successful write, or the last fault on a leader
         self._leader: Machine | None = None
@@ -115,6 +117,7 @@ class ProgressCheck:
     def sample(self, elapsed_s: float) -> None:
         """Run all checks. `elapsed_s` is the time since the previous call."""
         self._update_health(self._world.time.now_s)
+        self._update_configurations()
         self._update_leader()
         self._check_writes(elapsed_s)
         self._check_catching_up()
@@ -167,27 +170,32 @@ class ProgressCheck:
         newest_id = self._world.checks.newest_id
         return {name for name in self._rafts if configuration.has_member(name, newest_id(name))}
 
-    def _healthy_majority(self, duration_s: float) -> tuple[str, ...]:
-        """Return a majority that has been healthy for `duration_s`, or an empty tuple.
-
-        It must be a quorum in the committed configuration and in every newer one in a running node's log.
-        """
+    def _update_configurations(self) -> None:
+        """Note the committed configuration, and every newer one in a running node's log."""
         checks = self._world.checks
-        committed = checks.ledger.configuration
-        if committed is None:
-            return ()
         pending_configurations = [
             configuration
             for monitor in checks.monitors.values()
             for index, configuration in monitor.membership_changes
             if monitor.alive and index > checks.ledger.configuration_index
         ]
+        for configuration in (checks.ledger.configuration, *pending_configurations):
+            if configuration is not None:
+                self._configurations[frozenset(configuration.voters)] = configuration, self._world.time.now_s
+
+    def _healthy_majority(self, duration_s: float) -> tuple[str, ...]:
+        """Return a group that has been both healthy and a majority for `duration_s`, or an empty tuple."""
+        committed = self._world.checks.ledger.configuration
+        if committed is None:
+            return ()
+        since_s = self._world.time.now_s - duration_s
+        configurations = [config for config, seen_at in self._configurations.values() if seen_at >= since_s]
         names = [
             name for name in sorted(self._healthy_members(committed)) if self._has_been_healthy([name], duration_s)
         ]
         for size in range(committed.quorum, len(names) + 1):
             for group in combinations(names, size):
-                is_majority = all(config.has_quorum(set(group)) for config in (committed, *pending_configurations))
+                is_majority = all(config.has_quorum(set(group)) for config in configurations)
                 if is_majority and self._has_been_healthy(group, duration_s):
                     return group
         return ()
