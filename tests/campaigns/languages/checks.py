@@ -55,7 +55,7 @@ SALES = (
         "de", "DE", "EUR", "Europe/Berlin", "Mitteleuropäische (Normalzeit|Sommerzeit)", "Leinen", "Handgewebt",
         "^Zahlungspflichtig bestellen$",
         {"name": "Kundin", "line1": "Gartenweg 12", "postal_code": "10115", "city": "Berlin"},
-        "am an in so name link text e live optional shop max status",
+        "am an in so name link text e live optional shop max status person pseudonym",
     ),
     Sale(
         "zh", "CN", "CNY", "Asia/Shanghai", "中国标准时间", "亚麻", "手工织造", "43.90",
