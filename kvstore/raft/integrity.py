@@ -76,6 +76,12 @@ class IntegrityChecker:
         """Verify all files at the next step, unless a verification is running."""
         self._verify_at = -math.inf
 
+    def report_replaced_state(self, damage: str) -> None:
+        """Keep the alarm on if an ordinary snapshot replaces a damaged state before its repair. Raises OSError."""
+        if is_damage_confirmed(damage, self._env.clock.monotonic() - self._failing_since):
+            self._log.error("discarding the damaged state", alarm=STATE_DAMAGED, reason=damage)
+            self._state_directory.record_rewrite(damage)
+
     def _verify(self) -> None:
         self._is_running = True
         verify_log = self._wal.start_verification()

@@ -5,7 +5,7 @@
     checkpoint-N    a copy that is being sent to a peer
     repair          receives a replacement while the state cannot be opened
     damaged-N       a quarantined state, which keeps the alarm active until an operator deletes it
-    damaged-files   a record that another damaged file was rewritten, which also keeps the alarm active
+    damaged-files   a record that other damaged files were replaced, which also keeps the alarm active
     diverged-N      a state that differed from other replicas, which keeps its alarm active until an operator deletes it
 
 A *note* is a small file inside a state's directory. It lasts as long as that state, and is not part of its snapshots.
@@ -185,7 +185,7 @@ class StateDirectory:
         return quarantine
 
     def record_rewrite(self, damage: str) -> None:
-        """Record durably that a damaged file outside the state is being rewritten. Raises OSError."""
+        """Record durably that damaged files are being replaced without a quarantine. Raises OSError."""
         self.has_damaged = True
         directory = f"{self._directory}/{_QUARANTINE}files"
         self._files.make_dirs(directory)

@@ -92,7 +92,8 @@ class TableDamage:
         await until(is_repaired, _REPAIR_TIMEOUT_S, f"{name} to repair itself", _POLL_INTERVAL_S)
         damaged_dirs = list(self._directory.glob("damaged-*"))
         assert len(damaged_dirs) == 1, f"expected one damaged directory on {name}, found {damaged_dirs}"
-        assert any(damaged_dirs[0].rglob("*.sst")), (
+        is_discarded = damaged_dirs[0].name == "damaged-files"  # an ordinary snapshot arrived before the repair
+        assert is_discarded or any(damaged_dirs[0].rglob("*.sst")), (
             f"{name} did not preserve its damaged table files in {damaged_dirs[0]}"
         )
         await clear_alarm(self._cluster, name, damaged_dirs[0])

@@ -26,8 +26,9 @@ def check_event(machine: Machine, event: str, fields: Mapping[str, Any]) -> None
     world = machine.world
     if event == "replicas differ":
         world.fail("false alarm", f"{machine.name} reports that replicas differ: {fields}")
-    elif event == "repairing the damaged state" and not (machine.has_damaged_state or machine.is_irreparable):
-        world.fail("false alarm", f"{machine.name} reports state damage that was not injected: {fields['reason']}")
+    elif event in ("repairing the damaged state", "discarding the damaged state"):
+        if not (machine.has_damaged_state or machine.is_irreparable):
+            world.fail("false alarm", f"{machine.name} reports state damage that was not injected: {fields['reason']}")
     elif event == "scrub failed" and not (machine.has_damaged_state or machine.explains_damage(fields["error"])):
         if errno_from_message(fields["error"]) != errno.ENOSPC and not is_io_error(fields["error"]):
             world.fail("false alarm", f"{machine.name} reports damage that was not injected: {fields['error']}")
