@@ -90,7 +90,7 @@ def shop(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactor
         process.command[2] = "tests.services.pages.serving.costly_service"
         return start(process)
 
-    shop = ShopBehindProxy(10, 1, request.param, 1, has_tls=False)
+    shop = ShopBehindProxy(10, 1, request.param, 1, has_tls=False, has_hosted_page=False, pay_within_minutes=30)
     with (
         patch.dict(os.environ),
         patch.object(ServiceProcess, "start", start_costly),
