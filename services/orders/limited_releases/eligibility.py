@@ -23,7 +23,7 @@ from services.orders.records.limited_releases import (
     place_writes,
 )
 from services.orders.records.orders import LimitedRelease, Order
-from services.orders.records.products import Item, available_units, on_hand_key
+from services.orders.records.products import Item
 from services.orders.records.software_releases import RELEASE_3_4
 from services.shared.auth.tokens import Caller
 from services.shared.problems import Problem
@@ -37,7 +37,6 @@ ELIGIBILITY_PROBLEMS: Final = (
     "release_other_account",
     "release_full",
 )
-_FULL_RETRY_S: Final = 120  # as on the page of a closed queue
 _PAY_WITHIN_MAX_MS: Final = 600_000  # enough for a bank's confirmation and a second card, while others wait
 _EARLY_RETRY_MAX_S: Final = 60  # staff may move the start to an earlier time
 
@@ -88,13 +87,7 @@ class LimitedReleases:
             raise limit_exceeded(release)
         if mailbox is not None:
             await mailbox.claim(self._store, caller.user_id, release.product_id)
-        place = await self._waitlists.ask(Place(caller.user_id, release.product_id, release.sku, quantity))
-        if place is not None:
-            return place
-        if quantity > available_units(await self._store.get(on_hand_key(release.sku))):
-            raise Problem("insufficient_stock", f"Not enough stock of {release.sku}: {quantity} requested")
-        detail = f"The remaining units of {release.sku} are in other checkouts, and the waitlist is full: try later"
-        raise Problem("release_full", detail, headers={"Retry-After": str(_FULL_RETRY_S)})
+        return await self._waitlists.ask(Place(caller.user_id, release.product_id, release.sku, quantity))
 
     async def use_place(
         self, caller: Caller | None, order: Order, response_key: bytes

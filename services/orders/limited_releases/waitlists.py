@@ -34,6 +34,7 @@ _ROUND_SIZE: Final = 29  # requests, and calls. Each takes up to 22 or 13 of the
 _PENDING_MAX: Final = 1000  # per variant; a few seconds of rounds
 _ATTEMPTS_MAX: Final = 16  # each conflict means that another process has made progress
 _PAUSE_MAX_S: Final = 0.25  # a longer round was delayed by an election, not by load
+_FULL_RETRY_S: Final = 120  # as on the page of a closed queue
 _TICK_S: Final = 1.0  # the proxies cache the status for as long
 # Read per tick, at two operations each. Unpublished waitlists still move, because their customers ask directly.
 _WAITLISTS_MAX: Final = 500
@@ -43,7 +44,7 @@ log = structlog.get_logger("services.orders")
 
 class _Request(NamedTuple):
     wanted: Place
-    result: asyncio.Future[Place | Exception | None]
+    result: asyncio.Future[Place | Exception]
 
 
 class Waitlists:
@@ -58,8 +59,11 @@ class Waitlists:
         self._unsold: dict[str, int] = {}  # as of the last tick, for the variants that people wait for
         self._is_needed = asyncio.Event()
 
-    async def ask(self, wanted: Place) -> Place | None:
-        """Return the result of `Round.ask`. Raises `KvError`, or `Problem`: `overloaded`, `contended`."""
+    async def ask(self, wanted: Place) -> Place:
+        """Return the customer's new or existing place, which may be for fewer units.
+
+        Raises `KvError`, or `Problem`: `insufficient_stock`, `release_full`, `overloaded`, `contended`.
+        """
         pending = self._pending.setdefault(wanted.sku, [])
         if len(pending) >= _PENDING_MAX:
             raise Problem("overloaded", "Too many customers are asking for this product; try again")
@@ -68,9 +72,9 @@ class Waitlists:
         if wanted.sku not in self._tasks:  # the task outlives this request, so it must not inherit its trace
             self._tasks[wanted.sku] = asyncio.create_task(self._serve(wanted.sku), context=contextvars.Context())
         result = await asyncio.shield(request.result)
+        self.wake()
         if isinstance(result, Exception):
             raise result
-        self.wake()
         return result
 
     def wake(self) -> None:
@@ -130,7 +134,7 @@ class Waitlists:
         pending = self._pending[sku]
         while requests := pending[:_ROUND_SIZE]:
             started_at_s = time.monotonic()
-            results: Sequence[Place | Exception | None]
+            results: Sequence[Place | Exception]
             try:
                 _, results = await self._commit_round(sku, [request.wanted for request in requests])
             except Exception as error:  # `ask` raises it. Later requests fail too, instead of timing out in turn
@@ -143,15 +147,26 @@ class Waitlists:
             await asyncio.sleep(min(time.monotonic() - started_at_s, _PAUSE_MAX_S))
         del self._pending[sku], self._tasks[sku]
 
-    async def _commit_round(self, sku: str, wanted: Sequence[Place]) -> tuple[Round, list[Place | None]]:
+    async def _commit_round(self, sku: str, wanted: Sequence[Place]) -> tuple[Round, list[Place | Problem]]:
         for _ in range(_ATTEMPTS_MAX):
             demand, own_places = await read_demand(self._store, sku, _ROUND_SIZE, [place.key for place in wanted])
             current = Round(demand, own_places, now_ms())
             current.call_waiters()
             # Once everything is paid for, waiting customers are turned away too, and their places lapse.
             is_sold_out = not demand.on_hand and self._unsold.get(sku) == 0
-            results = [None if is_sold_out else current.ask(place) for place in wanted]
+            results = []
+            for request in wanted:
+                place = None if is_sold_out else current.ask(request)
+                results.append(place or _rejection(request, demand.on_hand))
             compare, writes = current.transaction()
             if not writes or (await self._store.txn(compare, writes)).succeeded:
                 return current, results
         raise Problem("contended", "Other customers were asking for this product at the same time; try again")
+
+
+def _rejection(wanted: Place, on_hand: int) -> Problem:
+    """Explain why a round that saw `on_hand` units turned a customer away."""
+    if wanted.quantity > on_hand:
+        return Problem("insufficient_stock", f"Not enough stock of {wanted.sku}: {wanted.quantity} requested")
+    detail = f"The remaining units of {wanted.sku} are in other checkouts, and the waitlist is full: try later"
+    return Problem("release_full", detail, headers={"Retry-After": str(_FULL_RETRY_S)})

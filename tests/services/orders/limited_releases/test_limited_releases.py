@@ -285,6 +285,21 @@ async def test_nobody_overtakes(paid_shop: PaidShop, store: kvstore.Client, monk
     assert await order(paid_shop, slow) == "insufficient_stock"
 
 
+async def test_stock_that_returns_during_a_request_is_not_reported_as_a_full_waitlist(
+    paid_shop: PaidShop, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def read_before_restock(*arguments: Any) -> Any:
+        result = await limited_releases.read_demand(*arguments)
+        await paid_shop.post_ok(paid_shop.staff, "/v1/products/S/stock", {"delta": 1, "reason": "received"})
+        return result
+
+    await release_shoe(paid_shop, 1, limit=2)
+    with monkeypatch.context() as patch:
+        patch.setattr(waitlists, "read_demand", read_before_restock)
+        assert await ask(paid_shop, paid_shop.buyer, quantity=2) == "insufficient_stock"
+    assert await ask(paid_shop, paid_shop.buyer, quantity=2) == "held 2"
+
+
 async def test_unit_of_an_expired_order_goes_to_the_waitlist(paid_shop: PaidShop, store: kvstore.Client) -> None:
     await release_shoe(paid_shop, 2, limit=2)
     other, waiter = await customers(paid_shop, 2)
@@ -346,7 +361,7 @@ async def test_largest_round_fits_a_transaction(paid_shop: PaidShop, store: kvst
     await release_shoe(paid_shop, 2 * size * PLACE_UNITS_MAX, limit=PLACE_UNITS_MAX)
     process = waitlists.Waitlists(store)
 
-    async def ask_for(sku: str) -> list[limited_releases.Place | None]:
+    async def ask_for(sku: str) -> list[limited_releases.Place]:
         return await asyncio.gather(
             *(process.ask(limited_releases.Place(user, 1, sku, PLACE_UNITS_MAX)) for user in range(size))
         )
@@ -354,7 +369,7 @@ async def test_largest_round_fits_a_transaction(paid_shop: PaidShop, store: kvst
     await ask_for("M")
     waiters = (limited_releases.Place(user, 1, "S", PLACE_UNITS_MAX, number=user) for user in range(1000, 1000 + size))
     await store.txn(success=[write for waiter in waiters for write in limited_releases.place_writes(None, waiter)])
-    assert all(place and place.status is PlaceStatus.HELD for place in await ask_for("S"))
+    assert all(place.status is PlaceStatus.HELD for place in await ask_for("S"))
 
 
 async def test_places_share_no_units_after_a_sku_has_moved(paid_shop: PaidShop, store: kvstore.Client) -> None:
