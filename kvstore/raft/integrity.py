@@ -76,9 +76,10 @@ class IntegrityChecker:
         """Verify all files at the next step, unless a verification is running."""
         self._verify_at = -math.inf
 
-    def report_replaced_state(self, damage: str) -> None:
-        """Keep the alarm on if an ordinary snapshot replaces a damaged state before its repair. Raises OSError."""
-        if is_damage_confirmed(damage, self._env.clock.monotonic() - self._failing_since):
+    def keep_damage_alarm(self) -> None:
+        """Record any confirmed damage before an ordinary snapshot replaces the state. Raises OSError."""
+        damage = self._machine.damage
+        if damage and (self.needs_replacement or not is_io_error(damage)):
             self._log.error("discarding the damaged state", alarm=STATE_DAMAGED, reason=damage)
             self._state_directory.record_rewrite(damage)
 

@@ -936,9 +936,8 @@ class RaftNode:
             self._apply_slices.cancel()
             try:
                 self.health.keep_disputed_state(peer)
-                damage = self.machine.damage
+                self.health.integrity.keep_damage_alarm()
                 self.machine.restore(path)
-                self.health.integrity.report_replaced_state(damage)
                 self._state_directory.switch(path)
                 self._wal.reset(checkpoint.index, checkpoint.term)
                 self._wal.sync()

@@ -2,22 +2,32 @@
 
 from __future__ import annotations
 
+import errno
+from unittest.mock import Mock
+
 import pytest
 
+from kvstore.raft.log.storage_failure import IO_ERROR_GRACE_S
 from tests.kvstore.raft.cluster import Cluster
 
 
+@pytest.mark.parametrize("is_interrupted", [False, True])
 @pytest.mark.parametrize(
     ("damage", "keeps_alarm"),
     [("Corruption: block checksum mismatch", True), ("IO error: Input/output error", False), ("", False)],
 )
-def test_ordinary_snapshot_keeps_the_alarm_for_confirmed_damage(damage: str, keeps_alarm: bool) -> None:
+def test_ordinary_snapshot_keeps_the_alarm_for_confirmed_damage(
+    damage: str, keeps_alarm: bool, is_interrupted: bool
+) -> None:
     cluster = Cluster()
     cluster.start(*"abc")
     cluster.make_leader("a")
     cluster.crash_and_compact_others("c")
     cluster.start("c")
     cluster.machine("c").damage = damage
+    cluster.nodes["c"].health.integrity._failing_since = -IO_ERROR_GRACE_S  # an earlier scrub confirms nothing
+    if is_interrupted:
+        cluster.machine("c").restore = Mock(side_effect=OSError(errno.ENOSPC, "No space left on device"))
     cluster.until(lambda: cluster.has_logged("c", "installing a snapshot"))
 
     cluster.crash("c")

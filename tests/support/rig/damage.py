@@ -38,8 +38,8 @@ def flip_flushed_entry(data_dir: Path) -> int:
     return wal.first_index + offset
 
 
-async def clear_alarm(cluster: Cluster, name: str, damaged_dir: Path) -> None:
-    """Wait for a repaired node's alarm, then clear it by deleting `damaged_dir`, as an operator would."""
+async def clear_alarm(cluster: Cluster, name: str, *damaged_dirs: Path) -> None:
+    """Wait for a repaired node's alarm, then clear it by deleting `damaged_dirs`, as an operator would."""
     alarm = f"state_damaged:{name}"
 
     async def has_alarm() -> bool:
@@ -51,7 +51,8 @@ async def clear_alarm(cluster: Cluster, name: str, damaged_dir: Path) -> None:
         return status is not None and alarm not in (*status.alarms, *await cluster.alarms())  # peers raise it too
 
     await until(has_alarm, _ALARM_TIMEOUT_S, f"the alarm {alarm}", _POLL_INTERVAL_S)
-    shutil.rmtree(damaged_dir)
+    for directory in damaged_dirs:
+        shutil.rmtree(directory)
     await until(
         is_cleared, _ALARM_TIMEOUT_S, f"{alarm} to clear after the damaged files were deleted", _POLL_INTERVAL_S
     )
@@ -83,20 +84,19 @@ class TableDamage:
         name = self._name
 
         async def is_repaired() -> bool:
-            if not any(self._directory.glob("damaged-*")):
+            if self._table.exists() or not any(self._directory.glob("damaged-*")):
                 return False
             status = await self._cluster.status(name)
             return status is not None and status.role in ("follower", "leader")
 
         await self.wait_for_detection()
         await until(is_repaired, _REPAIR_TIMEOUT_S, f"{name} to repair itself", _POLL_INTERVAL_S)
-        damaged_dirs = list(self._directory.glob("damaged-*"))
-        assert len(damaged_dirs) == 1, f"expected one damaged directory on {name}, found {damaged_dirs}"
-        is_discarded = damaged_dirs[0].name == "damaged-files"  # an ordinary snapshot arrived before the repair
-        assert is_discarded or any(damaged_dirs[0].rglob("*.sst")), (
-            f"{name} did not preserve its damaged table files in {damaged_dirs[0]}"
-        )
-        await clear_alarm(self._cluster, name, damaged_dirs[0])
+        # If an ordinary snapshot arrives before the repair, there may only be the marker `damaged-files`.
+        quarantines = list(self._directory.glob("damaged-[0-9]*"))
+        assert len(quarantines) <= 1, f"{name} was repaired more than once: {quarantines}"
+        for quarantine in quarantines:
+            assert any(quarantine.rglob("*.sst")), f"{name} did not preserve its damaged table files in {quarantine}"
+        await clear_alarm(self._cluster, name, *self._directory.glob("damaged-*"))
 
     async def wait_for_detection(self) -> None:
         """Wait until the node has noticed damage, and flip another bit whenever the last one turns out to be harmless.
