@@ -121,7 +121,7 @@ def replace_shop_dir(shop_dir: Path) -> Iterator[Path]:
             make_private_directory(staging)
             yield staging
             if shop_dir.exists():
-                shop_dir.rename(f"{shop_dir}.before-restore-{time.strftime('%Y%m%d-%H%M%S')}")
+                shop_dir.rename(f"{shop_dir}.before-restore-{datetime.now().astimezone():%Y%m%d-%H%M%S.%f}")
             staging.rename(shop_dir)
             sync_directory(shop_dir.parent)
         finally:
