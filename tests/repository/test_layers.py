@@ -14,6 +14,9 @@ import pytest
 
 from tests.support.imports import ROOT, imported_modules, imports, modules, relative_path, sources, top_package
 
+# Finds imports in the source of a subprocess, which is only a string to the parser.
+_SCRIPT_IMPORT = re.compile(r"\b(?:from|import) (tests[\w.]*\.test_\w+)")
+
 # The packages that each package may import, besides itself. A file directly in kvstore/ or services/ counts as one.
 # A single module of a package can be listed as "package.module".
 LOWEST_LAYER = {"protocol", "shares", "work"}
@@ -216,7 +219,8 @@ def test_nothing_imports_a_test_module() -> None:
     """Editing one test file must not break another."""
     test_modules = {name: path for name, path in modules("tests", "bench").items() if path.name.startswith("test_")}
     for path in sources("tests", "bench", "demo", "docs", "examples"):
-        imported = sorted(imported_modules(path, test_modules, with_types=True))
+        in_scripts = _SCRIPT_IMPORT.findall(path.read_text(encoding="utf-8"))
+        imported = sorted({*imported_modules(path, test_modules, with_types=True), *in_scripts})
         assert not imported, f"{relative_path(path)} imports {imported}; move what they share to a module of its own"
 
 
