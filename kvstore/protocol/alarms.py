@@ -1,4 +1,7 @@
-"""Replica alarms reported in `NodeStatus.alarms`, where the suffix `:NAME` identifies the affected node."""
+"""Replica alarms reported in `NodeStatus.alarms`, where the suffix `:NAME` identifies the affected node.
+
+The quota's alarm is in `server/writes/quota.py`, and a full disk is reported in `NodeStatus.storage_error`.
+"""
 
 from __future__ import annotations
 

@@ -99,7 +99,7 @@ def _is_attended_event(record: kvstore.Record) -> bool:
 async def _mark_released(store: kvstore.Client, record: kvstore.Record) -> Conversion:
     """Assume that an open order with an `order.attended` event was released from a hold.
 
-    Up to 2.0.0, a release left only this event. At worst, a wrong guess causes one unnecessary hold. The order is
+    Up to 2.0.0, lifting a hold left only this event. At worst, a wrong guess causes one unnecessary hold. The order is
     edited as raw JSON, because its other fields may be in any earlier format.
     """
     stored = await store.get(order_key(decode_event(record.value).order_id))

@@ -34,7 +34,7 @@ USED_TICKETS: Final = b"orders/buyer-queue/used/"
 _USED_TICKET_LEASE: Final = kvstore.lease_for(CALL_TTL_S + PASS_TTL_S)  # outlives the ticket and its last pass
 _ATTEMPTS_MAX: Final = 8  # each conflict means that another process has succeeded
 _PRODUCT_TTL_S: Final = 10  # handles and variants rarely change during a sale
-_STARTS_MAX: Final = 32  # products; bounds the status. Early buyers of later releases are rejected after queueing
+_STARTS_MAX: Final = 32  # products; bounds the status. Early buyers of any others are rejected after queueing
 
 
 def _reads() -> list[kvstore.Range]:

@@ -4,7 +4,7 @@ Digests add no writes to a sale. `follower.py` collects notifications from the e
 record. When the rate limit allows, one compare-and-set empties that record and enqueues the email.
 
 In a quiet shop, the owner is emailed within seconds of an order. In a flash sale, a short burst is followed by one
-email every `DIGEST_INTERVAL_MS`.
+email every `DIGEST_INTERVAL_MS`. A problem that lasts or recurs is repeated every `_REMINDER_INTERVAL_MS`.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ from services.shared.work import jobs
 DIGEST_INTERVAL_MS: Final = 600_000  # 144 emails a day, however many orders an attacker places
 BURST_SIZE: Final = 5
 _ORDERS_PER_HEADING_MAX: Final = 10  # the rest are visible in the back office
-_DAY_MS: Final = 24 * 3600_000
+_REMINDER_INTERVAL_MS: Final = 24 * 3600_000
 _DEAD_LETTERS: Final = "parked_jobs"  # reported while any dead letter exists
 
 _ATTENTION_HEADING: Final = "attention"
@@ -96,7 +96,9 @@ async def flush_digest(
     if unsent.rested_ms - now > (BURST_SIZE - 1) * DIGEST_INTERVAL_MS:
         return []
     times_ms = await _problem_times(store) if OwnerMailKind.ALERTS in kinds else {}
-    problems = [name for name, at_ms in times_ms.items() if at_ms >= unsent.told_ms.get(name, 0) + _DAY_MS]
+    problems = [
+        name for name, at_ms in times_ms.items() if at_ms >= unsent.told_ms.get(name, 0) + _REMINDER_INTERVAL_MS
+    ]
     if not (problems or unsent.news):
         return []
     subject = f"{OWNER_SUMMARY}-{now}"

@@ -1,5 +1,7 @@
 """Applies the limit of a limited release to all accounts that share a verified mailbox.
 
+Two email addresses share a mailbox if they have the same `base_address` (`contracts/email_addresses.py`).
+
 1. Each order compares and rewrites the `Mailbox`, so concurrent orders cannot exceed the limit. Units are counted from
    the listed orders, which therefore need no pseudonym of their own in order to give them back.
 2. An account claims the mailbox before it asks for a place, so that aliases cannot hoard places. Another account can

@@ -9,7 +9,8 @@ A new kind needs a message in `ALERTS` (`services/pages/presentation/wording.py`
 docs/shop/troubleshooting.md. The email uses a generic sentence unless the `owner-summary` template has its own.
 
 The store's *alarms* are not alerts, because their kinds are open-ended and the pages reject an unknown `AlertKind`.
-They are recorded only for the email. The back office reads them from the nodes, which works without a commit.
+They are recorded only for the email. The back office gets them from the nodes through `/v1/store-alarms`
+(`services/shared/store/alarms.py`), which works without a commit.
 
 A failure that lasts until it is repaired is an *incident* instead (`services/shared/incidents/`).
 

@@ -1,4 +1,4 @@
-"""Reports an incident while the mail server accepts no emails at all."""
+"""Reports an incident while the mail server accepts no emails at all, or this machine cannot reach it."""
 
 from __future__ import annotations
 

@@ -5,8 +5,8 @@
     tracker.record_success(IncidentKind.PROVIDER_KEY_REJECTED, "stripe")
 
 Both calls only change memory, so they can neither slow down nor fail a payment. `run` periodically stores the latest
-observations, where the overview, the owner's digest and `/uptime` read them. Any process can close an incident, and a
-restart alone closes none.
+observations, where the overview, the owner's digest and `/uptime` read them. Except for `machine_failing`, any process
+can close an incident, and a restart alone closes none.
 
 A failed call to a provider or the mail server may be the fault of this machine alone, so `record_unusable` first
 lets another worker try. While one can, the only incident is `machine_failing`, which lasts until this process succeeds
