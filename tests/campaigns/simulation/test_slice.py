@@ -6,6 +6,7 @@ a full campaign.
 
 from __future__ import annotations
 
+from functools import cache
 from random import Random
 from typing import Any
 
@@ -18,7 +19,10 @@ from tests.campaigns.simulation.report.terminal import ROWS
 from tests.campaigns.simulation.subprocesses import CAMPAIGN_SCRIPT, format_violations, read_result, start
 from tests.support.length import length
 
-RUNS = [Options(seed=seed, nodes=nodes_for_seed(seed)) for seed in range(1, 1 + length(short=1, long=24))]
+SEEDS = range(1, 1 + length(short=1, long=24))
+# Each batch is a test of its own, because all seeds together can exceed a test's time limit on shared cores.
+BATCH_SIZE = 4
+BATCHES = [SEEDS[index : index + BATCH_SIZE] for index in range(0, len(SEEDS), BATCH_SIZE)]
 # Extra seeds are run in pairs, up to this one, until everything has occurred.
 SEED_MAX = 40
 EXTRA_RUN_DURATION_S = length(short=30.0, long=60.0)  # virtual seconds
@@ -44,18 +48,19 @@ def find_missing(reports: list[dict[str, Any]]) -> tuple[list[str], list[str]]:
     return faults, [label for name, label in ROWS if not any(total[name] for total in totals)]
 
 
-@pytest.fixture(scope="module")
-def report() -> dict[str, Any]:
-    return read_result(start(CAMPAIGN_SCRIPT, RUNS))
+@cache
+def run_batch(seeds: range) -> dict[str, Any]:
+    runs = [Options(seed=seed, nodes=nodes_for_seed(seed)) for seed in seeds]
+    return read_result(start(CAMPAIGN_SCRIPT, runs))
 
 
 @pytest.fixture
-def reports(report: dict[str, Any]) -> list[dict[str, Any]]:
-    """Return the report for `RUNS`, plus reports of extra runs that focus on the missing faults."""
-    all_reports = [report]
-    for first in range(len(RUNS) + 1, SEED_MAX, 2):
+def reports() -> list[dict[str, Any]]:
+    """Return the reports for `SEEDS`, plus reports of extra runs that focus on the missing faults."""
+    all_reports = [run_batch(seeds) for seeds in BATCHES]
+    for first in range(len(SEEDS) + 1, SEED_MAX, 2):
         faults, others = find_missing(all_reports)
-        if all_reports[-1]["violations"] or not (faults or others):
+        if format_violations(all_reports) or not (faults or others):
             break
         extra_runs = []
         for seed in (first, first + 1):
@@ -71,9 +76,11 @@ def reports(report: dict[str, Any]) -> list[dict[str, Any]]:
     return all_reports
 
 
-def test_campaign_finds_no_violation(report: dict[str, Any]) -> None:
+@pytest.mark.parametrize("seeds", BATCHES, ids=lambda seeds: f"seeds {seeds[0]} to {seeds[-1]}")
+def test_campaign_finds_no_violation(seeds: range) -> None:
+    report = run_batch(seeds)
     assert not (violations := format_violations([report])), violations
-    assert report["total"]["runs"] == len(RUNS)
+    assert report["total"]["runs"] == len(seeds)
     seed_floors = {floor["what"]: floor for floor in report["floors"] if "per seed" in floor["what"]}
     assert len(seed_floors) == 3
     assert all(floor["value"] >= floor["least"] for floor in seed_floors.values()), seed_floors
