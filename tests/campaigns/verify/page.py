@@ -42,6 +42,7 @@ def render(root: Path, campaigns: Sequence[Campaign]) -> str:
 
 `.venv/bin/python -m tests.campaigns.verify --write-page` generates this page for each release, from the history of
 `make verify`. [testing.md](develop/testing.md#campaigns) describes the campaigns.
+The history covers one checkout, so the commit that updates this page describes any runs and failures in others.
 A release may omit Redis campaigns, because the gateway is finished. Their earlier results are in
 `git log -p {PAGE}`.
 
