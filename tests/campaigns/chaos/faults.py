@@ -10,6 +10,7 @@ from collections.abc import Callable
 from random import Random
 from typing import ClassVar
 
+from kvstore import OutcomeUnknown
 from tests.campaigns.chaos.cluster import ProxiedCluster
 from tests.campaigns.chaos.features.observer import latest_revision
 from tests.campaigns.chaos.features.restores import Restores
@@ -179,7 +180,11 @@ class TransferLeadership(Fault):
         target = self.rng.choice(self.followers)
         self.record_start(f"{self.leader} to {target}")
         async with self.cluster.client(COMMAND_TIMEOUT_S) as kv:
-            await kv.transfer_leader(target)
+            try:
+                await kv.transfer_leader(target)
+            except OutcomeUnknown:  # the client disconnects from a former leader that is slow to respond
+                if await self.cluster.leader() != target:
+                    raise
 
     async def heal(self) -> None:
         """Do nothing, because the transfer is permanent."""
