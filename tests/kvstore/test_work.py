@@ -19,6 +19,7 @@ from kvstore import work
 from kvstore.protocol import codec, model
 from kvstore.protocol.model import Block, Delete, Put, Range, RunCommands, Txn
 from kvstore.redis.protocol import block_replies
+from kvstore.redis.protocol.numbers import decimal_sum
 from kvstore.server.assembly import open_machine
 from kvstore.state.machine import DATA
 from kvstore.work import Slices, TooMuchWork, Work
@@ -62,6 +63,13 @@ def test_sliced_sort_is_stable(reverse: bool) -> None:
     result, pauses = run_sliced(lambda: Work().sorted(items, lambda item: item[0], reverse))
     assert result == sorted(items, key=lambda item: item[0], reverse=reverse)
     assert pauses > 5
+
+
+def test_adding_long_numbers_pauses() -> None:
+    increment = b"0." + b"5".ljust(100_000, b"0")
+    sums, pauses = run_sliced(lambda: {decimal_sum(b"1", increment) for _ in range(20)})
+    assert sums == {b"1.5"}
+    assert pauses >= 4
 
 
 def test_work_limit_is_exact() -> None:

@@ -7,12 +7,15 @@ from decimal import ROUND_HALF_EVEN, Context, Decimal, localcontext
 
 from kvstore.protocol.model import INT64_MAX, INT64_MIN
 from kvstore.redis.protocol.errors import CommandError, not_a_float, not_an_integer
+from kvstore.work import pace
 
 # The maximum number of decimal places in the results of INCRBYFLOAT and HINCRBYFLOAT.
 _DECIMALS_MAX = 17
 # Independent of the process's own decimal context. Without traps, errors produce NaN or infinity instead of raising.
 _DECIMAL_CONTEXT = Context(prec=40, rounding=ROUND_HALF_EVEN, Emin=-999_999, Emax=999_999, clamp=0, traps=[])
 INTEGER_BYTES_MAX = len(str(INT64_MIN))
+# The speed of `Decimal`, which parses the operands of a sum again. `float` is about ten times as fast.
+_FLOAT_BYTES_PER_US = 64
 
 
 def parse_int(text: bytes) -> int:
@@ -47,6 +50,7 @@ def parse_sample_count(text: bytes) -> int:
 
 
 def parse_float(text: bytes, error: str = "") -> float:
+    pace(len(text) // _FLOAT_BYTES_PER_US)
     try:
         number = float(text)
     except ValueError:
