@@ -2,7 +2,8 @@
 
 Verification runs on every scrub, and after a read of the state has failed. It bypasses caches.
 
-- If the state is intact, the failure was transient, and the alarm is cleared.
+- If the state is intact, the failure was transient, and the alarm is cleared. It stays if an earlier verification
+  had confirmed corruption, because a compaction may have deleted the damaged file since.
 - If the state is damaged, `needs_replacement` is set, and the node requests a snapshot (`health.py`).
 - If the log or a metadata file is damaged, it is rewritten from memory.
 """
@@ -87,6 +88,7 @@ class IntegrityChecker:
         self._is_running = True
         verify_log = self._wal.start_verification()
         was_suspect = bool(self._machine.damage)
+        confirmed_damage = self._machine.damage if self.needs_replacement else ""
 
         def work(scratch_path: str, is_cancelled: Callable[[], bool]) -> tuple[str, str]:
             log_damage = verify_log(is_cancelled)
@@ -103,13 +105,13 @@ class IntegrityChecker:
             self._flusher.is_requested |= was_suspect or bool(self._machine.damage)
             self._is_running = False
             if error is None:
-                self._on_verified(*damage)
+                self._on_verified(*damage, confirmed_damage)
             else:
                 self._on_failure(str(error), retry=True)
 
         self._snapshots.run_in_background(work, done)
 
-    def _on_verified(self, log_damage: str, state_damage: str) -> None:
+    def _on_verified(self, log_damage: str, state_damage: str, earlier_damage: str) -> None:
         failing_s = self._env.clock.monotonic() - self._failing_since
         self.needs_replacement = is_damage_confirmed(state_damage, failing_s)
         if self.needs_replacement:
@@ -118,6 +120,9 @@ class IntegrityChecker:
             self._wal.damage = log_damage
         errors = [damage for damage in (log_damage, state_damage) if damage]
         try:
+            if earlier_damage and not (self.needs_replacement or is_io_error(earlier_damage)):
+                self._log.error("the damaged files are gone", alarm=STATE_DAMAGED, reason=earlier_damage)
+                self._state_directory.record_rewrite(earlier_damage)
             self._restore_metadata_files()
         except OSError as error:
             errors.append(str(error))

@@ -35,3 +35,30 @@ def test_ordinary_snapshot_keeps_the_alarm_for_confirmed_damage(
     assert ("state_damaged:c" in cluster.nodes["c"].status().alarms) == keeps_alarm
     cluster.disk("c").remove_tree("/data/state/damaged-files")
     assert "state_damaged:c" not in cluster.nodes["c"].status().alarms
+
+
+@pytest.mark.parametrize(
+    ("damage", "is_confirmed", "keeps_alarm"),
+    [
+        ("Corruption: block checksum mismatch", True, True),
+        ("Corruption: block checksum mismatch", False, False),
+        ("IO error: Input/output error", True, False),
+    ],
+)
+def test_clean_scrub_keeps_the_alarm_for_confirmed_corruption(
+    damage: str, is_confirmed: bool, keeps_alarm: bool
+) -> None:
+    cluster = Cluster()
+    cluster.start(*"abc")
+    cluster.make_leader("a")
+    cluster.crash("a")  # leave no node to repair from
+    cluster.crash("b")
+    machine = cluster.machine("c")
+    machine.damage = damage
+    machine.verify = lambda *_: setattr(machine, "damage", "")  # a compaction has deleted the file
+    integrity = cluster.nodes["c"].health.integrity
+    integrity.needs_replacement = is_confirmed
+    integrity._verify_at = 0.0
+    cluster.until(lambda: cluster.has_logged("c", "scrub has verified all files"))
+
+    assert ("state_damaged:c" in cluster.nodes["c"].status().alarms) == keeps_alarm
