@@ -480,6 +480,20 @@ def test_detects_durable_data_lost_on_restart(lost: str) -> None:
         cluster.start("b")
 
 
+def test_entries_before_a_torn_batch_are_not_trailing() -> None:
+    """The header of the torn record proves that they were synced, so the node must not truncate them."""
+    cluster = start_cluster()
+    cluster.commit("four")
+    cluster.crash("b")
+    files = cluster.files["b"]
+    log = cluster.checks.monitors["b"].disk
+    path, offsets = log.trailing_entries_range()
+    assert offsets
+    files.flip(path, files.read(path).rindex(b"four"), 0)
+    log.reload()
+    assert not log.trailing_entries_range()[1]
+
+
 @pytest.mark.parametrize("in_last_batch", [False, True])
 def test_only_damage_in_the_last_batch_looks_like_a_torn_tail(in_last_batch: bool) -> None:
     """The node truncates a damaged last batch as a torn tail, which the checks report as a loss."""

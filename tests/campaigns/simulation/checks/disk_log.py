@@ -140,8 +140,11 @@ class DurableLog:
     def trailing_entries_range(self) -> tuple[str, range]:
         """Return the last segment's path and the byte range of the trailing entries in its last batch.
 
-        Damage in this range destroys only entries, never a term, a vote or another record.
+        Damage in this range destroys only entries, never a term, a vote or another record. The range is empty if part
+        of a later batch follows, because a record header in it would prove that the entries were synced.
         """
+        if self.files.read(self._path)[self._offset :].strip(b"\0"):
+            return self._path, range(self._offset, self._offset)
         size_bytes = self._position - max(self._known_synced_position, self._trailing_entries_start)
         return self._path, range(self._offset - size_bytes, self._offset)
 
