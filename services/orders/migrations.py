@@ -33,7 +33,13 @@ from services.orders.records.products import (
     total_key,
     unescape_sku,
 )
-from services.orders.records.software_releases import ORDER_MIGRATIONS, RELEASE_3_2, RELEASE_3_3, RELEASE_3_4
+from services.orders.records.software_releases import (
+    ORDER_MIGRATIONS,
+    RELEASE_3_2,
+    RELEASE_3_3,
+    RELEASE_3_4,
+    RELEASE_3_5,
+)
 from services.orders.records.unpaid_counts import LONG_RESERVATION_LINES_MAX, reservation_counts
 from services.orders.rules import refund_rules
 from services.orders.rules.draft import REFUND_JOB, Draft
@@ -222,6 +228,7 @@ MIGRATIONS: Final = Migrations(
     Migration(16, "resume polling pending refunds", _REFUND_DEAD_LETTERS, _has_pending_code, _resume_polling),
     Migration(17, "clear the flags of slow refunds", ATTENTION_INDEX, _has_pending_code, _clear_pending_flag),
     RELEASE_3_4,
+    RELEASE_3_5,
     *(migration.as_step() for migration in ORDER_MIGRATIONS),
     report=report_damage,
 )

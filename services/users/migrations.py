@@ -26,6 +26,7 @@ async def _publish_block(store: kvstore.Client, record: kvstore.Record) -> Conve
 RELEASE_3_2: Final = Release(Service.USERS, 2, "3.2.0")
 RELEASE_3_3: Final = Release(Service.USERS, 3, "3.3.0")
 RELEASE_3_4: Final = Release(Service.USERS, 4, "3.4.0")
+RELEASE_3_5: Final = Release(Service.USERS, 5, "3.5.0")
 
 MIGRATIONS: Final = Migrations(
     Service.USERS,
@@ -33,4 +34,5 @@ MIGRATIONS: Final = Migrations(
     RELEASE_3_2,
     RELEASE_3_3,
     RELEASE_3_4,
+    RELEASE_3_5,
 )

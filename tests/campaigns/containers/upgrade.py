@@ -13,7 +13,7 @@ from tests.campaigns.drill.servers import code_blocks
 from tests.campaigns.one_machine.machine import shell
 from tests.support.imports import ROOT
 
-_PREVIOUS_RELEASE: Final = "bbbc90b01"  # 3.3.0
+_PREVIOUS_RELEASE: Final = "248b1bb4b"  # 3.4.0
 
 
 def _unpack_previous_release() -> None:
