@@ -139,16 +139,16 @@ _clusters:
 	@$(PYTEST) --tier integration tests/cluster tests/campaigns/simulation
 
 # Every process of this virtual environment is measured while the hook exists: see tests/support/process_coverage.py.
-# Python reads .pth files in alphabetical order, and the hook must follow the one that adds this checkout to the path.
 # The report is written even if tests fail. TESTS=tests/kvstore/raft selects tests.
 COVERAGE := build/coverage
 COVERAGE_PYTHON := $(COVERAGE)/venv/bin/python
-COVERAGE_HOOK := "$$(echo $(COVERAGE)/venv/lib/python3*/site-packages)/zz_coverage.pth"
+COVERAGE_HOOK := "$$(echo $(COVERAGE)/venv/lib/python3*/site-packages)/coverage_hook.pth"
 coverage:
 	@rm -rf $(COVERAGE_HOOK) $(COVERAGE)/data $(COVERAGE)/html $(COVERAGE)/report.txt
 	@$(MAKE) --no-print-directory VENV=$(COVERAGE)/venv $(COVERAGE)/venv/installed-to-test
 	@mkdir $(COVERAGE)/data
-	@echo 'import tests.support.process_coverage as hook; hook.start()' > $(COVERAGE_HOOK)
+	@ln -sf "$(CURDIR)/tests/support/process_coverage.py" "$$(dirname $(COVERAGE_HOOK))/coverage_hook.py"
+	@echo 'import coverage_hook; coverage_hook.start()' > $(COVERAGE_HOOK)
 	@echo "pytest (4 workers), with coverage"
 	@$(COVERAGE_PYTHON) -m pytest -n 4 $(SHARED) $(TESTS); status=$$?; \
 	    rm $(COVERAGE_HOOK) \

@@ -1,7 +1,8 @@
 """Measures branch coverage in every Python process of `make coverage`.
 
 That target has its own virtual environment, in which a `.pth` file calls `start`. Unlike an environment variable, the
-file also reaches processes that are started with a custom environment.
+file also reaches processes that are started with a custom environment. It imports this module through a link named
+`_HOOK`, because importing `tests` would clear the settings of those processes.
 
 A process saves its data when it exits. Most tests end by killing their nodes, so the rig calls `save` before it kills a
 process. coverage.py's `sigterm` option would miss SIGKILL, and would disable the queue client's own SIGTERM handler.
@@ -17,11 +18,11 @@ import time
 from pathlib import Path
 from typing import Final, Protocol
 
-_ROOT: Final = Path(__file__).parents[2]
+_ROOT: Final = Path(__file__).resolve().parents[2]
 _DATA: Final = _ROOT / "build/coverage/data"
 _SAVE_SIGNAL: Final = signal.SIGURG  # ignored by default, so it cannot harm a process that is not measured
 _SAVE_S_MAX: Final = 3.0  # a process that a test has frozen never responds
-_is_measuring = False
+_HOOK: Final = "coverage_hook"
 
 
 class _Child(Protocol):
@@ -36,7 +37,6 @@ class _Child(Protocol):
 @functools.cache  # Python may read a `.pth` file twice
 def start() -> None:
     """Measure this process and its forks, unless it runs as a user who cannot write the results."""
-    global _is_measuring
     if not os.access(_DATA, os.W_OK):
         return
     import coverage
@@ -50,7 +50,6 @@ def start() -> None:
         concurrency=None if sys.version_info >= (3, 14) else ["thread", "greenlet"],
     )
     measurement.start()
-    _is_measuring = True
 
     def save_on_request(*_: object) -> None:
         measurement.save()
@@ -67,7 +66,7 @@ def save(process: _Child) -> None:
     Do not call this before SIGTERM. uvloop delivers a signal twice if it arrives while another is being handled, and a
     second SIGTERM aborts a graceful shutdown.
     """
-    if not _is_measuring or not (ready_file := _ready_file(process.pid)).exists():
+    if _HOOK not in sys.modules or not (ready_file := _ready_file(process.pid)).exists():
         return
     ready_file.unlink(missing_ok=True)
     process.send_signal(_SAVE_SIGNAL)
