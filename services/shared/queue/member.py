@@ -44,13 +44,12 @@ class Ticket(NamedTuple):
 class QueueMember:
     """Create one per process, and keep `run` running.
 
-    `is_queueing` says whether new buyers must take a ticket. `is_known` is false until the first status arrives.
+    `is_queueing` says whether new buyers must take a ticket.
     """
 
     def __init__(self, gate: Gate, exchange: Exchange) -> None:
         self.status = QueueStatus()
         self.is_queueing = False
-        self.is_known = False
         self._gate = gate
         self._exchange = exchange
         self._id = secrets.randbits(48)
@@ -61,6 +60,12 @@ class QueueMember:
         self._fair_share = Limit("tickets", *FAIR_SHARE_RATE)
         self._is_needed = asyncio.Event()
         self._is_fresh = asyncio.Event()
+        self._has_status = asyncio.Event()
+
+    @property
+    def is_known(self) -> bool:
+        """Whether the first status has arrived."""
+        return self._has_status.is_set()
 
     @property
     def is_active(self) -> bool:
@@ -73,6 +78,15 @@ class QueueMember:
         if not self._is_fresh.is_set():
             with suppress(TimeoutError):  # the order service hangs, so nobody can buy out of turn
                 await asyncio.wait_for(self._is_fresh.wait(), WAIT_TIMEOUT_S)
+
+    async def wait_until_known(self) -> None:
+        """Wait up to `WAIT_TIMEOUT_S` for the first status. Unlike `refresh`, keep waiting when a report fails.
+
+        If the order service starts after this process, the status arrives up to `TICK_S` after both are ready. The
+        timeout allows for several reports, and is as long as a request may wait for a slot.
+        """
+        with suppress(TimeoutError):
+            await asyncio.wait_for(self._has_status.wait(), WAIT_TIMEOUT_S)
 
     def start_queueing(self, status: QueueStatus) -> None:
         """Adopt a status in which people are waiting, unless that is already known."""
@@ -154,7 +168,7 @@ class QueueMember:
             self._wanted -= wanted
             self.status = status
             self.is_queueing = status.issued > status.serving
-            self.is_known = True
+            self._has_status.set()
 
 
 QUEUE: Final = web.AppKey("queue", QueueMember)

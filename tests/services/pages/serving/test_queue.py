@@ -11,7 +11,10 @@ import pytest
 
 from services.orders.api.queue import COUNTERS_KEY, StoredQueue
 from services.pages.serving import proxy_files
+from services.pages.serving.queue_reports import QueueReports
+from services.pages.serving.waiting_room import WaitingRoom
 from services.pages.visitor import checkout_pass
+from services.pages.visitor.visit import Visit
 from services.shared.http import admission
 from services.shared.http.client_addresses import PROXIES, Proxies
 from services.shared.problems import Problem
@@ -20,7 +23,7 @@ from services.shared.queue.member import QUEUE
 from tests.services.pages.browsing import ADDRESS, Visitor
 from tests.services.pages.conftest import Pages
 from tests.services.pages.serving.queueing import ManualQueue, buy_now, overloaded, place_of, queue, resubmit
-from tests.support.patience import until
+from tests.support.patience import PATIENCE_S, until
 
 __all__ = ["queue"]
 
@@ -133,10 +136,47 @@ async def test_order_without_a_pass_waits_until_a_new_process_knows_the_queue(pa
     await queue.reported(1)
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(StoredQueue, "apply", Mock(side_effect=Problem("contended", "other processes")))
+        patch.setattr(member, "WAIT_TIMEOUT_S", 0)
         await pages.serve()
         late = await (await queue.arrive()).submit("order", ORDER, status=503)
     await queue.reported(1)
     assert "position in the queue: 2" in (await resubmit(late)).text()
+
+
+async def test_first_order_waits_for_the_first_status(pages: Pages, monkeypatch: pytest.MonkeyPatch) -> None:
+    enter_new_cart = WaitingRoom.enter_new_cart
+
+    async def end_outage_and_enter(room: WaitingRoom, visit: Visit) -> None:
+        outage.undo()
+        await enter_new_cart(room, visit)
+
+    monkeypatch.setattr(member, "WAIT_TIMEOUT_S", PATIENCE_S)
+    with monkeypatch.context() as outage:
+        outage.setattr(StoredQueue, "apply", Mock(side_effect=Problem("store_unavailable", "starting")))
+        await pages.serve()
+        ada = await (await pages.guest()).start_checkout("cup")
+        outage.setattr(WaitingRoom, "enter_new_cart", end_outage_and_enter)
+        await ada.submit("order", ORDER)
+    assert ada.url.path.startswith("/orders/")
+
+
+@pytest.mark.parametrize("failure", ["fails", "hangs"])
+async def test_browsing_does_not_wait_for_the_first_status(
+    pages: Pages, monkeypatch: pytest.MonkeyPatch, failure: str
+) -> None:
+    async def exchange(*_: object) -> None:
+        if failure == "hangs":
+            await asyncio.Event().wait()
+
+    monkeypatch.setattr(member, "WAIT_TIMEOUT_S", 2 * PATIENCE_S)
+    monkeypatch.setattr(QueueReports, "exchange", exchange)
+    await pages.serve()
+    ada = await pages.guest()
+    async with asyncio.timeout(PATIENCE_S):
+        for path in ("/", "/products/a-cup", "/cart", "/sign-in"):
+            assert (await ada.open(path)).status == 200
+        if failure == "fails":  # a new cart waits for a report that is in progress, but not for the next one
+            assert "order" in (await buy_now(ada)).forms()
 
 
 async def test_reports_continue_after_an_unexpected_error(queue: ManualQueue) -> None:
