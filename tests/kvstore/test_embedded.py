@@ -28,7 +28,7 @@ ROOT = Path(__file__).parents[2]
 class TestEmbeddedStore(LeaseSuite, WatchSuite, LockSuite):
     @pytest.fixture
     async def kv_factory(self, tmp_path: Path) -> AsyncIterator[KvFactory]:
-        store = kvstore.open_embedded(tmp_path / "data")
+        store = kvstore.open_embedded(tmp_path / "data", timeout_s=PATIENCE_S)
         assert isinstance(store, EmbeddedClient)
         clients: list[Client] = []
 
@@ -36,7 +36,8 @@ class TestEmbeddedStore(LeaseSuite, WatchSuite, LockSuite):
             if not clients:
                 clients.append(store)
             else:
-                clients.append(await Client(("embedded",), connector=EmbeddedConnector(store._embedded_connector.node)))
+                connector = EmbeddedConnector(store._embedded_connector.node)
+                clients.append(await Client(("embedded",), connector=connector, timeout_s=PATIENCE_S))
             return clients[-1]
 
         async with store:

@@ -1,6 +1,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import selectors
 import time
 from typing import Any
@@ -42,6 +43,9 @@ class IdleClockLoop(asyncio.SelectorEventLoop):
     def __init__(self) -> None:
         self._idle = _IdleSelector()
         super().__init__(self._idle)
+        # asyncio runs the timers before `time() + _clock_resolution`. After 194 days of uptime, a nanosecond is lost in
+        # that sum, so a timer that is due exactly now would never run.
+        self._clock_resolution = max(1e-9, math.ulp(self.time()))
 
     def time(self) -> float:
         return self._idle.now_s

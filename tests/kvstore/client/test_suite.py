@@ -16,6 +16,7 @@ from kvstore.state.machine import DATA
 from tests.kvstore.suites.client_suite import ClientSuite, KvFactory
 from tests.support.fakes.server import FakeCluster, FakeStore, Store
 from tests.support.fakes.storage import MemoryDisk
+from tests.support.patience import PATIENCE_S
 
 
 class MachineStore:
@@ -51,7 +52,7 @@ class TestFakeServer(ClientSuite):
         clients: list[Client] = []
 
         async def factory() -> Client:
-            client = await kvstore.connect(cluster.endpoints)
+            client = await kvstore.connect(cluster.endpoints, timeout_s=PATIENCE_S)
             clients.append(client)
             return client
 

@@ -1,7 +1,8 @@
 """Client contract tests, shared by the fake server, the embedded store and a real cluster.
 
 Subclass `ClientSuite` and provide a `kv_factory` fixture. Each call to the factory must open a new client for the same
-store, and the fixture must close them on teardown. Tests can share a store because each uses a unique key prefix.
+store, with `timeout_s=PATIENCE_S`, and the fixture must close them on teardown. Tests can share a store because each
+uses a unique key prefix.
 """
 
 from __future__ import annotations

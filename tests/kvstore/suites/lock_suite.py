@@ -94,7 +94,7 @@ class LockSuite(ClientSuite):
         self, kv: Client, kv_factory: KvFactory, prefix: bytes
     ) -> None:
         other = await kv_factory()
-        lease = (await other.grant_lease(60.0)).lease
+        lease = (await other.grant_lease(2 * PATIENCE_S)).lease
         queue_prefix = lock_prefix(prefix)
         for first in range(0, LEASE_KEYS_MAX, TXN_OPERATIONS_MAX):
             puts = [Put(queue_prefix + b"%016d" % n, b"", lease) for n in range(first, first + TXN_OPERATIONS_MAX)]
@@ -205,7 +205,7 @@ class LockSuite(ClientSuite):
                 await self._acquire_and_release(kv, name)  # waits for the previous holder's lease to expire
 
     async def _acquire_and_release(self, kv: Client, prefix: bytes) -> None:
-        async with kv.lock(prefix) as lock:
+        async with kv.lock(prefix, ttl_s=PATIENCE_S) as lock:  # a stalled store must not cost the waiter its place
             assert not lock.lost
 
     async def _wait_for_queue_length(self, kv: Client, prefix: bytes, count: int) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from typing import Final
+from unittest.mock import create_autospec
 
 import pytest
 from aiohttp.test_utils import make_mocked_request
@@ -97,11 +98,14 @@ async def test_client_that_does_not_read_its_response_is_disconnected(
     monkeypatch: pytest.MonkeyPatch, limit_name: str
 ) -> None:
     monkeypatch.setattr(connections, limit_name, 0.05 if limit_name == "WRITE_TIMEOUT_S" else 1)
+    abort = create_autospec(connections.Connection.abort, side_effect=connections.Connection.abort)
+    monkeypatch.setattr(connections.Connection, "abort", abort)
     request = b"GET /large HTTP/1.1\r\nHost: x\r\n\r\n"
     async with service() as server:
         stalled = await server.client(request)
         await stalled.reader.readuntil(b"\r\n\r\n")  # the response has started
         await (await server.client(request)).reader.readuntil(b"\r\n\r\n")
+        await until(lambda: abort.called)  # the client can only find out by reading, which would end the stall
         async with asyncio.timeout(PATIENCE_S):
             with pytest.raises((asyncio.IncompleteReadError, ConnectionError)):
                 await stalled.reader.readexactly(20_000_000)

@@ -66,6 +66,7 @@ class Server:
 
 @pytest.fixture
 async def server(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Server]:
+    monkeypatch.setattr(time_shares, "connections_max", lambda: time_shares._UNSTARTED_MAX)  # ignore `ulimit -n`
     server = Server()
     loop = asyncio.get_running_loop()
     monkeypatch.setattr(metering, "thread_time", lambda: server.cpu_s)
