@@ -2,6 +2,7 @@
 # pinned in constraints.txt, and reinstalled only when that file, pyproject.toml or the interpreter changes.
 # deploy/venv.sh chooses the interpreter. Override it with PYTHON=...
 # macOS ships GNU make 3.81 and the BSD tools, so avoid newer features and GNU-only options.
+# Run scripts with `sh`, because unpacking a ZIP may drop their executable bits.
 
 VENV := .venv
 BIN := $(VENV)/bin
@@ -47,13 +48,13 @@ REPEAT = $(strip $(MAKECMDGOALS) $(filter-out PYTHON=%,$(MAKEOVERRIDES)))
 define install
 	@echo "Installing the store and the dependencies of $(1) into $(VENV)"
 	@{ $(PIP) pip && $(PIP) --build-constraint constraints.txt --editable '.[server]' $(addprefix --group=,$(1)); } \
-	    > $(VENV)/pip.log 2>&1 || { cat $(VENV)/pip.log; deploy/venv.sh explain $(VENV) "$(REPEAT)"; exit 1; }
+	    > $(VENV)/pip.log 2>&1 || { cat $(VENV)/pip.log; sh deploy/venv.sh explain $(VENV) "$(REPEAT)"; exit 1; }
 	@$(BIN)/python -W ignore -m compileall -qq -j 0 -x '$(UNCOMPILED)' $(VENV)/lib
 	@touch $@
 endef
 
 $(VENV)/python-version: _always
-	@deploy/venv.sh prepare $(VENV) $(if $(findstring command line,$(origin PYTHON)),$(PYTHON))
+	@sh deploy/venv.sh prepare $(VENV) $(if $(findstring command line,$(origin PYTHON)),$(PYTHON))
 
 $(VENV)/installed-to-run: pyproject.toml constraints.txt $(VENV)/python-version
 	$(call install,shop)

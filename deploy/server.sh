@@ -23,13 +23,13 @@ build() {
     for version in /opt/kvstore-20??????-??????; do
         readlink /opt/kvstore /opt/shop-* | grep -qx "$version" || rm -rf "$version"
     done
-    "$1/deploy/systemd/install.sh"
+    sh "$1/deploy/systemd/install.sh"
 }
 
 # Fails if the system's Python has been replaced since the installation.
 is_runnable() {
     for link in /opt/kvstore /opt/shop-pages; do
-        "$checkout/deploy/venv.sh" is-intact $link/.venv || return
+        sh "$checkout/deploy/venv.sh" is-intact $link/.venv || return
     done
 }
 

@@ -40,7 +40,7 @@ def running(
 
 def caddy_command(config: Path) -> list[str]:
     """Return the command that starts Caddy as its unit does. Raises BenchError if Caddy is not installed."""
-    return [str(CADDYFILE.with_name("run-caddy.sh")), require("caddy", "caddy"), str(config)]
+    return ["sh", str(CADDYFILE.with_name("run-caddy.sh")), require("caddy", "caddy"), str(config)]
 
 
 def adapt_caddyfile(caddyfile: str, upstreams: Mapping[str, int]) -> str:

@@ -13,6 +13,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.imports import ROOT
+from tests.support.skips import needs_git
 
 _VERSION = sysconfig.get_python_version()
 _LIB = Path(f".venv/lib/python{_VERSION}")
@@ -23,7 +24,7 @@ _OWN_PACKAGE = _LIB / "site-packages/own-1.dist-info"
 def checkout(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Work in a checkout with an installed environment, on a machine whose `python3` claims to be 3.99."""
     monkeypatch.chdir(tmp_path)
-    shutil.copytree(ROOT / "deploy", "deploy")
+    shutil.copytree(ROOT / "deploy", "deploy", copy_function=shutil.copyfile)  # without modes, as from a ZIP
     for name in ("Makefile", "pyproject.toml", "constraints.txt"):
         shutil.copy(ROOT / name, name)
     Path("python3").write_text(f'#!/bin/sh\ncase $* in *_version*) echo 3.99 ;; *) {sys.executable} "$@" ;; esac')
@@ -43,6 +44,12 @@ def install(*variables: str) -> str:
     """Run make with a pip that fails, and return the output."""
     command = ["make", ".venv/installed-to-run", "PIP=false", *variables]
     return subprocess.run(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True).stdout
+
+
+@needs_git
+def test_git_does_not_convert_line_endings() -> None:
+    command = ["git", "-c", "core.autocrlf=true", "cat-file", "--filters", "HEAD:deploy/venv.sh"]
+    assert b"\r" not in subprocess.check_output(command, cwd=ROOT)
 
 
 def test_working_environment_is_left_alone(monkeypatch: pytest.MonkeyPatch) -> None:
