@@ -42,7 +42,7 @@ help:
 # pysyncobj is distributed as source and built in an isolated environment, hence --build-constraint.
 # pip would spend half its time byte-compiling on one core. compileall uses every core, and skips large directories that
 # are rarely imported.
-PIP := PIP_DISABLE_PIP_VERSION_CHECK=1 $(BIN)/python -m pip install --constraint constraints.txt --no-compile
+PIP := sh deploy/venv.sh install $(VENV) --constraint constraints.txt --no-compile
 UNCOMPILED := /(tests?|geodata|carrierdata|typeshed|pip|mypyc?|stripe|fontTools|setuptools)/
 REPEAT = $(strip $(MAKECMDGOALS) $(filter-out PYTHON=%,$(MAKEOVERRIDES)))
 define install
@@ -195,7 +195,7 @@ $(STRIPE_WORLD)/installed: tests/campaigns/stripe_world/requirements.txt
 	    micromamba create -y -q -p "$(CURDIR)/build/stripe/python" -c conda-forge python=3.14 \
 	    && build/stripe/python/bin/python -m venv $(STRIPE_WORLD); \
 	else echo "Install micromamba or Python 3.14 (select it with STRIPE_PYTHON=...), then try again"; exit 1; fi
-	@PIP_DISABLE_PIP_VERSION_CHECK=1 $(STRIPE_WORLD)/bin/python -m pip install -q -r $<
+	@sh deploy/venv.sh install $(STRIPE_WORLD) -q -r $<
 	@touch $@
 
 MINUTES ?= 20
@@ -225,7 +225,7 @@ browser-deps:
 define install_peer
 	@echo "Installing $< into $(@D)"
 	@$(BIN)/python -m venv --clear $(@D)
-	@PIP_DISABLE_PIP_VERSION_CHECK=1 $(@D)/bin/python -m pip install -q -r $<
+	@sh deploy/venv.sh install $(@D) -q -r $<
 	@touch $@
 endef
 

@@ -3,6 +3,7 @@
 #
 #     venv.sh prepare DIR [PYTHON]   # creates DIR, or replaces it if it is unusable or not of PYTHON's version
 #     venv.sh is-intact DIR          # fails if the interpreter of DIR was removed, or replaced by another version
+#     venv.sh install DIR ARGS...    # runs `pip install ARGS...` in DIR
 #     venv.sh explain DIR [GOALS]    # prints what to do after pip has failed during `make GOALS`
 #
 # Unlike the argument, the environment variable PYTHON only chooses the interpreter of a new environment.
@@ -104,6 +105,13 @@ prepare() {
     grep -qsxF "$version" "$venv/python-version" || echo "$version" > "$venv/python-version"
 }
 
+# Overrides the user's pip settings that would install elsewhere, and keeps the others, such as the index and the proxy.
+# pip ignores empty variables, hence the options. The variables also reach the pip that installs build dependencies.
+install() {
+    export PIP_USER=0 PIP_ROOT=/ PIP_DISABLE_PIP_VERSION_CHECK=1
+    exec "$venv/bin/python" -I -m pip --python= install --target= --prefix="$(real_path)" "$@"
+}
+
 explain() {
     echo
     if is_tested "$venv/bin/python"; then
@@ -117,6 +125,7 @@ explain() {
 case $1 in
     prepare) prepare "${3-}" ;;
     is-intact) is_intact ;;
+    install) shift 2 && install "$@" ;;
     explain) explain "${3-}" ;;
     *) fail "unknown command: $1" ;;
 esac

@@ -31,7 +31,7 @@ cp -r README.md LICENSE pyproject.toml constraints.txt kvstore services deploy "
 chmod -R go+rX "$version"  # the checkout may not be world-readable
 find "$version/deploy" -name '*.sh' -exec chmod 755 {} +  # the units run them, and a ZIP may have lost their modes
 python3 -m venv "$version/.venv"
-pip_install() { "$version/.venv/bin/pip" install --quiet --constraint constraints.txt "$@"; }
+pip_install() { sh deploy/venv.sh install "$version/.venv" --quiet --constraint constraints.txt "$@"; }
 pip_install pip  # Debian 12's pip does not support --group
 pip_install --build-constraint constraints.txt "${version}[server]" $groups
 "$version/.venv/bin/python" -m compileall -q "$version/services"

@@ -8,8 +8,10 @@ import subprocess
 import sys
 import sysconfig
 import venv
+import zipfile
 from pathlib import Path
 
+import pip
 import pytest
 
 from tests.support.imports import ROOT
@@ -68,6 +70,20 @@ def test_failure_with_an_untested_python_ends_with_advice() -> None:
     assert "EMAIL=ann@example.com" in last_lines
     assert "PYTHON=python3\n" in last_lines
     assert _OWN_PACKAGE.exists()
+
+
+def test_pip_settings_choose_the_source_but_not_the_destination(monkeypatch: pytest.MonkeyPatch) -> None:
+    (_LIB / "site-packages/pip").symlink_to(Path(pip.__file__).parent)
+    with zipfile.ZipFile("new-1-py3-none-any.whl", "w") as wheel:
+        wheel.writestr("new-1.dist-info/METADATA", "Metadata-Version: 2.1\nName: new\nVersion: 1")
+        wheel.writestr("new-1.dist-info/WHEEL", "Wheel-Version: 1.0")
+        wheel.writestr("new-1.dist-info/RECORD", "")
+    destinations = {"user": "1", "target": "other", "prefix": "other", "root": "other", "python": "other"}
+    for name, value in destinations.items():
+        monkeypatch.setenv(f"PIP_{name.upper()}", value)
+    monkeypatch.setenv("PIP_FIND_LINKS", ".")
+    subprocess.run(["sh", "deploy/venv.sh", "install", ".venv", "--no-index", "new"], check=True)
+    assert (_LIB / "site-packages/new-1.dist-info").exists()
 
 
 def test_environment_in_use_is_not_rebuilt() -> None:
