@@ -1,5 +1,5 @@
 # Requires Python (3.11 to 3.14), python3-venv and make. Everything else is installed into .venv at the versions
-# pinned in constraints.txt, and reinstalled only when that file, pyproject.toml or the interpreter changes.
+# pinned in constraints.txt, and reinstalled only when that file, pyproject.toml, Python or this folder's path changes.
 # deploy/venv.sh chooses the interpreter. Override it with PYTHON=...
 # macOS ships GNU make 3.81 and the BSD tools, so avoid newer features and GNU-only options.
 # Run scripts with `sh`, because unpacking a ZIP may drop their executable bits.
@@ -187,7 +187,7 @@ sim: $(VENV)/installed-to-test
 # The Stripe emulator has its own environment because it needs Python 3.14, which micromamba installs if necessary.
 STRIPE_PYTHON ?= python3.14
 STRIPE_WORLD := build/stripe/venv
-$(STRIPE_WORLD)/installed: tests/campaigns/stripe_world/requirements.txt
+$(STRIPE_WORLD)/installed: tests/campaigns/stripe_world/requirements.txt $(VENV)/python-version
 	@echo "Installing the Stripe emulator into build/stripe"
 	@rm -rf build/stripe
 	@if $(STRIPE_PYTHON) -c '' 2> /dev/null; then $(STRIPE_PYTHON) -m venv $(STRIPE_WORLD); \

@@ -1,7 +1,7 @@
 #!/bin/sh
 # Manages a virtual environment for the Makefile and server.sh. It must also run on macOS.
 #
-#     venv.sh prepare DIR [PYTHON]   # creates DIR, or replaces it if it is unusable or not of PYTHON's version
+#     venv.sh prepare DIR [PYTHON]   # creates DIR, or replaces it if it is unusable, moved or not of PYTHON's version
 #     venv.sh is-intact DIR          # fails if the interpreter of DIR was removed, or replaced by another version
 #     venv.sh install DIR ARGS...    # runs `pip install ARGS...` in DIR
 #     venv.sh explain DIR [GOALS]    # prints what to do after pip has failed during `make GOALS`
@@ -9,7 +9,8 @@
 # Unlike the argument, the environment variable PYTHON only chooses the interpreter of a new environment.
 set -eu
 venv=$2
-pyproject=$(dirname "$0")/../pyproject.toml
+checkout=$(dirname "$0")/..
+pyproject=$checkout/pyproject.toml
 tested_versions=$(sed -n 's/.*"Programming Language :: Python :: \(3\.[0-9]*\)".*/\1/p' "$pyproject" | sort -r)
 newest_tested=$(echo "$tested_versions" | head -n 1)
 oldest_tested=$(echo "$tested_versions" | tail -n 1)
@@ -26,6 +27,21 @@ has_ensurepip() { evaluate "$1" 'import ensurepip'; }
 is_intact() {
     prefix=$(evaluate "$venv/bin/python" 'assert os.path.isdir(sysconfig.get_path("purelib")); print(sys.prefix)') \
         && test "$prefix" -ef "$venv"
+}
+
+# Succeeds if the editable installation names another directory, as it does after the checkout was renamed or copied.
+serves_other_checkout() {
+    sources=$(cat "$venv"/lib/python*/site-packages/kvstore.pth 2> /dev/null) && ! test "$sources" -ef "$checkout"
+}
+
+# The scripts contain the environment's absolute path. `activate` is the last one that `python -m venv` writes.
+has_working_scripts() {
+    test "$(unset VIRTUAL_ENV; sh -c '. "$0" && echo "$VIRTUAL_ENV"' "$venv/bin/activate" 2> /dev/null)" -ef "$venv"
+}
+
+# Succeeds if pip stopped while it was writing packages. A retry would accept the incomplete ones, even pip itself.
+was_interrupted() {
+    grep -sE '^(Installing collected|Successfully installed)' "$venv/pip.log" | tail -n 1 | grep -q ^Installing
 }
 
 has_packages() {
@@ -77,28 +93,37 @@ create() {
     python=$(evaluate "$1" 'assert sys.version_info >= (3, 11); print(sys._base_executable)') \
         || fail "$1 is missing or too old. Install Python $oldest_tested to $newest_tested, or select one with PYTHON=..."
     has_ensurepip "$1" || fail "$1 cannot create virtual environments. Install python3-venv, then try again"
-    clear=
     if [ -e "$venv/pyvenv.cfg" ]; then
         processes=$(processes_using_venv)
         test -z "$processes" \
-            || fail "$venv must be rebuilt for $1, but is in use. Stop the shop first (processes: $processes)"
-        echo "Deleting $venv, because it is unusable or was built for another Python"
-        clear=--clear
+            || fail "$venv must be rebuilt, but is in use. Stop the shop first (processes: $processes)"
+        echo "Deleting $venv, because it is incomplete, or was built for another directory or Python"
+        # Unlike `venv --clear`, this order lets the next run notice an interruption, and delete the rest.
+        rm -f "$venv/bin/python" && find "$venv/" -mindepth 1 -maxdepth 1 ! -name pyvenv.cfg -exec rm -rf {} + \
+            || fail "cannot delete $venv. Delete it with sudo, then try again"
     fi
     echo "Creating the virtual environment $venv with $python"
     mkdir -p "$venv"
-    "$python" -m venv $clear "$(real_path)"  # it rejects a symbolic link
+    "$python" -m venv --without-pip "$(real_path)"  # it rejects a symbolic link
 }
 
 prepare() {
+    if [ -L "$venv" ] && serves_other_checkout; then
+        echo "Removing the link $venv, because another checkout may still use $(real_path)"
+        rm "$venv"
+    fi
     if [ -n "$1" ]; then
         is_intact && test "$(version_of "$1")" = "$(version_of "$venv/bin/python")" || create "$1"
     # A failed installation with an untested Python leaves an environment without packages.
     elif ! is_intact || ! { is_tested "$venv/bin/python" || has_packages; }; then
         create "${PYTHON:-$(find_tested_python || echo python3)}"
     fi
-    # uv creates environments without pip.
-    evaluate "$venv/bin/python" 'import pip' || "$venv/bin/python" -m ensurepip > /dev/null \
+    if serves_other_checkout || ! has_working_scripts || was_interrupted; then
+        create "$venv/bin/python"
+    fi
+    # Neither `create` nor uv adds pip. With PYTHONPATH, ensurepip might find another pip and do nothing.
+    evaluate "$venv/bin/python" 'import pip' \
+        || PYTHONPATH= "$venv/bin/python" -m ensurepip --default-pip > "$venv/pip.log" \
         || fail "cannot add pip to $venv. Install python3-venv, then try again"
     # make installs the packages again whenever this file changes.
     version=$(version_of "$venv/bin/python")
@@ -109,13 +134,14 @@ prepare() {
 # pip ignores empty variables, hence the options. The variables also reach the pip that installs build dependencies.
 install() {
     export PIP_USER=0 PIP_ROOT=/ PIP_DISABLE_PIP_VERSION_CHECK=1
+    export PIP_QUIET=0  # `was_interrupted` reads the output
     exec "$venv/bin/python" -I -m pip --python= install --target= --prefix="$(real_path)" "$@"
 }
 
 explain() {
     echo
     if is_tested "$venv/bin/python"; then
-        echo "The installation failed. Fix the error that pip reports above, then try again."
+        echo "The installation failed. Fix the error that pip reports above, or delete $venv, then try again."
     else
         echo "The installation failed, probably because a dependency has no wheel for Python $(version_of "$venv/bin/python")."
         suggest_tested_python "$1"

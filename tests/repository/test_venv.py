@@ -20,22 +20,27 @@ from tests.support.skips import needs_git
 _VERSION = sysconfig.get_python_version()
 _LIB = Path(f".venv/lib/python{_VERSION}")
 _OWN_PACKAGE = _LIB / "site-packages/own-1.dist-info"
+_EDITABLE = _LIB / "site-packages/kvstore.pth"
 
 
 @pytest.fixture(autouse=True)
 def checkout(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Work in a checkout with an installed environment, on a machine whose `python3` claims to be 3.99."""
-    monkeypatch.chdir(tmp_path)
+    (tmp_path / "the original").mkdir()
+    monkeypatch.chdir(tmp_path / "the original")
     shutil.copytree(ROOT / "deploy", "deploy", copy_function=shutil.copyfile)  # without modes, as from a ZIP
     for name in ("Makefile", "pyproject.toml", "constraints.txt"):
         shutil.copy(ROOT / name, name)
     Path("python3").write_text(f'#!/bin/sh\ncase $* in *_version*) echo 3.99 ;; *) {sys.executable} "$@" ;; esac')
     Path("python3").chmod(0o755)
-    monkeypatch.setenv("PATH", os.pathsep.join([str(tmp_path), str(Path(sys.executable).parent), os.defpath]))
+    monkeypatch.setenv("PATH", os.pathsep.join([os.getcwd(), str(Path(sys.executable).parent), os.defpath]))
     for name in ("MAKEFLAGS", "MAKELEVEL", "PYTHON"):
         monkeypatch.delenv(name, raising=False)
     venv.create(".venv", symlinks=True)
     (_LIB / "site-packages/pip.py").touch()
+    Path("ensurepip.py").touch()  # the real one takes seconds
+    _EDITABLE.write_text(os.getcwd())
+    Path(".venv/pip.log").write_text("Installing collected packages: pip\nSuccessfully installed pip\nCollecting own\n")
     _OWN_PACKAGE.mkdir()
     (_OWN_PACKAGE / "METADATA").write_text("Name: own")
     Path(".venv/python-version").write_text(_VERSION)
@@ -92,14 +97,46 @@ def test_environment_in_use_is_not_rebuilt() -> None:
     assert _OWN_PACKAGE.exists()
 
 
-@pytest.mark.slow
+@pytest.mark.parametrize("is_link", [False, True])
+def test_copy_gets_its_own_environment_while_the_original_runs(is_link: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    original = Path.cwd()
+    if is_link:
+        shared = Path(".venv").rename(original.with_name("shared"))
+        venv.create(shared, symlinks=True)
+        Path(".venv").symlink_to(shared)
+    with subprocess.Popen([shutil.copy("/bin/cat", _LIB)], stdin=subprocess.PIPE):
+        monkeypatch.chdir(shutil.copytree(original, original.with_name("the copy"), symlinks=True))
+        assert "Installing" in install()
+    assert not _EDITABLE.exists()
+    assert str(Path.cwd()) in Path(".venv/bin/activate").read_text()
+    assert (original / _EDITABLE).exists()
+
+
+def test_environment_that_moved_before_the_store_was_installed_is_rebuilt_once() -> None:
+    _EDITABLE.unlink()
+    Path.cwd().rename("../renamed")
+    assert "Deleting" in install()
+    assert "Deleting" not in install()
+
+
+def test_environment_is_rebuilt_if_it_imports_another_checkout() -> None:
+    _EDITABLE.write_text(str(ROOT))
+    assert "Deleting" in install()
+
+
+def test_environment_is_rebuilt_after_pip_was_interrupted_while_writing() -> None:
+    with Path(".venv/pip.log").open("a") as log:
+        log.write("Installing collected packages: own\nERROR: Operation cancelled by user\n")
+    assert "Installing" in install()
+    assert not _OWN_PACKAGE.exists()
+
+
 def test_environment_is_rebuilt_after_its_python_was_replaced() -> None:
     old_lib = _LIB.rename(".venv/lib/python3.0")
     assert "Installing" in install()
     assert not old_lib.exists()
 
 
-@pytest.mark.slow
 def test_environment_is_rebuilt_for_the_requested_python() -> None:
     Path(".venv").symlink_to(Path(".venv").rename("elsewhere"))
     assert "Installing" in install("PYTHON=python3")
@@ -109,6 +146,7 @@ def test_environment_is_rebuilt_for_the_requested_python() -> None:
 @pytest.mark.slow
 def test_pip_is_added_to_an_environment_without_it() -> None:
     (_LIB / "site-packages/pip.py").unlink()
+    Path("ensurepip.py").unlink()
     install()
     assert (_LIB / "site-packages/pip").is_dir()
     assert _OWN_PACKAGE.exists()
