@@ -33,7 +33,7 @@ help:
 	@echo "  make chaos            inject faults into real nodes under load, and write a report (options: MINUTES=20 SEED=1)"
 	@echo "  make bench            benchmark the store, the services and their peers into build/bench (BENCH='report --quick' or 'compare HEAD')"
 	@echo
-	@echo "Debian packages (require root)"
+	@echo "Debian packages (these call sudo themselves)"
 	@echo "  make browser-deps     install Chromium for the browser tests"
 	@echo "  make bench-deps       install the benchmarks' peers and tools, such as etcd, PostgreSQL, Patroni and django-oscar"
 
@@ -53,7 +53,15 @@ define install
 	@touch $@
 endef
 
+# Root's files would break a user's shop or environment. Without sudo, root may use any environment, because containers
+# often mount a checkout that belongs to another user. Root's own shop and bench-deps may use it with sudo too.
+PROTECTED := $(if $(SUDO_USER),$(VENV))
+shop: PROTECTED := $(or $(wildcard my-shop),$(PROTECTED))
+bench-deps: PROTECTED :=
+
 $(VENV)/python-version: _always
+	@test "$$(id -u)" != 0 || test ! -e "$(PROTECTED)" || test -O "$(PROTECTED)" \
+	    || { echo "$(PROTECTED) belongs to another user. Run this command as that user, without sudo." >&2; exit 1; }
 	@sh deploy/venv.sh prepare $(VENV) $(if $(findstring command line,$(origin PYTHON)),$(PYTHON))
 
 $(VENV)/installed-to-run: pyproject.toml constraints.txt $(VENV)/python-version

@@ -34,7 +34,7 @@ def checkout(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     Path("python3").write_text(f'#!/bin/sh\ncase $* in *_version*) echo 3.99 ;; *) {sys.executable} "$@" ;; esac')
     Path("python3").chmod(0o755)
     monkeypatch.setenv("PATH", os.pathsep.join([os.getcwd(), str(Path(sys.executable).parent), os.defpath]))
-    for name in ("MAKEFLAGS", "MAKELEVEL", "PYTHON"):
+    for name in ("MAKEFLAGS", "MAKELEVEL", "PYTHON", "SUDO_USER"):
         monkeypatch.delenv(name, raising=False)
     venv.create(".venv", symlinks=True)
     (_LIB / "site-packages/pip.py").touch()
@@ -47,9 +47,9 @@ def checkout(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     Path(".venv/installed-to-run").touch()
 
 
-def install(*variables: str) -> str:
+def install(*variables: str, goal: str = ".venv/installed-to-run") -> str:
     """Run make with a pip that fails, and return the output."""
-    command = ["make", ".venv/installed-to-run", "PIP=false", *variables]
+    command = ["make", goal, "PIP=false", *variables]
     return subprocess.run(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True).stdout
 
 
@@ -141,6 +141,27 @@ def test_environment_is_rebuilt_for_the_requested_python() -> None:
     Path(".venv").symlink_to(Path(".venv").rename("elsewhere"))
     assert "Installing" in install("PYTHON=python3")
     assert not _OWN_PACKAGE.exists()
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="needs root to give files to another user")
+@pytest.mark.parametrize(
+    ("command", "shop_owner", "is_rejected"),
+    [
+        ("shop", 1000, True),
+        ("shop SUDO_USER=ann", 0, False),
+        ("run SUDO_USER=ann", 0, True),
+        ("run", 1000, False),
+        ("bench-deps SUDO_USER=ann", 1000, False),
+    ],
+)
+def test_root_in_a_users_checkout(command: str, shop_owner: int, is_rejected: bool) -> None:
+    Path("my-shop").mkdir()
+    os.chown("my-shop", shop_owner, -1)
+    os.chown(".venv", 1000, -1)
+    Path(".venv/python-version").unlink()
+    goal, *variables = command.split()
+    assert ("without sudo" in install(*variables, goal=goal)) == is_rejected
+    assert Path(".venv/python-version").exists() != is_rejected
 
 
 @pytest.mark.slow

@@ -29,6 +29,7 @@ from services.admin.own_shop.layout import (
     TRIAL_MARKER,
     apply_settings,
     exit_if_installed,
+    exit_if_root_in_users_shop,
     exit_if_store_missing,
     local_backups,
     lock_shop,
@@ -63,6 +64,7 @@ _ROLLBACK_PROCESS: Final = "rollback-check"
 def main(email: str, directory: Path, port: int, store_port: int) -> None:
     """Run your own shop until you press Ctrl-C. The first run creates an empty shop."""
     exit_if_installed(directory)
+    exit_if_root_in_users_shop(directory)
     exit_if_store_missing(directory)
     if (directory / TRIAL_MARKER).exists() and SERVER_DIR.exists():
         sys.exit("This server's proxy would expose the trial to your customers. Run it on another machine.")

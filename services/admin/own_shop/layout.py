@@ -146,6 +146,7 @@ def enter_shop(shop_dir: Path) -> None:
         raise kvstore.StartupError(f"{shop_dir} is installed on this server: use `sudo deploy/server.sh run COMMAND`")
     if not (shop_dir / SETTINGS).exists():
         raise kvstore.StartupError(f"{shop_dir / SETTINGS} does not exist: name the directory that `make shop` created")
+    exit_if_root_in_users_shop(shop_dir)
     os.chdir(shop_dir)
     apply_settings()
 
@@ -180,6 +181,12 @@ def exit_if_installed(shop_dir: Path) -> None:
     """Exit if `server.py` has installed this shop, even partially, so that it cannot run twice."""
     if shop_dir.resolve() == SERVER_DIR or (shop_dir / MOVED_MARKER).exists() or Path(f"{shop_dir}.moved").exists():
         sys.exit(f"{shop_dir} is installed on this server. Use `sudo deploy/server.sh install` or `restore`.")
+
+
+def exit_if_root_in_users_shop(shop_dir: Path) -> None:
+    """Exit if root is about to work in another user's shop, whose owner could not open the files that root creates."""
+    if os.geteuid() == 0 and shop_dir.exists() and shop_dir.stat().st_uid != 0:
+        sys.exit(f"{shop_dir} belongs to another user. Run this command as that user, without sudo.")
 
 
 def exit_if_store_missing(shop_dir: Path) -> None:

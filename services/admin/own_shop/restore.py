@@ -48,6 +48,7 @@ from services.admin.own_shop.layout import (
     TOKEN_FILE,
     TRIAL_MARKER,
     exit_if_installed,
+    exit_if_root_in_users_shop,
     local_backups,
     lock_shop,
     read_settings,
@@ -103,6 +104,7 @@ def main(directory: Path, draft_only: bool, **options: Any) -> None:
         _restore_to_staging(directory, **options)
         return
     exit_if_installed(directory)
+    exit_if_root_in_users_shop(directory)
     with replace_shop_dir(directory.resolve()):
         _restore_to_staging(directory, **options)
 

@@ -8,10 +8,13 @@ from collections.abc import Iterator
 from pathlib import Path
 from unittest.mock import AsyncMock, patch
 
+import click
 import pytest
 from click.testing import CliRunner
 
 from services.__main__ import main
+from services.admin.own_shop import __main__ as own_shop
+from services.admin.own_shop import restore
 from services.shared.private_files import ADMIN, access_key
 
 
@@ -47,3 +50,14 @@ def test_root_is_referred_to_the_servers_script(shop_dir: Path, monkeypatch: pyt
     monkeypatch.setattr("services.admin.own_shop.layout.SERVER_DIR", shop_dir)
     monkeypatch.setattr(os, "geteuid", lambda: 0)
     assert "deploy/server.sh run" in CliRunner().invoke(main, "--shop my-shop audit").output
+
+
+@pytest.mark.parametrize(
+    ("command", "arguments"), [(main, "--shop my-shop audit"), (own_shop.main, ""), (restore.main, "--from a --keys b")]
+)
+def test_root_is_rejected_in_a_users_shop(shop_dir: Path, command: click.Command, arguments: str) -> None:
+    if os.geteuid() == 0:
+        os.chown(shop_dir, 1000, 1000)
+    with patch("os.geteuid", return_value=0):
+        assert "without sudo" in CliRunner().invoke(command, arguments).output
+    assert list(shop_dir.parent.iterdir()) == [shop_dir]
