@@ -54,10 +54,11 @@ define install
 endef
 
 # Root's files would break a user's shop or environment. Without sudo, root may use any environment, because containers
-# often mount a checkout that belongs to another user. Root's own shop and bench-deps may use it with sudo too.
+# often mount a checkout that belongs to another user. With sudo, so may root's own shop and the goals
+# that need root.
 PROTECTED := $(if $(SUDO_USER),$(VENV))
 shop: PROTECTED := $(or $(wildcard my-shop),$(PROTECTED))
-bench-deps: PROTECTED :=
+bench-deps verify: PROTECTED :=
 
 $(VENV)/python-version: _always
 	@test "$$(id -u)" != 0 || test ! -e "$(PROTECTED)" || test -O "$(PROTECTED)" \

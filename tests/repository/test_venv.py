@@ -152,6 +152,7 @@ def test_environment_is_rebuilt_for_the_requested_python() -> None:
         ("run SUDO_USER=ann", 0, True),
         ("run", 1000, False),
         ("bench-deps SUDO_USER=ann", 1000, False),
+        ("verify SUDO_USER=ann", 1000, False),
     ],
 )
 def test_root_in_a_users_checkout(command: str, shop_owner: int, is_rejected: bool) -> None:
