@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import ctypes
 import gc
 import os
+import platform
 from collections.abc import Callable, Generator, Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -125,6 +127,14 @@ def _temporary_working_directory() -> Iterator[None]:
 def _separate_hash_seeds() -> None:
     """Keep subprocesses from inheriting the Makefile's hash seed, because replicas must not share one."""
     os.environ.pop("PYTHONHASHSEED", None)
+
+
+@pytest.fixture(scope="module", autouse=True)
+def _free_earlier_stores() -> None:
+    """Collect the previous file's garbage. With the product's thresholds, each worker would grow to a gigabyte."""
+    gc.collect()
+    if platform.libc_ver()[0] == "glibc":  # it keeps freed memory, in a separate arena for each of RocksDB's threads
+        ctypes.CDLL(None).malloc_trim(0)
 
 
 @pytest.fixture(autouse=not IS_LONG_RUN)
