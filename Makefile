@@ -54,11 +54,11 @@ define install
 endef
 
 # Root's files would break a user's shop or environment. Without sudo, root may use any environment, because containers
-# often mount a checkout that belongs to another user. With sudo, so may root's own shop and the goals
-# that need root.
+# often mount a checkout that belongs to another user. Under sudo, only `make verify` and root's own shop
+# may use a user's environment.
 PROTECTED := $(if $(SUDO_USER),$(VENV))
 shop: PROTECTED := $(or $(wildcard my-shop),$(PROTECTED))
-bench-deps verify: PROTECTED :=
+verify: PROTECTED :=
 
 $(VENV)/python-version: _always
 	@test "$$(id -u)" != 0 || test ! -e "$(PROTECTED)" || test -O "$(PROTECTED)" \

@@ -36,12 +36,12 @@ serves_other_checkout() {
 
 # The scripts contain the environment's absolute path. `activate` is the last one that `python -m venv` writes.
 has_working_scripts() {
-    test "$(unset VIRTUAL_ENV; sh -c '. "$0" && echo "$VIRTUAL_ENV"' "$venv/bin/activate" 2> /dev/null)" -ef "$venv"
+    test "$(unset VIRTUAL_ENV; sh -c '. "$1/bin/activate" && echo "$VIRTUAL_ENV"' sh "$venv" 2> /dev/null)" -ef "$venv"
 }
 
 # Succeeds if pip stopped while it was writing packages. A retry would accept the incomplete ones, even pip itself.
 was_interrupted() {
-    grep -sE '^(Installing collected|Successfully installed)' "$venv/pip.log" | tail -n 1 | grep -q ^Installing
+    grep -soE 'Installing collected|Successfully installed' "$venv/pip.log" | tail -n 1 | grep -q Installing
 }
 
 has_packages() {
@@ -79,10 +79,13 @@ suggest_tested_python() {
     echo
 }
 
-# Prints the ids of the processes that have loaded a library from the environment.
+# Prints the ids of the processes that have loaded a library from the environment, or are installing into it.
 processes_using_venv() {
     if [ -d /proc/self ]; then
-        grep -lsF " $(real_path)/" /proc/[0-9]*/maps | cut -d / -f 3 | xargs
+        {
+            grep -lsF " $(real_path)/" /proc/[0-9]*/maps || true
+            for output in /proc/[0-9]*/fd/1; do ! test "$output" -ef "$venv/pip.log" || echo "$output"; done
+        } | cut -d / -f 3 | xargs
     else
         lsof -t +D "$venv" | xargs
     fi
@@ -96,7 +99,7 @@ create() {
     if [ -e "$venv/pyvenv.cfg" ]; then
         processes=$(processes_using_venv)
         test -z "$processes" \
-            || fail "$venv must be rebuilt, but is in use. Stop the shop first (processes: $processes)"
+            || fail "$venv must be rebuilt, but is in use. Stop the shop, or wait for make (processes: $processes)"
         echo "Deleting $venv, because it is incomplete, or was built for another directory or Python"
         # Unlike `venv --clear`, this order lets the next run notice an interruption, and delete the rest.
         rm -f "$venv/bin/python" && find "$venv/" -mindepth 1 -maxdepth 1 ! -name pyvenv.cfg -exec rm -rf {} + \
@@ -134,7 +137,7 @@ prepare() {
 # pip ignores empty variables, hence the options. The variables also reach the pip that installs build dependencies.
 install() {
     export PIP_USER=0 PIP_ROOT=/ PIP_DISABLE_PIP_VERSION_CHECK=1
-    export PIP_QUIET=0  # `was_interrupted` reads the output
+    export PIP_QUIET=0 PIP_PROGRESS_BAR=off  # `was_interrupted` reads the output
     exec "$venv/bin/python" -I -m pip --python= install --target= --prefix="$(real_path)" "$@"
 }
 

@@ -40,7 +40,9 @@ def checkout(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (_LIB / "site-packages/pip.py").touch()
     Path("ensurepip.py").touch()  # the real one takes seconds
     _EDITABLE.write_text(os.getcwd())
-    Path(".venv/pip.log").write_text("Installing collected packages: pip\nSuccessfully installed pip\nCollecting own\n")
+    Path(".venv/pip.log").write_text(
+        "Installing collected packages: pip\n\x1b[2KSuccessfully installed pip\nCollecting own\n"
+    )
     _OWN_PACKAGE.mkdir()
     (_OWN_PACKAGE / "METADATA").write_text("Name: own")
     Path(".venv/python-version").write_text(_VERSION)
@@ -93,7 +95,7 @@ def test_pip_settings_choose_the_source_but_not_the_destination(monkeypatch: pyt
 
 def test_environment_in_use_is_not_rebuilt() -> None:
     with subprocess.Popen([shutil.copy("/bin/cat", _LIB)], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as shop:
-        assert f"Stop the shop first (processes: {shop.pid})" in install("PYTHON=python3")
+        assert f"Stop the shop, or wait for make (processes: {shop.pid})" in install("PYTHON=python3")
     assert _OWN_PACKAGE.exists()
 
 
@@ -131,6 +133,13 @@ def test_environment_is_rebuilt_after_pip_was_interrupted_while_writing() -> Non
     assert not _OWN_PACKAGE.exists()
 
 
+def test_environment_is_not_rebuilt_while_pip_is_writing() -> None:
+    Path(".venv/pip.log").write_text("Installing collected packages: own\n")
+    with Path(".venv/pip.log").open("a") as log, subprocess.Popen(["cat"], stdin=subprocess.PIPE, stdout=log):
+        assert "is in use" in install()
+    assert _OWN_PACKAGE.exists()
+
+
 def test_environment_is_rebuilt_after_its_python_was_replaced() -> None:
     old_lib = _LIB.rename(".venv/lib/python3.0")
     assert "Installing" in install()
@@ -151,7 +160,7 @@ def test_environment_is_rebuilt_for_the_requested_python() -> None:
         ("shop SUDO_USER=ann", 0, False),
         ("run SUDO_USER=ann", 0, True),
         ("run", 1000, False),
-        ("bench-deps SUDO_USER=ann", 1000, False),
+        ("bench-deps SUDO_USER=ann", 1000, True),
         ("verify SUDO_USER=ann", 1000, False),
     ],
 )

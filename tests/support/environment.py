@@ -25,7 +25,7 @@ _INHERITED: Final = (
     "CI", "GIT_*", "HYPOTHESIS_*", "MAKE*", "PLAYWRIGHT_*", "PY_COLORS", "PYENV_*", "PYTEST_*", "PYTHON*",
     # Package sources, for the campaigns that install programs
     "CONDA*", "MAMBA*", "NPM_CONFIG_*", "npm_config_*", "PIP_*", "UV_*",
-    "*_CA_BUNDLE", "*_CA_CERTS", "*_PROXY", "*_proxy", "SSL_CERT_*",
+    "*_CA_BUNDLE", "*_CA_CERTS", "SSL_CERT_*", "HTTP*_PROXY", "http*_proxy", "NO_PROXY", "no_proxy",
     # Test controls
     "CHROMIUM", "DEBIAN_ROOT", "FIRST_SEED", "FLOOD_SCALE", "KVSTORE_?_?_?", "KVSTORE_PREVIOUS", "LONG_TESTS", "QUOTES",
     "STRIPE_PYTHON", "STRIPE_WORLD", "SUBSETS", "TWIN_*", "WATCHES", "WRITE_TRANSCRIPTS",
