@@ -64,6 +64,7 @@ class ClientProtocol(asyncio.Protocol):
         self._write_buffer: list[bytes] = []
         self._flush_scheduled = False
         self._writable = True
+        self._has_responded = False
         self._received_data = False
         self._silent_polls = 0
         self._idle_polls = 0
@@ -116,7 +117,7 @@ class ClientProtocol(asyncio.Protocol):
             raise
 
     def data_received(self, data: bytes) -> None:
-        self._received_data = True
+        self._received_data = self._has_responded = True
         deliver = self._receivers.deliver
         decode = codec.decode_server_frame
         try:
@@ -182,7 +183,7 @@ class ClientProtocol(asyncio.Protocol):
             if self._silent_polls >= SILENT_POLLS_MAX:
                 self.close(f"the node sent nothing for {self._silence_timeout_s} s")
                 return
-            if self._silent_polls == 1:
+            if self._silent_polls == 1 and self._has_responded:  # a node accepts nothing until it has answered Hello
                 self.send(StatusRequest(self._next_id()), _PROBE_RECEIVER)
         self._received_data = False
         self._poll_timer = self._loop.call_later(self._silence_timeout_s / SILENT_POLLS_MAX, self._poll)

@@ -6,8 +6,10 @@ import asyncio
 import itertools
 from typing import Any
 
+import pytest
+
 from kvstore.client.transport.frames import SILENT_POLLS_MAX, ClientProtocol
-from kvstore.protocol.codec import StatusRequest
+from kvstore.protocol.codec import Failure, StatusRequest, encode_frame
 from tests.campaigns.simulation.cluster.loop import VirtualLoop
 from tests.support.fakes.network import VirtualTime
 
@@ -69,6 +71,18 @@ def test_silent_connection_is_aborted_after_timeout() -> None:
     sender.send()
     sender.time.advance(SILENCE_TIMEOUT_S + 0.01)
     assert sender.transport.is_aborted
+
+
+@pytest.mark.parametrize("has_responded", [False, True])
+def test_silent_node_is_probed_only_after_the_handshake(has_responded: bool) -> None:
+    sender = Sender(FakeTransport())
+    if has_responded:
+        sender.protocol.data_received(encode_frame(Failure(999, "unavailable", "")))
+    sender.send()
+    sender.time.advance(0.01)
+    free_bytes = sender.transport.free_bytes
+    sender.time.advance(SILENCE_TIMEOUT_S / 2)
+    assert (sender.transport.free_bytes < free_bytes) == has_responded
 
 
 def test_nothing_is_written_after_abort() -> None:
