@@ -2,6 +2,8 @@
 
 A Procfile has no setup step and no start order, and not every runner reads `.env`. Each line therefore starts with this
 launcher, and whichever runs first creates the files. The scenario later registers the access keys in the store.
+
+In a command, the word ENDPOINTS stands for the addresses of the main store.
 """
 
 from __future__ import annotations
@@ -24,6 +26,7 @@ from services.shared.private_files import ADMIN, access_key, make_private_direct
 
 # Records how many stores the shop in ./data uses. It is absent from the data of older, incompatible versions.
 _STORES_FILE: Final = MAIN_STORE.directory / "stores"
+_CLIENTS_LOCK: Final = MAIN_STORE.directory / "clients.lock"
 _DEFAULT_VARIABLES: Final = {
     "PAYMENT_PROVIDERS": " ".join((*PROVIDERS, "bank_transfer", "cash_on_delivery", "store_credit")),
     "BANK_TRANSFER_INSTRUCTIONS": "Linden & Lark (a demo: send no money)\nIBAN DE00 0000 0000 0000 0000 00",
@@ -51,9 +54,19 @@ def launch(stores: int, if_two_stores: bool, command: tuple[str, ...]) -> None:
         for store in (MAIN_STORE, SEPARATE_USERS_STORE)[:stores]:
             access_key(store.access, ADMIN)
         access_key(MAIN_STORE.access, "redis")  # unlike the services, the gateway does not create its own key file
-        os.execvpe(command[0], command, process_environment(_DEFAULT_VARIABLES | os.environ))  # noqa: S606
+        if str(_CLIENTS_LOCK) not in command:
+            _hold_clients_lock()
+        arguments = [argument.replace("ENDPOINTS", MAIN_STORE.endpoints) for argument in command]
+        os.execvpe(command[0], arguments, process_environment(_DEFAULT_VARIABLES | os.environ))  # noqa: S606
     except (kvstore.StartupError, OSError) as error:
         sys.exit(f"Cannot start {command[0]}: {error}")
+
+
+def _hold_clients_lock() -> None:
+    """Make the stores wait for this process when they stop, because a runner signals all processes together."""
+    descriptor = private_opener(str(_CLIENTS_LOCK), os.O_RDONLY | os.O_CREAT)
+    fcntl.flock(descriptor, fcntl.LOCK_SH)
+    os.set_inheritable(descriptor, True)
 
 
 def claim_data_directory(stores: int) -> None:

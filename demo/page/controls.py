@@ -20,8 +20,9 @@ import msgspec
 from msgspec.structs import replace
 
 import kvstore
-from demo.page.local_cluster import DemoFailed, LocalCluster, dev_store
+from demo.page.local_cluster import DemoFailed, DevNode, LocalCluster, dev_store
 from demo.page.state import ControlRefused, Node, Sale
+from kvstore import unstable
 from services.shared.emails.mailers import EmailMessage, FileMailer
 
 _SALE_ACCESS_KEY: Final = "users"  # the sale needs to create a staff account
@@ -50,32 +51,13 @@ class DemoControls:
             cluster = self._cluster.read()
         except DemoFailed:
             return []
-        healthy_nodes = {
-            name: Node(name, "leader" if status.role == "leader" else "follower", status.term)
-            for name, status in (await self._cluster.healthy_nodes(cluster)).items()
-        }
-        return [healthy_nodes.get(node.name) or Node(node.name, "down") for node in cluster.nodes]
+        statuses = await self._cluster.healthy_nodes(cluster)
+        return [_describe(node, statuses.get(node.name)) for node in cluster.nodes]
 
     async def kill(self, name: str) -> None:
         """Send SIGKILL to a node. Raises `ControlRefused`."""
         async with self._kill_lock:  # otherwise two concurrent kills could both pass the quorum check
-            try:
-                cluster = self._cluster.read()
-            except DemoFailed as error:
-                raise ControlRefused("unknown_node") from error
-            node = cluster.node(name)
-            if node is None:
-                raise ControlRefused("unknown_node")
-            healthy_nodes = await self._cluster.healthy_nodes(cluster)
-            if name not in healthy_nodes:
-                raise ControlRefused("node_down")
-            voters = {member.name for member in healthy_nodes[name].members if member.voter}
-            if len(voters & (healthy_nodes.keys() - {name})) <= len(voters) // 2:
-                raise ControlRefused("would_lose_quorum")
-            try:
-                self._cluster.kill(node)
-            except DemoFailed as error:
-                raise ControlRefused("node_down") from error
+            await self._cluster.kill(name)
 
     async def start_sale(self, crowd_url: str = "") -> None:
         """Start a flash sale in the background. Raises `ControlRefused`.
@@ -125,6 +107,12 @@ class DemoControls:
             sys.executable, "-m", "demo", "flash-sale", "--with-parent", "--crowd-url", crowd_url, *self._sale_options,
             env=os.environ | {"KVSTORE_URL": url, "KVSTORE_USERS_URL": url}, stdin=PIPE, stdout=PIPE,
         )  # fmt: skip
+
+
+def _describe(node: DevNode, status: unstable.NodeStatus | None) -> Node:
+    if status is None:
+        return Node(node.name, "down")
+    return Node(node.name, "leader" if status.role == "leader" else "follower", status.term, node.is_supervised)
 
 
 async def _kill_child(child: Process) -> None:

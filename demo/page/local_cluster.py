@@ -17,6 +17,7 @@ import msgspec
 from msgspec import Struct
 
 import kvstore
+from demo.page.state import ControlRefused
 from kvstore import unstable
 from services.shared.local_shop import USERS_STORE, LocalStore
 
@@ -27,8 +28,13 @@ _STATUS_TIMEOUT_S = 1.0  # ample for a local node
 class DevNode(Struct, frozen=True):
     name: str
     pid: int | None
-    peer_address: str
     client_address: str
+    starts: int
+
+    @property
+    def is_supervised(self) -> bool:
+        """Whether `kvstore dev` runs this node. Otherwise somebody joined it by hand."""
+        return self.starts > 0
 
 
 class DevCluster(Struct, frozen=True):
@@ -83,9 +89,9 @@ class LocalCluster:
         return await self._store.status(node.client_address, timeout=_STATUS_TIMEOUT_S)
 
     async def ready(self) -> DevCluster:
-        """Return the cluster if every node is running and knows a leader, or raise `DemoFailed` or `KvError`."""
+        """Return the cluster once every supervised node knows a leader. Raises `DemoFailed` or `KvError`."""
         cluster = self.read()
-        for node in cluster.nodes:
+        for node in (node for node in cluster.nodes if node.is_supervised):
             if not _is_kvstore_process(node.pid):
                 raise DemoFailed(f"{node.name} is not running")
             status = await self.status(node)
@@ -93,8 +99,6 @@ class LocalCluster:
                 raise DemoFailed(f"{self._path} does not describe the cluster at {node.client_address}")
             if not status.leader:
                 raise DemoFailed(f"{node.name} has no leader yet")
-        if len(cluster.nodes) < 3:
-            raise DemoFailed("at least three nodes are needed to survive losing the leader; use --nodes 3")
         return cluster
 
     async def leader(self) -> DevNode:
@@ -108,18 +112,13 @@ class LocalCluster:
                 return node
         raise DemoFailed("the cluster currently has no leader")
 
-    async def kill_leader(self) -> DevNode:
-        """Send SIGKILL to the leader and return it. Raises `DemoFailed` or `KvError` if nothing was killed."""
-        node = await self.leader()
-        self.kill(node)
-        return node
-
     async def healthy_nodes(self, cluster: DevCluster) -> dict[str, unstable.NodeStatus]:
         """Return the status, by name, of each node that is running, belongs to this cluster and can write."""
 
         async def probe(node: DevNode) -> unstable.NodeStatus | None:
             try:
-                status = await self.status(node) if _is_kvstore_process(node.pid) else None
+                may_be_running = _is_kvstore_process(node.pid) or not node.is_supervised
+                status = await self.status(node) if may_be_running else None
             except kvstore.KvError:
                 return None
             is_ours = status is not None and (status.cluster_id, status.name) == (cluster.cluster_id, node.name)
@@ -128,13 +127,26 @@ class LocalCluster:
         statuses = await asyncio.gather(*map(probe, cluster.nodes))
         return {status.name: status for status in statuses if status is not None and not status.storage_error}
 
-    def kill(self, node: DevNode) -> None:
-        if node.pid is None or not _is_kvstore_process(node.pid):
-            raise DemoFailed(f"{self._path} lists {node.name} as process {node.pid}, which is not kvstore")
+    async def kill(self, name: str) -> DevNode:
+        """Send SIGKILL to a node and return it, if the others keep a quorum. Raises `ControlRefused`."""
+        try:
+            cluster = self.read()
+        except DemoFailed as error:
+            raise ControlRefused("unknown_node") from error
+        node = cluster.node(name)
+        if node is None or not node.is_supervised:
+            raise ControlRefused("unknown_node")
+        healthy_nodes = await self.healthy_nodes(cluster)
+        if name not in healthy_nodes or node.pid is None or not _is_kvstore_process(node.pid):
+            raise ControlRefused("node_down")
+        voters = {member.name for member in healthy_nodes[name].members if member.voter}
+        if len(voters & (healthy_nodes.keys() - {name})) <= len(voters) // 2:
+            raise ControlRefused("would_lose_quorum")
         try:
             os.kill(node.pid, signal.SIGKILL)
         except OSError as error:
-            raise DemoFailed(f"cannot kill {node.name}, process {node.pid}: {error.strerror}") from None
+            raise ControlRefused("node_down") from error
+        return node
 
     async def check_caught_up(self, killed: DevNode) -> tuple[DevNode, int]:
         """Return the restarted node and its applied index.

@@ -49,9 +49,7 @@ _ERROR_MESSAGES: Final = {
     "wrong_host": N_("The demo is available only at 127.0.0.1 or localhost."),
     "unknown_node": N_("The cluster has no such node."),
     "node_down": N_("This node is already down."),
-    "would_lose_quorum": N_(
-        "Another node is still down. Wait for it to rejoin, or the cluster will lose its majority."
-    ),
+    "would_lose_quorum": N_("The cluster would lose its majority, because too few other nodes are up."),
     "sale_running": N_("A flash sale is already running."),
 }
 

@@ -25,6 +25,7 @@ class Node(Struct, frozen=True):
     name: str
     role: NodeRole
     term: int = 0
+    is_supervised: bool = True
 
 
 class Sale(Struct, frozen=True):

@@ -1,7 +1,7 @@
 """The steps of the demo.
 
 1. Register a customer, sign in, stock a product and place an order.
-2. Kill the store's leader. During the failover, read the order and place another. Wait for the node to rejoin.
+2. Kill the store's leader, if the others keep a quorum. Read the order, place another, and wait for the node to rejoin.
 3. Take an order from cart to return (`order_lifecycle.py`).
 4. If the storefront is running, load test products and sell to a guest (`guest_sale.py`).
 5. Audit the records of both services.
@@ -33,6 +33,7 @@ from rich.markup import escape
 
 import kvstore
 from demo.page.local_cluster import DemoFailed, LocalCluster, dev_store
+from demo.page.state import ControlRefused
 from demo.sandbox import PROVIDERS
 from demo.scenario.guest_sale import fetch_invoice_number, sell_to_guest
 from demo.scenario.order_lifecycle import OrderLifecycle, fetch_stock, post
@@ -60,6 +61,11 @@ _ANNOUNCE_WAIT_AFTER_S: Final = 2.0
 _ERROR_REPORT_INTERVAL_S: Final = 30.0
 
 _PRODUCT_COUNT: Final = 96  # four listing pages
+_REASONS_NOT_TO_KILL: Final = {
+    "would_lose_quorum": "the other nodes would not form a majority",
+    "unknown_node": "`kvstore dev` would not restart it",
+    "node_down": "it has just stopped",
+}
 
 STAFF_EMAIL: Final = "demo-staff@example.com"
 SKU: Final = "demo-cup"
@@ -258,7 +264,7 @@ class _Scenario:
             await self._sell_to_guest(orders, pages_url)
         with report.step("audit both services") as step:
             step.detail = await _audit(psp_url, self._store_env("audit", "audit"))
-        self._print_next_steps(users_url, orders_url, email, password, first_order["id"])
+        self._print_next_steps(users_url, orders_url, email, password, account["id"], first_order["id"])
         return staff_password
 
     async def _sell_to_guest(self, orders: ServiceClient, pages_url: str) -> None:
@@ -281,10 +287,18 @@ class _Scenario:
     async def _demonstrate_failover(self, customer: Account, first_order: dict[str, object]) -> None:
         report = self._report
         statistics = self._report.statistics
+        one_cup = {"lines": [{"sku": SKU, "quantity": 1}]}
+        leader = await self._cluster.leader()
+        try:
+            killed = await self._cluster.kill(leader.name)
+        except ControlRefused as refusal:
+            with report.step("place another order") as step:
+                await post(customer, "/v1/orders", one_cup)
+                step.detail = f"the leader is not killed, because {_REASONS_NOT_TO_KILL[refusal.code]}"
+            return
+        killed_at = time.perf_counter()
+        statistics.killed = killed.name
         with report.step("kill the store's leader") as step:
-            killed = await self._cluster.kill_leader()
-            killed_at = time.perf_counter()
-            statistics.killed = killed.name
             step.detail = f"sent SIGKILL to {killed.name}, process {killed.pid}"
 
         async def time_from_kill(action: Awaitable[T]) -> tuple[T, float]:
@@ -293,9 +307,7 @@ class _Scenario:
         # Send both requests concurrently, so that neither timing includes the other.
         (read, statistics.kill_to_read_ms), (placed, statistics.kill_to_order_ms) = await asyncio.gather(
             time_from_kill(customer.request("GET", "/v1/orders/{}", first_order["id"])),
-            time_from_kill(
-                customer.command("/v1/orders", key=uuid.uuid4().hex, body={"lines": [{"sku": SKU, "quantity": 1}]})
-            ),
+            time_from_kill(customer.command("/v1/orders", key=uuid.uuid4().hex, body=one_cup)),
         )
         if read.body != first_order:
             raise DemoFailed(f"the order changed after the failover: {read.body}")
@@ -335,47 +347,54 @@ class _Scenario:
             except (aiohttp.ClientError, TimeoutError, OSError) as error:
                 raise DemoFailed(f"{url} is not responding: {error or type(error).__name__}") from None
 
-    def _print_next_steps(self, users_url: str, orders_url: str, email: str, password: str, order_id: int) -> None:
+    def _print_next_steps(
+        self, users_url: str, orders_url: str, email: str, password: str, user_id: int, order_id: int
+    ) -> None:
         report = self._report
         statistics = self._report.statistics
         statistics.addresses = [f"{users_url}/docs", f"{orders_url}/docs"]
         cwd = Path.cwd()
-        bin_dir = Path(sys.executable).parent
-        if bin_dir.is_relative_to(cwd):
-            bin_dir = bin_dir.relative_to(cwd)
+        kvstore_command = _shell_path(Path(sys.executable).with_name("kvstore"))
         curl = r"curl -s -w '\n'"
         curl_with_token = f'{curl} -H "Authorization: Bearer $TOKEN"'
         new_key = "python3 -c 'import uuid; print(uuid.uuid4())'"
+        print_tokens = (
+            'import json, sys; print("TOKEN={access_token} ACCOUNT={account_token}".format(**json.load(sys.stdin)))'
+        )
         credentials = msgspec.json.encode({"email": email, "password": password}).decode()
         statistics.commands = [
             f"cd {shlex.quote(str(cwd))}; export KVSTORE_URL={shlex.quote(self._orders_store.url(EXAMPLES_KEY))}",
-            f"{bin_dir}/kvstore status",
-            f"{bin_dir}/kvstore put {EXAMPLES_PREFIX.decode()}greeting hello",
-            f"{curl} {orders_url}/v1/products/{SKU}",
-            f"TOKEN=$(curl -s {users_url}/v1/sessions -H 'Content-Type: application/json' -d '{credentials}' | "
-            "python3 -c 'import json, sys; print(json.load(sys.stdin)[\"access_token\"])')",
+            f"{kvstore_command} status",
+            f"{kvstore_command} put {EXAMPLES_PREFIX.decode()}greeting hello",
+            f"eval $(curl -s {users_url}/v1/sessions -H 'Content-Type: application/json' -d '{credentials}' | "
+            f"python3 -c '{print_tokens}')",
+            f'{curl} -H "Authorization: Bearer $ACCOUNT" {users_url}/user/{user_id}',
             f"{curl_with_token} {orders_url}/order/{order_id}",
             f'{curl_with_token} {orders_url}/v1/orders -H "Idempotency-Key: $({new_key})" '
             f'-H \'Content-Type: application/json\' -d \'{{"lines": [{{"sku": "{SKU}", "quantity": 1}}]}}\'',
-            f"{bin_dir}/python -m services create-staff --email you@example.com",
+            f"{_shell_path(Path(sys.executable))} -m services create-staff --email you@example.com",
         ]
         if shutil.which("curl") is None:  # Debian does not install it by default
             statistics.commands = [command for command in statistics.commands if "curl" not in command]
         report.print_markup()
         report.print_markup("[bold]To explore both APIs, open[/]")
-        for address, service in zip(statistics.addresses, ("users", "orders"), strict=True):
-            report.print_plain(f"  {address}    {service}")
+        report.print_plain("  {} for users, and {} for orders".format(*statistics.addresses))
         report.print_markup(f"  To sign in, use {escape(email)} with the password {escape(password)}")
         report.print_markup()
         report.print_markup("[bold]To try the store and the shop from another terminal, paste[/]")
         for command in statistics.commands:
             report.print_plain(command)
-        if self._orders_store.url(EXAMPLES_KEY) != self._orders_store.endpoints:
-            report.print_markup()
-            report.print_markup(
-                f"That access key covers only keys that start with {EXAMPLES_PREFIX.decode()}, not the shop's records."
-            )
         report.print_markup()
+        if self._orders_store.url(EXAMPLES_KEY) != self._orders_store.endpoints:
+            report.print_markup(f"That access key covers only keys that start with {EXAMPLES_PREFIX.decode()}.")
+        dev = f"--dev {_shell_path(self._orders_store.directory)}"
+        report.print_plain(f"To add or remove a node, run `{kvstore_command} join {dev}`, or `leave NAME {dev}`.")
+        report.print_markup()
+
+
+def _shell_path(path: Path) -> str:
+    """Return a path as a shell word, relative to the working directory if it is inside it."""
+    return shlex.quote(str(path.relative_to(Path.cwd()) if path.is_relative_to(Path.cwd()) else path))
 
 
 async def _wait_for(report: Report, description: str, attempt: Callable[[], Awaitable[T]], timeout_s: float) -> T:

@@ -8,7 +8,8 @@ from contextlib import nullcontext, suppress
 import click
 import msgspec
 
-from kvstore.cli.shared.options import Connection, NodeName, connection_options, output_option
+from kvstore.cli.shared.dev_cluster import read_dev_cluster
+from kvstore.cli.shared.options import Connection, NodeName, connection_options, dev_directory, output_option
 from kvstore.cli.shared.text import UNAVAILABLE, as_json, echo, print_json, print_result, print_table, progress
 from kvstore.client.admin.members import member_status, newest_status, probe_commit, probe_quorum
 from kvstore.client.client import Client
@@ -215,6 +216,7 @@ def leave(name: str, force: bool, output: str, connection: Connection) -> None:
 
     \b
       kvstore leave n3
+      kvstore leave n1 --dev data            a node of `kvstore dev --data-dir data`
 
     The node may be alive or dead. If it is the leader, it first transfers leadership. If it is running, it exits.
 
@@ -224,12 +226,14 @@ def leave(name: str, force: bool, output: str, connection: Connection) -> None:
 
 
 def _remove(name: str, force: bool, output: str, connection: Connection) -> None:
+    if directory := dev_directory():
+        read_dev_cluster(directory).check_can_change_members()
     with progress(f"removing {name}"):
         members = connection.call(lambda client: remove_member(client, name, connection.timeout_s, force=force))
-    _show_members(f"{name} has left", members, output)
+    show_members(f"{name} has left", members, output)
 
 
-def _show_members(summary: str, members: tuple[Member, ...], output: str) -> None:
+def show_members(summary: str, members: tuple[Member, ...], output: str) -> None:
     print_result(output, as_json(members), f"{summary}; members: {', '.join(member.name for member in members)}")
 
 
@@ -321,7 +325,7 @@ def promote(name: str, output: str, connection: Connection) -> None:
     If the learner is unreachable or too far behind, nothing changes, and the exit code is 1.
     """
     members = connection.call(lambda client: client.member_promote(name))
-    _show_members(f"{name} is now a voter", members, output)
+    show_members(f"{name} is now a voter", members, output)
 
 
 @click.command(name="transfer-leader")

@@ -236,6 +236,8 @@ REFUSED_CODES = frozenset(
         "not_caught_up",
         "snapshot_declined",  # a peer under repair is waiting for a different snapshot; raises no alarm
         "cannot_remove_leader",
+        "dev_not_running",  # --dev names a directory in which no `kvstore dev` is running
+        "members_fixed",  # nodes cannot join or leave the store of `make shop`
         "backup_damaged",  # truncated, modified, or not a backup
         "backup_unauthenticated",  # not signed with the given key: forged, unsigned, or from 2.0.0 or earlier
         "backup_format_newer",

@@ -79,7 +79,7 @@ def endpoints_option(key: str, service: Service = Service.ORDERS) -> Callable[[F
     def resolve_endpoints(ctx: click.Context, option: click.Parameter, endpoints: str | None) -> str:
         # Ignore the URL that `make run` suggests for example programs, so that the shop's commands still work in a
         # shell that has exported it.
-        if endpoints is not None and endpoints != MAIN_STORE.url_with_file(EXAMPLES_KEY):
+        if endpoints is not None and not endpoints.endswith(MAIN_STORE.key_query(EXAMPLES_KEY)):
             return endpoints
         ctx.meta[_IS_LOCAL] = True
         return local_store(service).url(key)

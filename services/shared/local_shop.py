@@ -43,13 +43,19 @@ class LocalStore(Struct, frozen=True):
         return self.url_with_file(key)
 
     def url_with_file(self, key: str) -> str:
-        return f"kvstore://{self.endpoints}?secret_file={quote(str(self.access / key))}"
+        return f"kvstore://{self.endpoints}{self.key_query(key)}"
+
+    def key_query(self, key: str) -> str:
+        return f"?secret_file={quote(str(self.access / key))}"
 
 
-MAIN_STORE: Final = LocalStore(Path("data"), "127.0.0.1:7421,127.0.0.1:7422,127.0.0.1:7423")
-SEPARATE_USERS_STORE: Final = LocalStore(
-    MAIN_STORE.directory / USERS_STORE, "127.0.0.1:7521,127.0.0.1:7522,127.0.0.1:7523"
-)
+def _possible_endpoints(first_port: int) -> str:
+    """Return all nine client addresses of a `kvstore dev`, because any of its nodes may have been replaced."""
+    return ",".join(f"127.0.0.1:{port}" for port in range(first_port, first_port + 9))
+
+
+MAIN_STORE: Final = LocalStore(Path("data"), _possible_endpoints(7421))
+SEPARATE_USERS_STORE: Final = LocalStore(MAIN_STORE.directory / USERS_STORE, _possible_endpoints(7521))
 
 
 def local_store(service: Service) -> LocalStore:

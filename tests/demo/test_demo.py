@@ -86,8 +86,8 @@ async def check_printed_urls_and_commands(statistics: dict[str, object], users_s
     assert b"leader" in status
     assert staff.endswith(email.encode())
     if shutil.which("curl"):
-        product, order, placed = map(json.loads, responses)
-        assert product["sku"] == "demo-cup"
+        user, order, placed = map(json.loads, responses)
+        assert user["id"] == order["user_id"]
         assert order["id"] != placed["id"]
 
 

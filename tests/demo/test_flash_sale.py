@@ -73,7 +73,7 @@ async def test_concurrent_kill_requests_kill_only_one_node(tmp_path: Path) -> No
         controls = DemoControls(store, str(tmp_path), "", "")
         assert await try_kill(controls, "n1") == "unknown_node"
         nodes = tuple(
-            DevNode(node.name, node.process.pid, node.peer_address, node.client_address)
+            DevNode(node.name, node.process.pid, node.client_address, starts=1)
             for node in cluster.nodes.values()
             if node.process is not None
         )

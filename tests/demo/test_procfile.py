@@ -64,7 +64,21 @@ def test_honcho_sells_with_new_and_existing_data(tmp_path: Path) -> None:
             log = run_scenario(shell, "KVSTORE_URL=other:1 honcho start", output)
             assert f"on hand, {reserved} reserved: three cups across two orders" in log
             run(shell, "kill $pid; wait", output)
+        assert "sending SIGKILL" not in shell.log()
     assert not (tmp_path / "data/users-store").exists()
+
+
+@pytest.mark.slow
+def test_demo_restarts_with_any_members(tmp_path: Path) -> None:
+    output = tmp_path / "output.txt"
+    with isolated_shell(tmp_path) as shell:
+        run_scenario(shell, "python -m demo run", output)
+        run(shell, "for node in n1 n2 n3; do kvstore join --dev data; kvstore leave $node --dev data; done", output)
+        assert output.read_text().endswith("n3 has left; members: n4, n5, n6\n")
+        run(shell, "kill $pid; wait", output)
+        assert "kill the store's leader" in run_scenario(shell, "python -m demo run", output)
+        run(shell, "kvstore leave n4 --dev data; kill $pid; wait", output)
+        assert "would not form a majority" in run_scenario(shell, "python -m demo run", output)
 
 
 @pytest.mark.slow

@@ -8,10 +8,20 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
 import msgspec
+from click.core import ParameterSource
 
+from kvstore.cli.cluster import show_members
 from kvstore.cli.shared.logs import FORMATS, LEVELS, server_log
-from kvstore.cli.shared.options import AbsolutePath, Connection, Integer, Number, Size, connection_options
-from kvstore.cli.shared.text import echo
+from kvstore.cli.shared.options import (
+    AbsolutePath,
+    Connection,
+    Integer,
+    Number,
+    Size,
+    connection_options,
+    dev_directory,
+)
+from kvstore.cli.shared.text import echo, progress
 from kvstore.protocol import defaults
 from kvstore.protocol.addresses import check_address
 from kvstore.protocol.errors import KvError, Refused, StartupError
@@ -69,6 +79,12 @@ log_level_option = click.option(
 )
 
 
+class _RequiredWithoutDev(click.Option):
+    def value_is_missing(self, value: Any) -> bool:
+        # click processes the options that were given before those that were not.
+        return super().value_is_missing(value) and dev_directory() is None
+
+
 def node_options(command: F) -> F:
     """Add the options common to all nodes, and pass them to the command as `options`, `log` and `parent_pipe`.
 
@@ -76,9 +92,15 @@ def node_options(command: F) -> F:
     exits with code 0 if its node is removed from the cluster.
     """
     options = [
-        click.option("--name", required=True, help="The node's name. It is unique in the cluster and never changes."),
+        click.option(
+            "--name",
+            cls=_RequiredWithoutDev,
+            required=True,
+            help="The node's name. It is unique in the cluster and never changes.",
+        ),
         click.option(
             "--data-dir",
+            cls=_RequiredWithoutDev,
             required=True,
             type=AbsolutePath(file_okay=False),
             help="The directory for the node's data. It is created if it is missing.",
@@ -368,23 +390,47 @@ def serve(
     serve_module.serve(options, log, parent_pipe=parent_pipe)
 
 
+def _or_supervised(join_here: F) -> F:
+    """With --dev, have that supervisor run the new node, instead of running it in this process."""
+
+    @functools.wraps(join_here)
+    def wrapper(connection: Connection, **kwargs: Any) -> Any:
+        from kvstore.cli.nodes.dev_members import join_supervised
+
+        directory = dev_directory()
+        if directory is None:
+            return join_here(connection=connection, **kwargs)
+        if ParameterSource.COMMANDLINE in map(click.get_current_context().get_parameter_source, kwargs):
+            raise click.UsageError("`kvstore dev` configures the node, so --dev allows no other option but --timeout")
+        with progress("adding a node"):
+            name, members = connection.call(lambda client: join_supervised(client, directory))
+        return show_members(f"{name} has joined", members, "table")
+
+    return wrapper  # type: ignore[return-value]
+
+
 @click.command()
+@connection_options
+@_or_supervised
 @node_options
 @click.option(
     "--learner",
     is_flag=True,
     help="Keep the node as a non-voting read replica, until `kvstore member promote`.",
 )
-@connection_options
 def join(options: ServerOptions, log: Log, parent_pipe: bool, learner: bool, connection: Connection) -> None:
     """Add a new node to a running cluster, and run it.
 
     \b
+      kvstore join --dev data
       kvstore join --name n4 --data-dir d4 --listen 127.0.0.1:7414 --client-listen 127.0.0.1:7424 \\
         --endpoints 127.0.0.1:7421
 
-    The node copies the data as a non-voting learner, and becomes a voter when it has caught up. If you interrupt the
-    command, run it again. Later, start the node with `kvstore serve`, without --peers.
+    The node copies the data as a non-voting learner, and becomes a voter when it has caught up.
+
+    With --dev, `kvstore dev` names and runs the node, and this command returns once it is a voter. Otherwise this
+    command runs the node. If you interrupt it, run it again. Later, start the node with `kvstore serve`, without
+    --peers.
 
     The data directory must be new or empty, or belong to this node. If the cluster has certificates or access keys,
     the URL must contain admin credentials; the node's own certificate is not enough.
@@ -398,7 +444,9 @@ def join(options: ServerOptions, log: Log, parent_pipe: bool, learner: bool, con
 
 
 @click.command()
-@click.option("--nodes", type=Integer(1, 9), default=3, show_default=True, help="The number of nodes. Use 1, 3 or 5.")
+@click.option(
+    "--nodes", type=Integer(1, 9), default=3, show_default=True, help="The size of a new cluster. Use 1, 3 or 5."
+)
 @click.option(
     "--data-dir",
     type=AbsolutePath(file_okay=False),
@@ -427,9 +475,9 @@ def join(options: ServerOptions, log: Log, parent_pipe: bool, learner: bool, con
     help="Require authentication, and create this initial access key. FILE contains one line, NAME:SECRET.",
 )
 @log_level_option
-def dev(
-    nodes: int, data_dir: str, base_port: int, restart_after: float | None, key_file: str | None, log_level: str
-) -> int:
+@click.option("--fixed", "is_fixed", is_flag=True, hidden=True, help="Always run --nodes nodes, as `make shop` does.")
+@click.option("--clients-lock", default="", hidden=True, help="On a signal, first wait for this file to be unlocked.")
+def dev(restart_after: float | None, key_file: str | None, **options: Any) -> int:
     """Run a whole cluster on this machine, to try things out.
 
     \b
@@ -437,20 +485,12 @@ def dev(
       kvstore dev --data-dir data --restart-after 5
 
     Each node is a separate process. The cluster runs until Ctrl-C or SIGTERM. DATA-DIR/cluster.json lists the nodes'
-    process ids and addresses, so that you can kill one and watch the others continue.
+    process ids and addresses, so that you can kill one and watch the others continue. To change the members, see
+    `kvstore join` and `kvstore leave`, with --dev.
     """
     from kvstore.cli.nodes.dev import DevOptions, run_dev
 
-    return run_dev(
-        DevOptions(
-            nodes=nodes,
-            data_dir=data_dir,
-            base_port=base_port,
-            restart_after_s=restart_after,
-            log_level=log_level,
-            admin_key=key_file or "",
-        )
-    )
+    return run_dev(DevOptions(restart_after_s=restart_after, admin_key=key_file or "", **options))
 
 
 COMMANDS: tuple[click.Command, ...] = (serve, join, dev)

@@ -1,8 +1,8 @@
 """The supervisor behind `kvstore dev`, which runs a local cluster for development and failure testing.
 
-It starts one child process per node, prefixes each line of output with the node's name, and optionally restarts dead
-nodes. It publishes process ids and addresses in `DATA/cluster.json`, which is replaced atomically on every change. A
-lock on `DATA/dev.lock` keeps a second supervisor out of the directory.
+It starts one child process per member (`dev_members.py`), prefixes each line of output with the node's name, and
+optionally restarts dead nodes. It publishes process ids and addresses in `DATA/cluster.json`, which is replaced
+atomically on every change. A lock on `DATA/dev.lock` keeps a second supervisor out of the directory.
 
 Each child runs in its own session, so that Ctrl-C reaches only the supervisor. It also watches a pipe from the
 supervisor, so that it exits even if the supervisor is killed.
@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import json
 import os
 import secrets
 import shlex
@@ -21,17 +20,25 @@ import sys
 from asyncio.subprocess import PIPE, STDOUT, Process
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any
 from urllib.parse import quote
 
+import msgspec
 from msgspec import Struct
 
 import kvstore
+from kvstore.cli.nodes.dev_members import (
+    Membership,
+    cluster_id_of,
+    join_request,
+    joining_names,
+    node_names,
+    port_offset,
+)
+from kvstore.cli.shared.dev_cluster import CLUSTER_FILE, LOCK_FILE, DevCluster, DevNode, is_locked
 from kvstore.cli.shared.text import STARTUP, OutputLost, check_output, echo
 from kvstore.client.transport.url import URL_VARIABLES
 from kvstore.protocol import defaults
 from kvstore.protocol.errors import KvError, StartupError
-from kvstore.server.identity import read_meta_if_exists
 from kvstore.system.env import SystemFiles
 from kvstore.system.files.private import check_private, private_opener
 
@@ -42,7 +49,11 @@ HTTP_PORT_OFFSET = 30
 STOP_TIMEOUT_S = 8.0
 # Longer lines are split.
 _LINE_BYTES_MAX = 64 * 1024
-_LEADER_POLL_INTERVAL_S = 0.1
+_POLL_INTERVAL_S = 0.1
+# A join that resumes after a restart must wait for the other nodes to start.
+_JOIN_TIMEOUT_S = 60
+# honcho kills all processes 5 s after Ctrl-C, and the nodes need part of that time.
+_CLIENTS_STOP_TIMEOUT_S = 3.0
 
 
 class DevOptions(Struct, frozen=True, kw_only=True):
@@ -53,17 +64,23 @@ class DevOptions(Struct, frozen=True, kw_only=True):
     log_level: str
     admin_key: str = ""
     """Path of the file containing the initial admin key, if any."""
+    is_fixed: bool = False
+    """Whether to run exactly `nodes` nodes, and refuse joins and leaves."""
+    clients_lock: str = ""
+    """Path of a file that clients keep locked until they have stopped, if any."""
 
 
 class _Node:
     """A supervised node. `process` is None while it is not running."""
 
-    def __init__(self, name: str, peer_port: int, data_dir: Path) -> None:
+    def __init__(self, name: str, base_port: int, data_dir: Path) -> None:
+        peer_port = base_port + port_offset(name)
         self.name = name
         self.peer_address = f"{HOST}:{peer_port}"
         self.client_address = f"{HOST}:{peer_port + CLIENT_PORT_OFFSET}"
         self.http_address = f"{HOST}:{peer_port + HTTP_PORT_OFFSET}"
         self.data_dir = data_dir / name
+        self.is_joining = join_request(data_dir, name).exists()
         self.process: Process | None = None
         self.start_count = 0
         self.last_error = ""
@@ -75,13 +92,12 @@ class Supervisor:
         self._options = options
         self._path = Path(options.data_dir)
         self._token = ""
-        self._nodes = [
-            _Node(f"n{number}", options.base_port + number - 1, self._path) for number in range(1, options.nodes + 1)
-        ]
+        self._membership = Membership()
+        self._nodes: list[_Node] = []
         self._stopping = asyncio.Event()
         self._exit_code = 0
         self._failed_node: _Node | None = None
-        self._width = max(len(node.name) for node in self._nodes)
+        self._join_error = ""
 
     @property
     def endpoints(self) -> str:
@@ -96,13 +112,7 @@ class Supervisor:
     @property
     def cluster_id(self) -> str:
         """The cluster id stored in the data directories. Empty until the cluster is bootstrapped."""
-        for node in self._nodes:
-            with contextlib.suppress(StartupError):  # the node itself reports a damaged directory
-                if (
-                    meta := read_meta_if_exists(SystemFiles(), str(node.data_dir))
-                ) is not None and meta.is_bootstrapped:
-                    return meta.cluster_id
-        return ""
+        return next(filter(None, (cluster_id_of(node.data_dir) for node in self._nodes)), "")
 
     async def run(self) -> int:
         """Run until signalled or until all nodes have exited, and return the exit code. Raises `StartupError`."""
@@ -114,7 +124,7 @@ class Supervisor:
 
     def _lock(self) -> Callable[[], None]:
         """Lock the data directory, and return a function that unlocks it."""
-        path = self._path / "dev.lock"
+        path = self._path / LOCK_FILE
         try:
             SystemFiles().make_dirs(str(self._path))
             release = SystemFiles().lock(str(path))
@@ -130,22 +140,19 @@ class Supervisor:
 
     async def _run(self) -> int:
         self._token = _load_or_create_token(self._path / "token")
-        loop = asyncio.get_running_loop()
+        self._nodes = [_Node(name, self._options.base_port, self._path) for name in self._initial_names()]
+        (self._path / CLUSTER_FILE).unlink(missing_ok=True)  # left by a supervisor that was killed
+        signalled = asyncio.Event()
         for signum in (signal.SIGINT, signal.SIGTERM):
-            loop.add_signal_handler(signum, self._on_signal)
-        node_tasks = [asyncio.create_task(self._supervise(node)) for node in self._nodes]
-        announce_task = asyncio.create_task(self._announce())
+            asyncio.get_running_loop().add_signal_handler(signum, self._on_signal, signalled)
+        helper_tasks = [asyncio.create_task(self._announce()), asyncio.create_task(self._stop_after(signalled))]
         try:
-            all_exited = asyncio.gather(*node_tasks)
-            stop_task = asyncio.create_task(self._stopping.wait())
-            waiters: list[asyncio.Future[Any]] = [all_exited, stop_task]
-            await asyncio.wait(waiters, return_when=asyncio.FIRST_COMPLETED)
-            self._stopping.set()
-            await all_exited
+            await self._supervise_all()
         finally:
-            announce_task.cancel()
-            await asyncio.wait([announce_task])
-            (self._path / "cluster.json").unlink(missing_ok=True)
+            for task in helper_tasks:
+                task.cancel()
+            await asyncio.wait(helper_tasks)
+            (self._path / CLUSTER_FILE).unlink(missing_ok=True)
         self._log("all nodes have exited")
         if self._failed_node is not None:  # repeat the error, which later output has buried
             error = self._failed_node.last_error
@@ -153,12 +160,86 @@ class Supervisor:
             self._log(f"{self._failed_node.name} failed to start: {error}{hint}")
         return self._exit_code
 
+    def _initial_names(self) -> list[str]:
+        """Return the names of the nodes to start. Raises `StartupError` if they cannot form one cluster."""
+        cluster_ids = {name: cluster_id_of(self._path / name) for name in node_names(self._path)}
+        if self._options.is_fixed or not any(cluster_ids.values()):
+            return [f"n{number}" for number in range(1, self._options.nodes + 1)]
+        self._membership.refresh(self._path / name for name in cluster_ids)
+        members = self._membership.members
+        names = [name for name in cluster_ids if name in members or not members]
+        if len({cluster_ids[name] for name in names} - {""}) != 1:
+            raise StartupError(
+                f"the directories in {self._path} do not belong to one cluster: put back those of its members "
+                f"({', '.join(members)}), or move away those of the other cluster",
+                code="data_dir_mismatch",
+            )
+        for name in sorted(members.keys() - names):
+            self._log(
+                f"{name} is a member, but has no directory here. Start it yourself, or remove it with "
+                f"`kvstore leave {name} --dev {shlex.quote(str(self._path))}`"
+            )
+        return names
+
+    async def _supervise_all(self) -> None:
+        """Run the nodes, including those that join later, until all have exited."""
+        self._finish_joins()
+        tasks = {asyncio.create_task(self._supervise(node)) for node in self._nodes}
+        while tasks:
+            finished, tasks = await asyncio.wait(tasks, timeout=_POLL_INTERVAL_S)
+            for task in finished:
+                task.result()
+            if self._options.is_fixed or self._stopping.is_set():
+                continue
+            self._follow_membership()
+            if node := self._next_to_join():
+                self._nodes.append(node)
+                tasks.add(asyncio.create_task(self._supervise(node)))
+
+    def _follow_membership(self) -> None:
+        previous = self._membership.members
+        self._membership.refresh(node.data_dir for node in self._nodes)
+        members = self._membership.members
+        if members == previous:
+            return
+        for node in tuple(self._nodes):
+            if node.name not in members and (node.name in previous or not node.is_joining):
+                self._log(f"{node.name} has left the cluster; you may delete {node.data_dir}")
+                self._drop(node)
+        self._write_cluster_file()
+        self._finish_joins()
+
+    def _finish_joins(self) -> None:
+        for node in self._nodes:
+            member = self._membership.members.get(node.name)
+            if node.is_joining and member is not None and member.voter:
+                node.is_joining = False
+                join_request(self._path, node.name).unlink(missing_ok=True)
+
+    def _next_to_join(self) -> _Node | None:
+        """Return a node whose join was requested. Nodes join one at a time, as Raft requires."""
+        if any(node.is_joining for node in self._nodes):
+            return None
+        return next((_Node(name, self._options.base_port, self._path) for name in joining_names(self._path)), None)
+
+    def _drop(self, node: _Node) -> None:
+        """Stop supervising a node, and answer the command that may be waiting for it to join."""
+        self._nodes.remove(node)
+        if node.is_joining:
+            self._join_error = node.last_error or "it was stopped"
+        self._write_cluster_file()
+        join_request(self._path, node.name).unlink(missing_ok=True)
+
     async def _supervise(self, node: _Node) -> None:
-        while not self._stopping.is_set():
+        while node in self._nodes and not self._stopping.is_set():
             code = await self._run_once(node)
-            if self._stopping.is_set():
+            if node not in self._nodes or self._stopping.is_set():
                 return
             self._log(f"{node.name} stopped: {_describe_exit(code)}")
+            self._follow_membership()
+            if node.is_joining and node in self._nodes:
+                self._drop(node)
+                return
             if code == 0:
                 return  # stopped deliberately, or removed from the cluster
             if code == STARTUP and node.start_count == 1:
@@ -181,7 +262,7 @@ class Supervisor:
             stdin=PIPE,
             stdout=PIPE,
             stderr=STDOUT,
-            env={**os.environ, "KVSTORE_CLUSTER_TOKEN": self._token},
+            env={**os.environ, "KVSTORE_CLUSTER_TOKEN": self._token_for(node)},
             start_new_session=True,
         )
         node.start_count += 1
@@ -210,14 +291,21 @@ class Supervisor:
             with contextlib.suppress(ProcessLookupError):
                 process.kill()
 
+    def _token_for(self, node: _Node) -> str:
+        """Return the cluster token, or "" once the members may differ from those that the token was first used with."""
+        return self._token if self._options.is_fixed or not cluster_id_of(node.data_dir) else ""
+
     def _command(self, node: _Node) -> list[str]:
-        peers = ",".join(f"{other.name}={other.peer_address}/{other.client_address}" for other in self._nodes)
-        admin_key = ("--admin-key", self._options.admin_key) if self._options.admin_key else ()
+        if node.is_joining:
+            command = ["join", "--endpoints", self.url, "--timeout", str(_JOIN_TIMEOUT_S)]
+        else:
+            peers = (f"{other.name}={other.peer_address}/{other.client_address}" for other in self._nodes)
+            command = ["serve", "--peers", ",".join(peers)]
+            command += ["--admin-key", self._options.admin_key] if self._options.admin_key else []
         return [
-            sys.executable, "-m", "kvstore.cli.main", "serve",
-            "--name", node.name, "--data-dir", str(node.data_dir), "--peers", peers,
-            "--http-listen", node.http_address,
-            "--log-format", "console", "--log-level", self._options.log_level, "--with-parent", *admin_key,
+            sys.executable, "-m", "kvstore.cli.main", *command, "--name", node.name, "--data-dir", str(node.data_dir),
+            "--listen", node.peer_address, "--client-listen", node.client_address, "--http-listen", node.http_address,
+            "--log-format", "console", "--log-level", self._options.log_level, "--with-parent",
         ]  # fmt: skip
 
     async def _forward_output(self, node: _Node, process: Process) -> None:
@@ -242,7 +330,7 @@ class Supervisor:
     async def _announce(self) -> None:
         """Print connection instructions once the cluster is ready, ignoring any other cluster on the same ports."""
         while not self.cluster_id:  # noqa: ASYNC110  # written by the child processes
-            await asyncio.sleep(_LEADER_POLL_INTERVAL_S)
+            await asyncio.sleep(_POLL_INTERVAL_S)
         self._write_cluster_file()
         async with kvstore.connect(self.url, timeout_s=2.0, cluster_id=self.cluster_id) as client:
             while True:
@@ -256,7 +344,7 @@ class Supervisor:
                         self._log(f"this cluster requires an access key: set {URL_VARIABLES[0]} to a key's URL")
                         return
                     # Not ready: no node is listening, there is no leader, or another cluster holds the ports.
-                await asyncio.sleep(_LEADER_POLL_INTERVAL_S)
+                await asyncio.sleep(_POLL_INTERVAL_S)
         self._log(f"{len(self._nodes)} nodes, leader {status.leader}; data in {self._path}")
         self._log("to connect from another terminal, run:")
         self._write(f"export {URL_VARIABLES[0]}={shlex.quote(self.url)}")
@@ -264,27 +352,34 @@ class Supervisor:
     def _write_cluster_file(self) -> None:
         if not self.cluster_id:
             return
-        document = {
-            "cluster_id": self.cluster_id,
-            "endpoints": self.endpoints,
-            "supervisor_pid": os.getpid(),
-            "nodes": [
-                {
-                    "name": node.name,
-                    "pid": node.process.pid if node.process is not None else None,
-                    "peer_address": node.peer_address,
-                    "client_address": node.client_address,
-                    "data_dir": str(node.data_dir),
-                    "starts": node.start_count,
-                }
-                for node in self._nodes
-            ],
+        nodes = {
+            node.name: DevNode(
+                node.name,
+                node.process.pid if node.process is not None else None,
+                node.peer_address,
+                node.client_address,
+                str(node.data_dir),
+                node.start_count,
+            )
+            for node in self._nodes
         }
-        SystemFiles().replace(str(self._path / "cluster.json"), json.dumps(document, indent=2).encode() + b"\n")
+        for name, member in self._membership.members.items():
+            nodes.setdefault(name, DevNode(name, None, member.peer_address, member.client_address, "", 0))
+        cluster = DevCluster(
+            cluster_id=self.cluster_id,
+            endpoints=self.endpoints,
+            url=self.url,
+            supervisor_pid=os.getpid(),
+            nodes=tuple(nodes.values()),
+            is_fixed=self._options.is_fixed,
+            join_error=self._join_error,
+        )
+        SystemFiles().replace(str(self._path / CLUSTER_FILE), msgspec.json.format(msgspec.json.encode(cluster)) + b"\n")
 
-    def _on_signal(self) -> None:
-        if self._stopping.is_set():
+    def _on_signal(self, signalled: asyncio.Event) -> None:
+        if signalled.is_set() or self._stopping.is_set():
             self._log("stopping immediately")
+            self._stopping.set()
             for node in self._nodes:
                 if node.process is not None:
                     with contextlib.suppress(ProcessLookupError):
@@ -292,13 +387,22 @@ class Supervisor:
         else:
             self._log("stopping; press Ctrl-C again to stop immediately")
             self._exit_code = 0
-            self._stopping.set()
+            signalled.set()
+
+    async def _stop_after(self, signalled: asyncio.Event) -> None:
+        """Stop after a signal, once the clients that received the same signal no longer need the cluster."""
+        await signalled.wait()
+        with contextlib.suppress(OSError):  # a timeout, or an unusable file, must not keep the cluster running
+            async with asyncio.timeout(_CLIENTS_STOP_TIMEOUT_S):
+                while self._options.clients_lock and is_locked(Path(self._options.clients_lock)):  # noqa: ASYNC110
+                    await asyncio.sleep(_POLL_INTERVAL_S)
+        self._stopping.set()
 
     def _log(self, text: str) -> None:
         self._print("dev", text)
 
     def _print(self, name: str, text: str) -> None:
-        self._write(f"{name:<{self._width}} | {text}")
+        self._write(f"{name:<3} | {text}")
 
     def _write(self, line: str) -> None:
         # Drop output that cannot be written, because the cluster must survive a full disk.
@@ -308,7 +412,6 @@ class Supervisor:
 
 
 def run_dev(options: DevOptions) -> int:
-
     return asyncio.run(Supervisor(options).run())
 
 

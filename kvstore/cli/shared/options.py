@@ -8,11 +8,14 @@ import os
 import re
 from collections import deque
 from collections.abc import Awaitable, Callable
+from pathlib import Path
 from typing import Any, ClassVar, TypeVar
 
 import click
+from click.core import ParameterSource
 
 import kvstore
+from kvstore.cli.shared.dev_cluster import read_dev_cluster
 from kvstore.client.checks.arguments import TIMEOUT_MAX_S
 from kvstore.client.client import Client
 from kvstore.client.transport.url import URL_VARIABLES
@@ -204,19 +207,43 @@ class Connection:
         return asyncio.run(with_client())
 
 
-endpoints_option = click.option(
-    "--endpoints",
-    envvar=URL_VARIABLES,
-    default=f"127.0.0.1:{defaults.CLIENT_PORT}",
-    show_default=True,
-    show_envvar=True,
-    metavar="HOST:PORT,…",
-    help="The client addresses of the cluster's nodes. One reachable node is enough.",
-)
+def endpoints_option(command: F) -> F:
+    """Add --endpoints and --dev, and pass the resulting URL to the command as `endpoints`."""
+
+    @click.option(
+        "--endpoints",
+        envvar=URL_VARIABLES,
+        default=f"127.0.0.1:{defaults.CLIENT_PORT}",
+        show_default=True,
+        show_envvar=True,
+        metavar="HOST:PORT,…",
+        help="The client addresses of the cluster's nodes. One reachable node is enough.",
+    )
+    @click.option(
+        "--dev",
+        type=AbsolutePath(file_okay=False),
+        metavar="DIR",
+        help=f"Connect to the `kvstore dev` in this directory, with its admin key. Overrides {URL_VARIABLES[0]}.",
+    )
+    @functools.wraps(command)
+    def with_endpoints(*args: Any, endpoints: str, dev: str | None, **kwargs: Any) -> Any:
+        if dev is not None:
+            if click.get_current_context().get_parameter_source("endpoints") is ParameterSource.COMMANDLINE:
+                raise click.UsageError("pass either --dev or --endpoints, not both")
+            endpoints = read_dev_cluster(Path(dev)).url
+        return command(*args, endpoints=endpoints, **kwargs)
+
+    return with_endpoints  # type: ignore[return-value]
+
+
+def dev_directory() -> Path | None:
+    """Return the value of the current command's --dev, if it was given."""
+    context = click.get_current_context()
+    return Path(context.params["dev"]) if context.get_parameter_source("dev") is ParameterSource.COMMANDLINE else None
 
 
 def connection_options(command: F) -> F:
-    """Add --endpoints and --timeout, and pass them to the command as `connection`."""
+    """Add --endpoints, --dev and --timeout, and pass them to the command as `connection`."""
 
     @endpoints_option
     @click.option(

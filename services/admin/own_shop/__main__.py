@@ -204,7 +204,7 @@ def _build_commands(variables: dict[str, str], email: str, port: int, store_port
     if public_url := variables.get("SHOP_URL"):
         arguments["pages"] += f" --public-url {shlex.quote(public_url)}"
     commands = {
-        "store": f"kvstore.cli.main dev --nodes 1 --data-dir data --base-port {store_port} --restart-after 1"
+        "store": f"kvstore.cli.main dev --nodes 1 --fixed --data-dir data --base-port {store_port} --restart-after 1"
         " --admin-key data/access/admin",
         _ROLLBACK_PROCESS: f"services.admin.own_shop.rollback --endpoints {shlex.quote(store.url(SHOP_BACKUP))}",
         **{

@@ -91,10 +91,10 @@ def free_ports(count: int) -> list[int]:
 
 
 def free_base_port() -> int:
-    """Return a base port, below the ephemeral range, at which `kvstore dev` can run three nodes."""
+    """Return a base port, below the ephemeral range, at which `kvstore dev` can run five nodes."""
     for base in itertools.islice(_port_sequence(os.getpid(), _BASE_PORTS), 50):
         with ExitStack() as sockets, suppress(OSError):
-            for offset in (0, 1, 2, 10, 11, 12, 30, 31, 32):  # for peers, clients and metrics
+            for offset in (*range(5), *range(10, 15), *range(30, 35)):  # for peers, clients and metrics
                 sockets.enter_context(socket.socket()).bind(("127.0.0.1", base + offset))
             return base
     raise AssertionError("found no free base port in 50 attempts")
