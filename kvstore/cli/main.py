@@ -82,6 +82,7 @@ MODULES = {
     "access": ("access",),
     "redis": ("redis",),
     "console": ("console",),
+    "bench": ("bench",),
     "backup": ("backup", "restore", "verify", "inspect", "recover"),
 }
 
