@@ -28,9 +28,6 @@ def main() -> int:
         "--brief", action="store_true", help="measure only the main workloads and connection counts"
     )
     core_parser.add_argument(
-        "--endpoints", default="", help="use these running nodes (host:port,…) instead of starting a cluster"
-    )
-    core_parser.add_argument(
         "--workloads",
         type=subset_of(tuple(Kind)),
         default=",".join(Kind),
@@ -88,7 +85,6 @@ def main() -> int:
     try:
         core_options = Options(
             peers=() if options.peers == "none" else (options.peers,),
-            endpoints=tuple(options.endpoints.split(",")) if options.endpoints else (),
             rounds=options.rounds,
             is_brief=options.brief,
             window_s=options.window or (4.0 if options.quick else 10.0),
@@ -105,8 +101,6 @@ def main() -> int:
             or not 0.5 <= core_options.window_s <= 600
         ):
             raise ValueError("--rounds, --keys and --generators must be at least 1, and --window between 0.5 and 600")
-        if core_options.sync_delay_ms and core_options.endpoints:
-            raise ValueError("--sync-delay cannot slow down nodes that are already running. Remove --endpoints")
     except ValueError as error:
         parser.error(str(error))
 

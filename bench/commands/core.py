@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import secrets
 import sys
 import tempfile
 import time
@@ -18,7 +17,7 @@ from rich.console import Console
 
 from bench.commands import report
 from bench.common import machine, slow_disk
-from bench.common.cluster import MeasuredCluster, find_leader, populate
+from bench.common.cluster import MeasuredCluster, populate
 from bench.common.processes import current_commit
 from bench.common.results import ROUNDS_MIN, BenchError, Measurement, Report, write_json
 from bench.peers.etcd import KINDS, SYSTEM, Etcd, LoadSettings
@@ -26,7 +25,7 @@ from bench.store import clients, load, workloads
 from bench.store.load import Load, Point
 from bench.store.workloads import Kind
 from tests.support.rig.cluster import free_ports
-from tests.support.rig.process import Process, python, wait_until
+from tests.support.rig.process import Process, python
 
 # The points that every round measures, including those in the published tables.
 _MAIN_POINTS = (
@@ -51,7 +50,6 @@ _GENERATOR_LIMIT_POINTS = (
 
 class Options(Struct, frozen=True, kw_only=True):
     peers: tuple[str, ...]
-    endpoints: tuple[str, ...] = ()
     rounds: int = ROUNDS_MIN
     is_brief: bool = False
     window_s: float = 10.0
@@ -106,9 +104,8 @@ class _Runner:
             generators=options.generators,
             scratch=scratch,
         )
-        # Order ids include the run number to avoid collisions. An existing cluster may contain orders from earlier
-        # runs, so its numbering starts at random.
-        self._run_numbers = count(secrets.randbelow(9000) if options.endpoints else 0)
+        # Order ids include the run number to avoid collisions.
+        self._run_numbers = count()
 
     def measure_generator_limit(self) -> Iterator[Measurement]:
         """Measure the generator's maximum request rate, to show whether it is the bottleneck."""
@@ -144,14 +141,6 @@ class _Runner:
 
     def _measure_kvstore(self, round_index: int, points: Sequence[Point]) -> Iterator[Measurement]:
         records = workloads.initial_records(self._options.keys)
-        if endpoints := ",".join(self._options.endpoints):
-            populate(endpoints, records)
-            leader = wait_until("a leader", lambda: find_leader(endpoints))
-            for point in points:
-                yield load.measure(report.EXTERNAL, leader, {}, point, self._load, next(self._run_numbers))
-                if find_leader(endpoints) != leader:
-                    raise BenchError("the leader changed during the run")
-            return
         directory = self._scratch / f"kvstore-{round_index}"
         directory.mkdir()
         with MeasuredCluster(directory) as cluster:

@@ -10,7 +10,6 @@ from bench.common.results import Machine, Measurement, Report, merge_rounds
 from bench.store.workloads import Kind
 
 OURS = "kvstore (3 nodes)"
-EXTERNAL = "kvstore (at the given endpoints)"
 
 
 def print_report(report: Report, console: Console) -> None:

@@ -88,8 +88,7 @@ def measure(
             if spec.per_second and latencies
         },
         cpu_us_per_op={name: seconds * 1e6 / operations for name, seconds in cpu_s.items()},
-        # This can be computed only if the servers' processes are known.
-        others_cores=max(0.0, busy_after - busy_before - sum(cpu_s.values())) / load.window_s if pids else None,
+        others_cores=max(0.0, busy_after - busy_before - sum(cpu_s.values())) / load.window_s,
     )
 
 
