@@ -149,7 +149,8 @@ def main(arguments: list[str]) -> int:
         print("No tests selected. Run `make test test-integration` for the whole suite.")
         return 0
     budget = TimeBudget(options.seconds, edited)
-    status = pytest.main(["-q", "-m", "", "-p", "no:xdist", "-p", "no:cacheprovider", *files], plugins=[budget])
+    pytest_options = ["-q", "-m", "", "-p", "no:xdist", "-p", "no:cacheprovider", "--benchmark-disable"]
+    status = pytest.main([*pytest_options, *files], plugins=[budget])
     for reason, skipped in {
         f"{options.seconds:g} s budget exhausted": list(budget.skipped),
         "only indirectly affected": distant,

@@ -1,8 +1,11 @@
-"""The two tiers together contain every test exactly once."""
+"""The two tiers together contain every test exactly once, and do not time the micro-benchmarks."""
 
 from __future__ import annotations
 
+import os
 import subprocess
+
+import pytest
 
 from tests.support.imports import ROOT
 from tests.support.rig.process import python
@@ -23,3 +26,15 @@ def test_tiers_partition_the_tests() -> None:
     assert sorted(quick + integration) == sorted(collect())
     assert {test.partition("::")[0] for test in quick} == {PATHS[1]}
     assert {test.partition("::")[0] for test in integration} == set(PATHS)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("arguments", "is_timed"), [("bench", True), ("--benchmark-only", True), ("", False)])
+def test_micro_benchmarks_are_timed_only_on_request(arguments: str, is_timed: bool) -> None:
+    options = ("-k", "test_decode_put", "--benchmark-max-time=0.01", "--ignore-glob=tests/*")
+    command = python("pytest", *options, *arguments.split())
+    # pytest-benchmark disables timing if it detects an xdist worker.
+    environment = os.environ | {"PYTEST_XDIST_WORKER": ""}
+    output = subprocess.run(command, cwd=ROOT, env=environment, capture_output=True, text=True, check=True).stdout
+    assert "1 passed" in output
+    assert ("Median" in output) == is_timed

@@ -12,6 +12,7 @@ import pytest
 
 from tests.support.imports import ROOT
 
+_BENCHMARKS = ROOT / "bench"
 _INTEGRATION_DIRECTORIES = frozenset(
     ROOT / name
     for name in (
@@ -45,6 +46,15 @@ def _is_in_integration_directory(path: Path) -> bool:
 def pytest_addoption(parser: pytest.Parser) -> None:
     help_text = "Run only the tests of `make test` (quick), or of `make test-integration`."
     parser.addoption("--tier", choices=("quick", "integration"), help=help_text)
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    """Time the micro-benchmarks only if nothing else is selected. Among tests, each runs once, to keep it working."""
+    if config.getoption("benchmark_only"):
+        if config.args_source is pytest.Config.ArgsSource.TESTPATHS:
+            config.args = [str(_BENCHMARKS)]  # instead of collecting and skipping every test
+    elif not all(Path(argument).resolve().is_relative_to(_BENCHMARKS) for argument in config.args):
+        config.option.benchmark_disable = True
 
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
