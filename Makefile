@@ -31,7 +31,8 @@ help:
 	@echo "  make verify NAME=fuzz run one campaign (options: SIZE=5 SEED=7 OPTIONS='--who staff'; NAME=--help lists them all)"
 	@echo "  make sim              simulate clusters under faults (SEEDS=1000 runs that many; SEED=123 replays one and prints its events)"
 	@echo "  make chaos            inject faults into real nodes under load, and write a report (options: MINUTES=20 SEED=1)"
-	@echo "  make bench            benchmark the store, the services and their peers into build/bench (BENCH='report --quick' or 'compare HEAD')"
+	@echo "  make bench            measure the store, a failover and the sale roughly, in about two minutes"
+	@echo "                        After make bench-deps, BENCH=report compares with peers (or 'report --quick', or 'compare HEAD')"
 	@echo
 	@echo "Debian packages (these call sudo themselves)"
 	@echo "  make browser-deps     install Chromium for the browser tests"
@@ -214,7 +215,7 @@ chaos: $(VENV)/installed-to-test
 	@echo "python -m tests.campaigns.chaos $(CHAOS_ALL)"
 	@$(BIN)/python -m tests.campaigns.chaos $(CHAOS_ALL)
 
-BENCH ?= report
+BENCH ?= rough
 bench: $(VENV)/installed-to-test
 	@echo "python -m bench $(BENCH)"
 	@$(BIN)/python -m bench $(BENCH)

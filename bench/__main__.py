@@ -7,7 +7,19 @@ from pathlib import Path
 from rich.console import Console
 
 from bench import micro
-from bench.commands import catalogue, compare, core, crowd, failover, redis_gateway, sale, scale_out, summary, visit
+from bench.commands import (
+    catalogue,
+    compare,
+    core,
+    crowd,
+    failover,
+    redis_gateway,
+    rough,
+    sale,
+    scale_out,
+    summary,
+    visit,
+)
 from bench.commands.core import Options
 from bench.common.arguments import absolute_path, between, subset_of
 from bench.common.exits import exit_code
@@ -61,6 +73,7 @@ def main() -> int:
     )
     compare.add_arguments(commands.add_parser("compare", help="compare the working tree with a commit"))
     summary.add_arguments(commands.add_parser("report", help="run core, visit and sale, and write a report with plots"))
+    rough.add_arguments(commands.add_parser("rough", help="run core, failover and sale briefly, without peers"))
     commands.add_parser("micro", help="run the micro-benchmarks; other arguments are passed to pytest")
     options, extra_arguments = parser.parse_known_args()
     # Use a wide console when the output is redirected, so that tables are not wrapped.
@@ -79,6 +92,7 @@ def main() -> int:
         "scale-out": scale_out.run,
         "compare": compare.run,
         "report": summary.run,
+        "rough": rough.run,
     }
     if options.command in handlers:
         return exit_code(lambda: handlers[options.command](options, console), console)

@@ -63,6 +63,13 @@ class Options(Struct, frozen=True, kw_only=True):
 
 
 def run(options: Options, console: Console) -> Report:
+    result = measure(options, console)
+    report.print_report(result, console)
+    write_json(options.json, result, console)
+    return result
+
+
+def measure(options: Options, console: Console) -> Report:
     if options.sync_delay_ms:
         slow_disk.restart_with_delayed_syncs(options.sync_delay_ms)
     settings = LoadSettings(options.keys, options.warmup_s, options.window_s, options.generators)
@@ -76,7 +83,7 @@ def run(options: Options, console: Console) -> Report:
         host = machine.describe(scratch)
         ceiling = () if options.is_brief else tuple(runner.measure_generator_limit())
         measurements = tuple(runner.rounds())
-    result = Report(
+    return Report(
         machine=host,
         commit=current_commit(),
         command=report.command_line(sys.argv[1:]),
@@ -86,9 +93,6 @@ def run(options: Options, console: Console) -> Report:
         generator_ceiling=ceiling,
         measurements=measurements,
     )
-    report.print_report(result, console)
-    write_json(options.json, result, console)
-    return result
 
 
 class _Runner:

@@ -6,7 +6,7 @@ import argparse
 import itertools
 import sys
 import tempfile
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 from statistics import median
@@ -64,25 +64,8 @@ def run(options: argparse.Namespace, console: Console) -> int:
     if not options.systems:
         raise BenchError("--systems must name at least one system")
     log = partial(console.out, highlight=False)
-    new_directory = partial(tempfile.TemporaryDirectory, prefix="kvstore-bench-", dir=options.scratch)
-    with new_directory() as directory:
-        result = FailoverReport(
-            machine=machine.describe(Path(directory)),
-            commit=current_commit(),
-            command=report.command_line(sys.argv[1:]),
-            versions={name: SYSTEMS[name].version() for name in options.systems},
-            outcomes={name: {fault: [] for fault in Fault} for name in options.systems},
-        )
-    log(report.format_machine(result.machine), *dict.fromkeys(result.versions.values()), sep="\n")
-    for round_index, fault in itertools.product(range(options.rounds), Fault):
-        for name in reversed(options.systems) if round_index % 2 else options.systems:
-            if name == "patroni" and round_index >= PATRONI_ROUNDS_MAX:
-                continue
-            log(f"round {round_index + 1} of {options.rounds}, {fault}, {name}: ", end="")
-            with new_directory() as directory:
-                outcome = measure(SYSTEMS[name], fault, Path(directory), Timing())
-            result.outcomes[name][fault].append(outcome)
-            log(f"{outcome.pause_s:.2f} s; {outcome.failed} failed, {outcome.lost} lost, {outcome.repeated} repeated")
+    result = measure_rounds(options.systems, options.rounds, options.scratch, log)
+    log("", report.format_machine(result.machine), *dict.fromkeys(result.versions.values()), sep="\n")
     log(f"\n{format_outcomes(result.outcomes)}\n")
     write_json(options.json, result, console)
     options.plot.parent.mkdir(parents=True, exist_ok=True)
@@ -90,6 +73,30 @@ def run(options: argparse.Namespace, console: Console) -> int:
     log(f"plot saved to {options.plot}")
     check_our_writes(result.outcomes)
     return 0
+
+
+def measure_rounds(
+    systems: Sequence[str], rounds: int, scratch: Path | None, log: Callable[..., None]
+) -> FailoverReport:
+    new_directory = partial(tempfile.TemporaryDirectory, prefix="kvstore-bench-", dir=scratch)
+    with new_directory() as directory:
+        result = FailoverReport(
+            machine=machine.describe(Path(directory)),
+            commit=current_commit(),
+            command=report.command_line(sys.argv[1:]),
+            versions={name: SYSTEMS[name].version() for name in systems},
+            outcomes={name: {fault: [] for fault in Fault} for name in systems},
+        )
+    for round_index, fault in itertools.product(range(rounds), Fault):
+        for name in reversed(systems) if round_index % 2 else systems:
+            if name == "patroni" and round_index >= PATRONI_ROUNDS_MAX:
+                continue
+            log(f"round {round_index + 1} of {rounds}, {fault}, {name}: ", end="")
+            with new_directory() as directory:
+                outcome = measure(SYSTEMS[name], fault, Path(directory), Timing())
+            result.outcomes[name][fault].append(outcome)
+            log(f"{outcome.pause_s:.2f} s; {outcome.failed} failed, {outcome.lost} lost, {outcome.repeated} repeated")
+    return result
 
 
 def check_our_writes(outcomes: Mapping[str, Mapping[Fault, Sequence[Outcome]]]) -> None:

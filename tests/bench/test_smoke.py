@@ -36,10 +36,10 @@ _MINIMAL_OPTIONS = {
 Results = Callable[[str], Path]
 
 
-def run_bench(directory: Path, arguments: str) -> str:
+def run_bench(directory: Path, arguments: str, **variables: str) -> str:
     """Run `python -m bench` with all its files in `directory`, assert that it succeeds, and return its output."""
     # pytest-benchmark disables timing if it detects an xdist worker.
-    environment = {"TMPDIR": str(directory), "PYTEST_XDIST_WORKER": None}
+    environment = {"TMPDIR": str(directory), "PYTEST_XDIST_WORKER": None, **variables}
     command = python("bench", *arguments.split())
     process = Process(directory / "bench.log", command, environment=environment, directory=directory).start()
     try:
@@ -144,6 +144,15 @@ def test_micro_times_a_function(tmp_path: Path) -> None:
     )
     (benchmark,) = read_json(tmp_path / "micro.json")["benchmarks"]
     assert benchmark["stats"]["ops"] > 0
+
+
+def test_rough_run_needs_no_program_and_leaves_nothing_to_publish(tmp_path: Path) -> None:
+    output = run_bench(tmp_path, "rough --window 0.5", PATH=str(tmp_path))
+    page = (tmp_path / "build/bench/rough/report.md").read_text(encoding="utf-8")
+    for text in (output, page):
+        assert all(part in text for part in ("| put", "| get", "| paid sales", "| lost machine", "are rough")), text
+    files = {file.name for file in (tmp_path / "build").rglob("*") if file.is_file()}
+    assert files == {"report.md", "failover.png"}
 
 
 @needs("caddy")
