@@ -3,8 +3,12 @@
 from __future__ import annotations
 
 import argparse
-from collections.abc import Iterator
+import os
+import shutil
+from collections.abc import Iterator, Sequence
+from importlib.util import find_spec
 from pathlib import Path
+from typing import NamedTuple
 
 from rich.console import Console
 
@@ -14,8 +18,22 @@ from bench.common import markdown
 from bench.common.arguments import absolute_path, between, subset_of
 from bench.common.markdown import number
 from bench.common.results import ROUNDS_MIN, BenchError, merge_rounds, write_json
+from bench.peers import postgres_server
+from bench.store import clients
 
-_PEERS = ("etcd", "fastapi", "oscar")
+
+class _Needs(NamedTuple):
+    programs: tuple[str, ...] = ()
+    modules: tuple[str, ...] = ()
+
+
+_OUR_NEEDS = _Needs(programs=("caddy",), modules=("matplotlib",))
+_POSTGRES = ("initdb", "postgres", "psql")
+_PEERS = {
+    "etcd": _Needs(programs=("etcd", "etcdctl")),
+    "fastapi": _Needs(programs=(*_POSTGRES, "pg_basebackup"), modules=("asyncpg", "fastapi", "httptools", "uvicorn")),
+    "oscar": _Needs(programs=(*_POSTGRES, "redis-server"), modules=("gunicorn", "oscar", "psycopg", "redis", "sorl")),
+}
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -41,12 +59,11 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def run(options: argparse.Namespace, console: Console) -> int:
-    import matplotlib  # noqa: F401  # if it is missing, fail before the measurements rather than after them
-
     if options.docs and options.from_json is None:
         raise BenchError("--docs needs --from-json, with the results of the commands in docs/store/performance.md")
     options.out.mkdir(parents=True, exist_ok=True)
     if options.from_json is None:
+        _check_installed(options.peers)
         _measure(options, console)
     summary = tables.read(options.from_json or options.out)
     page = options.out / "report.md"
@@ -57,6 +74,22 @@ def run(options: argparse.Namespace, console: Console) -> int:
             file.write_text(tables.with_table(file.read_text(encoding="utf-8"), name, table), encoding="utf-8")
             console.print(f"updated the '{name}' table in {file.name}", highlight=False)
     return 0
+
+
+def _check_installed(peers: Sequence[str]) -> None:
+    """Raise a BenchError that names every missing program and package, because the run may need one only at its end."""
+    needs = [_OUR_NEEDS, *(_PEERS[peer] for peer in peers)]
+    path = os.pathsep.join([*os.get_exec_path(), *postgres_server.program_directories()])
+    programs = {program for need in needs for program in need.programs if not shutil.which(program, path=path)}
+    packages = {module for need in needs for module in need.modules if not find_spec(module)}
+    if "etcd" in peers:
+        packages |= {style.etcd_library for style in clients.STYLES if not style.etcd_python.exists()}
+    missing = {"programs": programs, "Python packages": packages}
+    if lines := [f"  {kind}: {', '.join(sorted(names))}\n" for kind, names in missing.items() if names]:
+        raise BenchError(
+            f"the comparison needs software that is not installed:\n{''.join(lines)}"
+            "Install it with `make bench-deps`, or run `make bench` for rough figures without it"
+        )
 
 
 def _measure(options: argparse.Namespace, console: Console) -> None:

@@ -26,8 +26,13 @@ _INITDB_OPTIONS = ["--username", USER, "--auth", "trust", "--encoding", "UTF8", 
 
 
 def find_program(name: str) -> str:
+    return require("postgres", name, program_directories())
+
+
+def program_directories() -> list[str]:
+    """Return the directories of the installed versions, starting with the newest."""
     versions = sorted(_VERSIONS_DIRECTORY.glob("*/bin"), key=lambda path: float(path.parent.name))
-    return require("postgres", name, [str(path) for path in reversed(versions)])
+    return [str(path) for path in reversed(versions)]
 
 
 class PostgresServer:
