@@ -288,18 +288,17 @@ class _Scenario:
         report = self._report
         statistics = self._report.statistics
         one_cup = {"lines": [{"sku": SKU, "quantity": 1}]}
-        leader = await self._cluster.leader()
         try:
-            killed = await self._cluster.kill(leader.name)
+            with report.step("kill the store's leader") as step:
+                killed = await self._cluster.kill((await self._cluster.leader()).name)
+                killed_at = time.perf_counter()
+                statistics.killed = killed.name
+                step.detail = f"sent SIGKILL to {killed.name}, process {killed.pid}"
         except ControlRefused as refusal:
             with report.step("place another order") as step:
                 await post(customer, "/v1/orders", one_cup)
                 step.detail = f"the leader is not killed, because {_REASONS_NOT_TO_KILL[refusal.code]}"
             return
-        killed_at = time.perf_counter()
-        statistics.killed = killed.name
-        with report.step("kill the store's leader") as step:
-            step.detail = f"sent SIGKILL to {killed.name}, process {killed.pid}"
 
         async def time_from_kill(action: Awaitable[T]) -> tuple[T, float]:
             return await action, (time.perf_counter() - killed_at) * 1000
