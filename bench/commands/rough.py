@@ -97,7 +97,7 @@ def _paragraphs(store: Report, outcomes: Mapping[Fault, Sequence[Outcome]], sale
     )
     yield "Plain `put` and `get` use a load generator. The other puts and gets use our client in one Python process."
     yield markdown.table(
-        ("the leader's fault", "pause in writes, s", "failed", "lost", "repeated"),
+        ("failure of the leader", "pause in writes, s", "failed", "lost", "repeated"),
         [
             (fault, number(outcome.pause_s), *map(str, (outcome.failed, outcome.lost, outcome.repeated)))
             for fault, (outcome,) in outcomes.items()

@@ -63,7 +63,7 @@ _ERROR_REPORT_INTERVAL_S: Final = 30.0
 _PRODUCT_COUNT: Final = 96  # four listing pages
 _REASONS_NOT_TO_KILL: Final = {
     "would_lose_quorum": "the other nodes would not form a majority",
-    "unknown_node": "`kvstore dev` would not restart it",
+    "unknown_node": "it was started by hand",
     "node_down": "it has just stopped",
 }
 

@@ -8,7 +8,7 @@ from contextlib import AbstractAsyncContextManager
 
 import click
 
-from kvstore.cli.shared.options import AbsolutePath, endpoints_option
+from kvstore.cli.shared.options import AbsolutePath, dev_option, endpoints_option
 from kvstore.cli.shared.text import echo
 from kvstore.client.transport.url import parse_cluster
 from kvstore.protocol import defaults
@@ -25,6 +25,7 @@ from kvstore.system.descriptors import raise_limit
     help="The address to listen on for browsers.",
 )
 @endpoints_option
+@dev_option
 @click.option(
     "--certificate",
     type=AbsolutePath(exists=True, dir_okay=False),
@@ -63,7 +64,7 @@ def console(
       kvstore console --listen 0.0.0.0:7400 --certificate console.pem --allow-host ops.example
 
     The console is a read-only view of nodes, alarms, events, records, sizes and slow requests. Each visitor signs in
-    with an access key and gets that key's permissions. An access key in --endpoints is ignored.
+    with an access key and gets that key's permissions. An access key in --endpoints or --dev is ignored.
     """
     from kvstore.console.app import serve_console  # slow to import, and `kvstore --help` does not need it
     from kvstore.console.sessions import Sessions

@@ -8,7 +8,6 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
 import msgspec
-from click.core import ParameterSource
 
 from kvstore.cli.cluster import show_members
 from kvstore.cli.shared.logs import FORMATS, LEVELS, server_log
@@ -20,6 +19,7 @@ from kvstore.cli.shared.options import (
     Size,
     connection_options,
     dev_directory,
+    is_given,
 )
 from kvstore.cli.shared.text import echo, progress
 from kvstore.protocol import defaults
@@ -390,20 +390,24 @@ def serve(
     serve_module.serve(options, log, parent_pipe=parent_pipe)
 
 
-def _or_supervised(join_here: F) -> F:
+def _with_dev_join(join_in_process: F) -> F:
     """With --dev, have that supervisor run the new node, instead of running it in this process."""
 
-    @functools.wraps(join_here)
+    @functools.wraps(join_in_process)
     def wrapper(connection: Connection, **kwargs: Any) -> Any:
         from kvstore.cli.nodes.dev_members import join_supervised
+        from kvstore.cli.nodes.join import CATCH_UP_TIMEOUT_S
 
         directory = dev_directory()
         if directory is None:
-            return join_here(connection=connection, **kwargs)
-        if ParameterSource.COMMANDLINE in map(click.get_current_context().get_parameter_source, kwargs):
-            raise click.UsageError("`kvstore dev` configures the node, so --dev allows no other option but --timeout")
+            return join_in_process(connection=connection, **kwargs)
+        if any(map(is_given, kwargs)):
+            raise click.UsageError(
+                "only --timeout can be combined with --dev, because `kvstore dev` configures the node"
+            )
+        timeout_s = connection.timeout_s if is_given("timeout") else CATCH_UP_TIMEOUT_S
         with progress("adding a node"):
-            name, members = connection.call(lambda client: join_supervised(client, directory))
+            name, members = connection.call(lambda client: join_supervised(client, directory, timeout_s))
         return show_members(f"{name} has joined", members, "table")
 
     return wrapper  # type: ignore[return-value]
@@ -411,7 +415,7 @@ def _or_supervised(join_here: F) -> F:
 
 @click.command()
 @connection_options
-@_or_supervised
+@_with_dev_join
 @node_options
 @click.option(
     "--learner",

@@ -97,7 +97,7 @@ class Supervisor:
         self._stopping = asyncio.Event()
         self._exit_code = 0
         self._failed_node: _Node | None = None
-        self._join_error = ""
+        self._join_errors: dict[str, str] = {}
 
     @property
     def endpoints(self) -> str:
@@ -163,22 +163,27 @@ class Supervisor:
     def _initial_names(self) -> list[str]:
         """Return the names of the nodes to start. Raises `StartupError` if they cannot form one cluster."""
         cluster_ids = {name: cluster_id_of(self._path / name) for name in node_names(self._path)}
-        if self._options.is_fixed or not any(cluster_ids.values()):
+        is_new = not any((self._path / name / "META").exists() for name in cluster_ids)
+        if is_new or self._options.is_fixed:
             return [f"n{number}" for number in range(1, self._options.nodes + 1)]
         self._membership.refresh(self._path / name for name in cluster_ids)
         members = self._membership.members
         names = [name for name in cluster_ids if name in members or not members]
-        if len({cluster_ids[name] for name in names} - {""}) != 1:
+        if not names:
+            raise StartupError(f"{self._path} lacks the directories of its members: put back {', '.join(members)}")
+        if len({cluster_ids[name] for name in names} - {""}) > 1:
+            clusters = ", ".join(f"{name} to {cluster_ids[name] or 'none'}" for name in names)
             raise StartupError(
-                f"the directories in {self._path} do not belong to one cluster: put back those of its members "
-                f"({', '.join(members)}), or move away those of the other cluster",
+                f"the directories in {self._path} belong to different clusters ({clusters}): move away all but those "
+                "of one cluster. After `kvstore recover`, keep only the recovered node",
                 code="data_dir_mismatch",
             )
-        for name in sorted(members.keys() - names):
-            self._log(
-                f"{name} is a member, but has no directory here. Start it yourself, or remove it with "
-                f"`kvstore leave {name} --dev {shlex.quote(str(self._path))}`"
-            )
+        if self._membership.cluster_id == cluster_ids[names[0]]:  # after `recover`, the saved members are outdated
+            for name in sorted(members.keys() - names):
+                self._log(
+                    f"{name} is a member, but has no directory here. Start it yourself, or remove it with "
+                    f"`kvstore leave {name} --dev {shlex.quote(str(self._path))}`"
+                )
         return names
 
     async def _supervise_all(self) -> None:
@@ -205,7 +210,9 @@ class Supervisor:
         for node in tuple(self._nodes):
             if node.name not in members and (node.name in previous or not node.is_joining):
                 self._log(f"{node.name} has left the cluster; you may delete {node.data_dir}")
-                self._drop(node)
+                self._nodes.remove(node)
+                if node.is_joining:
+                    self._fail_join(node, "it was removed")
         self._write_cluster_file()
         self._finish_joins()
 
@@ -222,12 +229,11 @@ class Supervisor:
             return None
         return next((_Node(name, self._options.base_port, self._path) for name in joining_names(self._path)), None)
 
-    def _drop(self, node: _Node) -> None:
-        """Stop supervising a node, and answer the command that may be waiting for it to join."""
-        self._nodes.remove(node)
-        if node.is_joining:
-            self._join_error = node.last_error or "it was stopped"
+    def _fail_join(self, node: _Node, reason: str) -> None:
+        """Report the failure to the command that may be waiting for this node."""
+        self._join_errors = {node.name: reason}
         self._write_cluster_file()
+        node.is_joining = False
         join_request(self._path, node.name).unlink(missing_ok=True)
 
     async def _supervise(self, node: _Node) -> None:
@@ -237,8 +243,11 @@ class Supervisor:
                 return
             self._log(f"{node.name} stopped: {_describe_exit(code)}")
             self._follow_membership()
-            if node.is_joining and node in self._nodes:
-                self._drop(node)
+            will_restart = code < 0 and self._options.restart_after_s is not None
+            if node.is_joining and not will_restart:
+                if node.name not in self._membership.members:
+                    self._nodes.remove(node)
+                self._fail_join(node, node.last_error or _describe_exit(code))
                 return
             if code == 0:
                 return  # stopped deliberately, or removed from the cluster
@@ -292,7 +301,7 @@ class Supervisor:
                 process.kill()
 
     def _token_for(self, node: _Node) -> str:
-        """Return the cluster token, or "" once the members may differ from those that the token was first used with."""
+        """Return the cluster token, or "" for a member, because the token matches only the initial members."""
         return self._token if self._options.is_fixed or not cluster_id_of(node.data_dir) else ""
 
     def _command(self, node: _Node) -> list[str]:
@@ -372,7 +381,7 @@ class Supervisor:
             supervisor_pid=os.getpid(),
             nodes=tuple(nodes.values()),
             is_fixed=self._options.is_fixed,
-            join_error=self._join_error,
+            join_errors=self._join_errors,
         )
         SystemFiles().replace(str(self._path / CLUSTER_FILE), msgspec.json.format(msgspec.json.encode(cluster)) + b"\n")
 

@@ -1,7 +1,7 @@
 """The membership of a `kvstore dev` cluster, and `kvstore join --dev`.
 
 Node nK keeps its data in `DATA/nK`. The supervisor learns the members from the nodes' `MEMBERS` files, which works
-while the cluster is stopped and needs no access key. The directory of a removed node stays, and its name is not reused.
+while the cluster is stopped and needs no access key. The directory of a removed node stays, and reserves its name.
 
 `kvstore join --dev` creates the file `DATA/nK.joining`. The supervisor then runs that node, also after a restart, and
 deletes the file once the node is a voter or has failed.
@@ -27,7 +27,6 @@ from kvstore.raft.model.fsm import Checkpoint
 from kvstore.raft.model.members import Configuration
 from kvstore.server.identity import read_meta_if_exists
 from kvstore.system.env import SystemFiles
-from kvstore.system.files.private import private_opener
 
 NODES_MAX: Final = 9  # a tenth peer port would be the first client port
 _JOINING: Final = ".joining"
@@ -69,6 +68,7 @@ class Membership:
     def __init__(self) -> None:
         self._applied = Checkpoint(0, 0, b"")
         self.members: dict[str, Member] = {}
+        self.cluster_id = ""
 
     def refresh(self, node_dirs: Iterable[Path]) -> None:
         for node_dir in node_dirs:
@@ -76,27 +76,32 @@ class Membership:
                 applied = SavedMembers(SystemFiles(), str(node_dir)).applied
                 if applied.members and applied.index > self._applied.index:
                     self._applied = applied
-                    self.members = {member.name: member for member in Configuration.decode(applied.members).members}
+                    configuration = Configuration.decode(applied.members)
+                    self.members = {member.name: member for member in configuration.members}
+                    self.cluster_id = configuration.cluster_id
 
 
-async def join_supervised(client: Client, directory: Path) -> tuple[str, tuple[Member, ...]]:
+async def join_supervised(client: Client, directory: Path, timeout_s: float) -> tuple[str, tuple[Member, ...]]:
     """Have the supervisor add a node, and return its name and the members once it is a voter. Raises `KvError`."""
     read_dev_cluster(directory).check_can_change_members()
     await probe_commit(client)  # without a quorum, fail before anything is created
     name = _request_join(directory)
     try:
-        while join_request(directory, name).exists():  # the node's own join has a time limit
-            read_dev_cluster(directory)
-            await asyncio.sleep(_POLL_INTERVAL_S)
+        async with asyncio.timeout(timeout_s):
+            while join_request(directory, name).exists():
+                read_dev_cluster(directory)
+                await asyncio.sleep(_POLL_INTERVAL_S)
         cluster = read_dev_cluster(directory)
     except Refused:
-        raise OutcomeUnknown(f"`kvstore dev` has stopped. {name} will continue to join when it starts again") from None
+        raise OutcomeUnknown(f"`kvstore dev` has stopped. Start it again to finish adding {name}") from None
+    except TimeoutError:
+        raise OutcomeUnknown(f"{name} is still joining: see the output of `kvstore dev`") from None
     members = (await newest_status(client)).members
-    member = next((member for member in members if member.name == name), None)
-    if member is not None and member.voter:
-        return name, members
-    remove = f"Run `kvstore leave {name} --dev {shlex.quote(str(directory))}`, and then try" if member else "Try"
-    raise StartupError(f"{name} did not join: {cluster.join_error}. {remove} again, which uses the next ports")
+    if error := cluster.join_errors.get(name):
+        is_member = any(member.name == name for member in members)
+        remove = f"Run `kvstore leave {name} --dev {shlex.quote(str(directory))}`, and then try" if is_member else "Try"
+        raise StartupError(f"{name} did not join: {error}. {remove} again; the next attempt uses other ports")
+    return name, members
 
 
 def _request_join(directory: Path) -> str:
@@ -109,7 +114,8 @@ def _request_join(directory: Path) -> str:
         name = f"n{number}"
         if port_offset(name) not in used_offsets:
             with contextlib.suppress(FileExistsError):  # a concurrent join has taken this name
-                open(join_request(directory, name), "x", opener=private_opener).close()
+                (directory / name).mkdir(0o700)
+                join_request(directory, name).touch(0o600)
                 return name
     raise Refused(
         f"`kvstore dev` has ports for {NODES_MAX} nodes: remove one with `kvstore leave` first; nothing was changed"

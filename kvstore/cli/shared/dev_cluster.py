@@ -31,7 +31,7 @@ class DevCluster(Struct, frozen=True):
 
     - `url`: the endpoints, with the path of the admin key if there is one.
     - `is_fixed`: whether nodes must not join or leave, as in the store of `make shop`.
-    - `join_error`: why the last failed join failed.
+    - `join_errors`: for the last node that failed to join, its name and the reason.
     """
 
     cluster_id: str
@@ -40,7 +40,7 @@ class DevCluster(Struct, frozen=True):
     supervisor_pid: int
     nodes: tuple[DevNode, ...]
     is_fixed: bool
-    join_error: str
+    join_errors: dict[str, str]
 
     def check_can_change_members(self) -> None:
         if self.is_fixed:

@@ -20,7 +20,7 @@ from kvstore.client.checks.arguments import TIMEOUT_MAX_S
 from kvstore.client.client import Client
 from kvstore.client.transport.url import URL_VARIABLES
 from kvstore.protocol import defaults
-from kvstore.protocol.errors import StartupError
+from kvstore.protocol.errors import Refused, StartupError
 from kvstore.protocol.model import INT64_MAX, INT64_MIN
 from kvstore.system.files.paths import absolute_path
 
@@ -207,45 +207,58 @@ class Connection:
         return asyncio.run(with_client())
 
 
-def endpoints_option(command: F) -> F:
-    """Add --endpoints and --dev, and pass the resulting URL to the command as `endpoints`."""
+endpoints_option = click.option(
+    "--endpoints",
+    envvar=URL_VARIABLES,
+    default=f"127.0.0.1:{defaults.CLIENT_PORT}",
+    show_default=True,
+    show_envvar=True,
+    metavar="HOST:PORT,…",
+    help="The client addresses of the cluster's nodes. One reachable node is enough.",
+)
 
-    @click.option(
-        "--endpoints",
-        envvar=URL_VARIABLES,
-        default=f"127.0.0.1:{defaults.CLIENT_PORT}",
-        show_default=True,
-        show_envvar=True,
-        metavar="HOST:PORT,…",
-        help="The client addresses of the cluster's nodes. One reachable node is enough.",
-    )
+
+def dev_option(command: F) -> F:
+    """Add --dev, which replaces the command's `endpoints`."""
+
     @click.option(
         "--dev",
         type=AbsolutePath(file_okay=False),
         metavar="DIR",
-        help=f"Connect to the `kvstore dev` in this directory, with its admin key. Overrides {URL_VARIABLES[0]}.",
+        help=f"Use the URL of the `kvstore dev` in this directory, with its admin key, instead of {URL_VARIABLES[0]}.",
     )
     @functools.wraps(command)
-    def with_endpoints(*args: Any, endpoints: str, dev: str | None, **kwargs: Any) -> Any:
-        if dev is not None:
-            if click.get_current_context().get_parameter_source("endpoints") is ParameterSource.COMMANDLINE:
-                raise click.UsageError("pass either --dev or --endpoints, not both")
-            endpoints = read_dev_cluster(Path(dev)).url
-        return command(*args, endpoints=endpoints, **kwargs)
+    def with_dev(*args: Any, endpoints: str, dev: str | None, **kwargs: Any) -> Any:
+        if dev is None:
+            return command(*args, endpoints=endpoints, **kwargs)
+        if is_given("endpoints"):
+            raise click.UsageError("pass either --dev or --endpoints, not both")
+        try:
+            return command(*args, endpoints=read_dev_cluster(Path(dev)).url, **kwargs)
+        except Refused as error:
+            if error.code != "unauthenticated":
+                raise
+            advice = "Restart `kvstore dev` with a valid --admin-key, or omit --dev"
+            raise Refused(f"{error.message}. {advice}", code=error.code) from None
 
-    return with_endpoints  # type: ignore[return-value]
+    return with_dev  # type: ignore[return-value]
+
+
+def is_given(parameter: str) -> bool:
+    """Return whether a parameter of the current command was given on the command line."""
+    return click.get_current_context().get_parameter_source(parameter) is ParameterSource.COMMANDLINE
 
 
 def dev_directory() -> Path | None:
     """Return the value of the current command's --dev, if it was given."""
-    context = click.get_current_context()
-    return Path(context.params["dev"]) if context.get_parameter_source("dev") is ParameterSource.COMMANDLINE else None
+    return Path(click.get_current_context().params["dev"]) if is_given("dev") else None
 
 
 def connection_options(command: F) -> F:
     """Add --endpoints, --dev and --timeout, and pass them to the command as `connection`."""
 
     @endpoints_option
+    @dev_option
     @click.option(
         "--timeout",
         type=Number(0.001, int(TIMEOUT_MAX_S)),

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import re
 import signal
@@ -13,6 +14,7 @@ from pathlib import Path
 import pytest
 
 from kvstore.cli.shared.dev_cluster import DevNode, read_dev_cluster
+from kvstore.protocol.secret import new_secret
 from services.shared.private_files import ADMIN, access_key
 from tests.support.imports import ROOT
 from tests.support.patience import until
@@ -48,10 +50,10 @@ class Dev:
     def nodes(self) -> dict[str, DevNode]:
         return {node.name: node for node in read_dev_cluster(self.data).nodes}
 
-    def kill(self, name: str) -> None:
+    def kill(self, name: str, signum: int = signal.SIGKILL) -> None:
         pid = self.nodes()[name].pid
         assert pid is not None
-        os.kill(pid, signal.SIGKILL)
+        os.kill(pid, signum)
 
 
 @pytest.fixture
@@ -84,10 +86,32 @@ async def test_dev_option_needs_a_running_supervisor_and_no_conflicting_option(d
     async with dev.running("--nodes", "1"):
         for command in ("join --name n7", "join --learner", "status --endpoints 127.0.0.1:1"):
             assert (await dev.try_run(*command.split()))[0] == 2
+        (dev.data / "access" / ADMIN).write_text(f"{ADMIN}:{new_secret()}")
+        assert "valid --admin-key" in (await dev.try_run("get", "key"))[2]
         description = (dev.data / "cluster.json").read_bytes()
     (dev.data / "cluster.json").write_bytes(description)  # as after SIGKILL; another cluster may have the ports now
     assert "dev_not_running" in (await dev.try_run("status"))[2]
     assert "Missing option '--name'" in (await run_command("join"))[2]
+
+
+async def test_damaged_directory_is_not_mistaken_for_a_new_cluster(dev: Dev) -> None:
+    (dev.data / "n4").mkdir()
+    (dev.data / "n4/META").write_text("damaged")
+    code, out, _ = await run_command("dev", "--data-dir", str(dev.data), "--base-port", str(dev.base_port))
+    assert (code, "n4 failed to start: [state_damaged]" in out) == (5, True), out
+    assert not (dev.data / "n1").exists()
+
+
+@pytest.mark.slow
+async def test_join_survives_a_timeout_and_a_kill(dev: Dev) -> None:
+    async with dev.running("--nodes", "1", "--restart-after", "0"):
+        join = asyncio.create_task(dev.try_run("join", "--timeout", "3"))
+        await until(lambda: "n2" in dev.nodes())
+        dev.kill("n2", signal.SIGSTOP)
+        assert "n2 is still joining" in (await join)[2]
+        dev.kill("n2")
+        await until(lambda: not (dev.data / "n2.joining").exists())
+        assert "2 of 2 voters" in await dev.run("health")
 
 
 @pytest.mark.slow
