@@ -172,7 +172,8 @@ class _Scenario:
         programs.setdefault(self._users_store, set()).update(PROGRAMS_BY_SERVICE[Service.USERS])
         with report.step("wait for the store") as step:
             cluster = await _wait_for(report, "the store", self._cluster.ready, _STARTUP_TIMEOUT_S)
-            step.detail = f"{len(cluster.nodes)} nodes, the leader is {(await self._cluster.leader()).name}"
+            members = ", ".join(node.name for node in cluster.nodes)
+            step.detail = f"members: {members}; the leader is {(await self._cluster.leader()).name}"
             step.detail += "; the user service has a cluster of its own" if len(programs) > 1 else ""
             uses_keys = [
                 await _wait_for(report, "the store", partial(_has_access_keys, store), _STARTUP_TIMEOUT_S)

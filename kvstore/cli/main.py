@@ -64,8 +64,9 @@ _ADVICE_BY_CODE = {
     "member's version.",
 }
 _ADVICE_BY_CLASS = {
-    Unavailable: f"Nothing changed. Check that the nodes are running and listed in {URL_VARIABLES[0]} or --endpoints. "
-    "`kvstore status` shows which ones respond. Then try again, or increase --timeout.",
+    Unavailable: f"Nothing changed. Check that the nodes are running and listed in {URL_VARIABLES[0]} or --endpoints, "
+    "or pass --dev DIR for a local cluster. `kvstore status` shows which ones respond. Then try again, or increase "
+    "--timeout.",
     OutcomeUnknown: "The change may have taken effect. Check before you retry.",
     InternalError: "This is a bug in kvstore. Please report it, and include the node logs.",
 }

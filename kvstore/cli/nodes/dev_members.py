@@ -94,7 +94,7 @@ async def join_supervised(client: Client, directory: Path, timeout_s: float) -> 
         cluster = read_dev_cluster(directory)
     except Refused:
         raise OutcomeUnknown(f"`kvstore dev` has stopped. Start it again to finish adding {name}") from None
-    except TimeoutError:
+    except (TimeoutError, asyncio.CancelledError):  # Ctrl-C stops only this command
         raise OutcomeUnknown(f"{name} is still joining: see the output of `kvstore dev`") from None
     members = (await newest_status(client)).members
     if error := cluster.join_errors.get(name):

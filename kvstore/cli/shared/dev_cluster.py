@@ -59,7 +59,7 @@ def read_dev_cluster(directory: Path) -> DevCluster:
         content = b""
     if not content or not is_locked(directory / LOCK_FILE):  # a supervisor that was killed leaves its file behind
         raise Refused(
-            f"`kvstore dev` is not running in {directory}: check the path, or start it and wait until it is ready",
+            f"no local cluster is running in {directory}: check the path, or start one and wait until it is ready",
             code="dev_not_running",
         )
     try:
