@@ -304,6 +304,7 @@ STARTUP_CODES = frozenset(
         "data_dir_mismatch",  # the directory belongs to another node or cluster
         "wal_damaged",
         "state_damaged",
+        "duplicate_node",  # the directory is a copy, and the original node is running
         "address_in_use",
         "address_not_loopback",
         "certificate_unusable",  # a certificate file is missing or invalid

@@ -91,6 +91,7 @@ from kvstore.raft.wire.messages import (
     VoteReply,
 )
 from kvstore.raft.wire.outbox import Outbox
+from kvstore.raft.wire.probe import check_not_a_copy
 from kvstore.raft.wire.transport import Identity, Transport
 from kvstore.shares import STEP_S_MAX
 from kvstore.system.env import Environment, Log
@@ -188,7 +189,7 @@ class RaftNode:
     async def start(self) -> None:
         """Recover the state and the log, and listen for peers. Raises `StartupError` or OSError after cleaning up."""
         self._log.info("opening the log and the state")
-        self._check_directory()
+        await self._check_directory()
         with ExitStack() as on_error:
             self._open(on_error)
             if self.config.listen_address:
@@ -206,12 +207,13 @@ class RaftNode:
         )
         self._wake()
 
-    def _check_directory(self) -> None:
+    async def _check_directory(self) -> None:
         with open_checked(self._env.files, self._data_dir, self._open_read_only) as (wal, machine):
             members, _ = newest_configuration(wal.member_entries, machine.members if machine else b"", (0, 0), ())
         if self.config.listen_address:
             credential = members.credential(self.config.name, wal.node_id)
             proofs.check_key(self._env.files, f"{self._data_dir}/KEY", credential)
+            await check_not_a_copy(self._env, own_identity(self.config, wal.node_id), members)
 
     def _open(self, on_error: ExitStack) -> None:
         env = self._env

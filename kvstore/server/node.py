@@ -298,6 +298,7 @@ class ServerNode:
         try:
             if env.tls is not None and not self._started:
                 env.tls.trust.set_revoked(self._directory.revoked())
+            await self.repair.check_not_a_copy()
             await self._open_listeners()
             await self.repair.run(is_confirmed=confirmed)
         finally:

@@ -29,6 +29,7 @@ from kvstore.raft.model.members import committed_configuration, newest_configura
 from kvstore.raft.snapshot.receiver import SnapshotReceiver
 from kvstore.raft.snapshot.state_directory import StateDirectory
 from kvstore.raft.wire import messages
+from kvstore.raft.wire.probe import check_not_a_copy
 from kvstore.raft.wire.transport import Identity, Purpose, Transport
 from kvstore.system.env import Environment, Log
 from kvstore.system.rate_limited_log import RateLimitedLog
@@ -112,6 +113,7 @@ class Repair:
         saved = SavedMembers(files, data_dir).applied
         sources = wal.member_entries, saved.members, (saved.term, saved.index), config.members
         members, members_at = newest_configuration(*sources)
+        self._members = members
         self._advice = damage_advice(data_dir)
         if self._first_index == 1:
             self._advice = (
@@ -153,6 +155,10 @@ class Repair:
         self._requests = SnapshotRequester(roster, self._transport, self._receiver)
         self._request_timer = Countdown(env.scheduler.call_later)
         self._repaired: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+
+    async def check_not_a_copy(self) -> None:
+        """Raise `StartupError` if the original of this node is running. Call it before opening any listener."""
+        await check_not_a_copy(self._env, self._roster.own, self._members)
 
     async def run(self, *, is_confirmed: bool) -> None:
         """Wait until a healthy voter has supplied a replacement state.

@@ -366,6 +366,7 @@ class Transport:
         return connection
 
     def check_peer(self, connection: Connection, hello: Hello) -> tuple[str, str] | None:
+        """Return why the peer is rejected, or None. `probe.py` relies on the codes and the order of these checks."""
         local = self.identity
         remote = hello.identity
         names = connection.certified_names

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import asyncio
 import math
 import random
 import zlib
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Coroutine, Iterable, Mapping
 from typing import Any, TypeVar
 
 import msgspec
@@ -22,6 +23,7 @@ from kvstore.raft.wire import messages
 from kvstore.raft.wire.messages import Message
 from kvstore.raft.wire.transport import Identity, Transport
 from kvstore.system.env import Environment
+from tests.campaigns.simulation.cluster.loop import VirtualLoop
 from tests.kvstore.raft.fixtures import (
     ELECTION_MAX_S,
     ELECTION_MIN_S,
@@ -173,7 +175,7 @@ class Cluster:
         """Start a node on each named host.
 
         Pass `member_name` if it differs from the host name, as for a replacement. `addresses` overrides the default
-        listen addresses.
+        listen addresses, in which case time passes while each node probes its recorded address.
         """
         for name in names:
             files = self.disk(name)
@@ -191,8 +193,20 @@ class Cluster:
             self.logs[name] = LogRecorder()
             open_machine = self._opener(files)
             self.nodes[name] = node = RaftNode(config, self.environment(name), "/data", open_machine, self.logs[name])
-            run(node.start())
+            (self.run_in_loop if addresses else run)(node.start())
         return [self.nodes[name] for name in names]
+
+    def run_in_loop(self, coroutine: Coroutine[Any, Any, M]) -> M:
+        """Advance time until the coroutine has finished, and return its result."""
+        loop = VirtualLoop(self.time.call_later, self.time.monotonic, lambda context: pytest.fail(str(context)))
+        outer_loop = asyncio._get_running_loop()
+        asyncio._set_running_loop(loop)
+        try:
+            task = loop.create_task(coroutine)
+            self.until(task.done)
+        finally:
+            asyncio._set_running_loop(outer_loop)
+        return task.result()
 
     @staticmethod
     def _opener(files: FaultyFiles) -> Callable[[str], PayloadList]:

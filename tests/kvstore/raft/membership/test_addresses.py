@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+import asyncio
+import copy
 from collections.abc import Mapping
 
 import msgspec
 import pytest
 
+from kvstore.protocol.errors import StartupError
 from kvstore.raft.model.members import Configuration
 from tests.kvstore.raft.cluster import Cluster, three_node_cluster
+from tests.support.fakes.network import run
 
 OLD_ADDRESSES = {name: f"{name}:1" for name in "abc"}
 NEW_ADDRESSES = {name: f"{name}:2" for name in "abc"}
@@ -82,3 +86,37 @@ def test_unreachable_peers_option_does_not_stall_election() -> None:
     cluster.elect()
     assert cluster.time.monotonic() - started_at < 5.0
     assert recorded_addresses(cluster) == [OLD_ADDRESSES] * 3
+
+
+def test_copy_of_running_node_is_refused_without_disturbing_its_cluster() -> None:
+    cluster = start_cluster()
+    cluster.time.advance(1.0)
+    cluster.files["copy"] = copy.deepcopy(cluster.files["a"])
+    streams = set(cluster.network.streams)
+    for _ in range(2):
+        with pytest.raises(StartupError, match="a is already running at a:1") as caught:
+            cluster.start("copy", member_name="a", addresses={"copy": "copy:1"})
+        assert caught.value.code == "duplicate_node"
+        del cluster.nodes["copy"]
+    cluster.commit("after")
+    assert "copy:1" not in cluster.network.host_by_address, "the copy should never listen"
+    assert set(cluster.network.streams) == streams
+    assert recorded_addresses(cluster) == [OLD_ADDRESSES] * 3
+
+
+@pytest.mark.parametrize("occupant", ["silent program", "unreachable host", "other cluster"])
+def test_node_moves_whatever_else_is_at_its_recorded_address(occupant: str) -> None:
+    cluster = start_cluster()
+    cluster.crash("a")
+    if occupant == "other cluster":
+        other = Cluster("a")
+        other.time = cluster.time
+        other.network = cluster.network
+        other.cluster_id = "other"
+        other.start("a")
+    else:
+        run(cluster.network.host("occupant").listen("a:1", asyncio.Protocol))
+    if occupant == "unreachable host":
+        cluster.network.cut("a", "occupant")
+    cluster.start("a", addresses=NEW_ADDRESSES)
+    cluster.until(lambda: recorded_addresses(cluster) == [OLD_ADDRESSES | {"a": "a:2"}] * 3)
