@@ -40,6 +40,7 @@ from kvstore.protocol.model import BackupResult, Member
 from kvstore.system.files.private import check_private
 
 if TYPE_CHECKING:
+    from kvstore.raft.wire.connection import Identity as NodeIdentity
     from kvstore.server.offline import RestoreResult
 
 EXIT_DIFFERS = 1
@@ -674,15 +675,25 @@ def _format_value(value: object) -> str:
     metavar="INDEX",
     help="Skip this log entry, if it crashes every node. May be repeated.",
 )
+@click.option(
+    "--ignore-member",
+    "ignored",
+    multiple=True,
+    metavar="NAME",
+    help="Recover even if a node answers at this member's address. RISK: if it is that member, there will be two "
+    "clusters. May be repeated.",
+)
 @output_option
-def recover(data_dir: str, name: str, yes: bool, replay: bool, skipped: tuple[int, ...], output: str) -> None:
+def recover(
+    data_dir: str, name: str, yes: bool, replay: bool, skipped: tuple[int, ...], ignored: tuple[str, ...], output: str
+) -> None:
     """Create a new cluster from one surviving node.
 
     \b
       kvstore recover d1 --name n1
 
     This is the last resort, when a majority of the nodes is permanently lost, or when one log entry crashes every
-    node. The node becomes the only member of a new cluster.
+    node. The node becomes the only member of a new cluster. Stop all other nodes, and recover only one.
 
     \b
     Before you run it:
@@ -695,12 +706,19 @@ def recover(data_dir: str, name: str, yes: bool, replay: bool, skipped: tuple[in
 
     \b
     Exit code 0: done.
-    Exit code 1: not confirmed, an entry cannot be applied, or the disk failed.
+    Exit code 1: not confirmed, another member is running, an entry cannot be applied, or the disk failed.
     Exit code 5: the directory does not belong to this node, is in use, or is damaged.
     """
     from kvstore.server import offline
     from kvstore.state.storage.storage import RocksStorage
-    from kvstore.system.env import SystemFiles, SystemRandomSource
+    from kvstore.system.env import LoopScheduler, SystemFiles, SystemRandomSource, system_environment
+
+    def check_peers(own: NodeIdentity, peers: Sequence[Member]) -> None:
+        with asyncio.Runner() as runner:
+            env = system_environment(runner.get_loop())
+            assert isinstance(env.scheduler, LoopScheduler)
+            with closing(env.scheduler):
+                runner.run(offline.check_not_running(env, own, [peer for peer in peers if peer.name not in ignored]))
 
     if not yes:
         warning = (
@@ -712,7 +730,7 @@ def recover(data_dir: str, name: str, yes: bool, replay: bool, skipped: tuple[in
         if sys.stdin.buffer.readline().strip() != os.fsencode(name):
             raise Refused("not confirmed, so nothing was changed; in a script, pass --yes")
     with _handle_os_errors(f"recover {data_dir}"), progress("recovering"):
-        recovered = offline.recover(SystemFiles(), SystemRandomSource(), RocksStorage, data_dir, name)
+        recovered = offline.recover(SystemFiles(), SystemRandomSource(), RocksStorage, data_dir, name, check_peers)
 
     def report_entry(index: int, is_skipped: bool) -> None:
         echo(f"{'skipping' if is_skipped else 'applying'} entry {index}", err=True)

@@ -230,6 +230,7 @@ REFUSED_CODES = frozenset(
         "node_identity_changed",  # a known member reconnected with a different node id
         "member_unreachable",  # the leader has no contact with this member
         "wrong_node",  # another node responds at the member's address
+        "member_running",  # `kvstore recover` found that another member is running
         "would_lose_quorum",
         "not_learner",
         "not_voter",  # a learner cannot become leader

@@ -5,6 +5,7 @@ Each operation locks the directory, so it cannot interfere with a running node.
 
 from __future__ import annotations
 
+import asyncio
 import hashlib
 from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import closing, contextmanager
@@ -26,14 +27,15 @@ from kvstore.raft.model.fsm import EntryKind
 from kvstore.raft.model.members import Configuration, newest_configuration
 from kvstore.raft.preflight import open_checked
 from kvstore.raft.snapshot.state_directory import DIVERGED_NOTE, StateDirectory
-from kvstore.raft.wire.connection import NOT_BOOTSTRAPPED
+from kvstore.raft.wire.connection import NOT_BOOTSTRAPPED, Identity
+from kvstore.raft.wire.probe import OTHER_MEMBER, SAME_MEMBER, probe
 from kvstore.server.assembly import EXTENSION, open_machine, open_read_only
 from kvstore.server.identity import UNFINISHED_RESTORE_ID, DataDirectory, Meta, check_name, read_meta
 from kvstore.server.upgrade import upgrade
 from kvstore.state.access.keys import NODE
 from kvstore.state.machine import Machine
 from kvstore.state.storage.storage import OpenStorage
-from kvstore.system.env import Files, RandomSource
+from kvstore.system.env import Environment, Files, RandomSource
 
 
 class RestoreResult(Struct, frozen=True):
@@ -267,12 +269,40 @@ class RecoveryResult(Struct, frozen=True):
     lost_members: tuple[str, ...]
 
 
-def recover(files: Files, rng: RandomSource, open_storage: OpenStorage, data_dir: str, name: str) -> RecoveryResult:
+async def check_not_running(env: Environment, own: Identity, peers: Sequence[Member]) -> None:
+    """Raise `Refused` if a node of our cluster answers at the address of one of `peers`.
+
+    A node that requires TLS counts too, because it does not reveal its cluster to a caller without a certificate.
+    """
+    codes = await asyncio.gather(*(probe(env, own, peer.peer_address) for peer in peers))
+    running = [
+        f"{peer.name} ({peer.peer_address})"
+        for peer, code in zip(peers, codes, strict=True)
+        if code in (SAME_MEMBER, OTHER_MEMBER, "tls_required")
+    ]
+    if running:
+        raise Refused(
+            f"recovering {own.name} could split the cluster, because a node is running at the address of "
+            f"{' and '.join(running)}; nothing was changed. If the other nodes are healthy, start or replace this one "
+            "instead. Otherwise stop all nodes, and recover only one. If an address now belongs to an unrelated node, "
+            "pass --ignore-member NAME",
+            code="member_running",
+        )
+
+
+def recover(
+    files: Files,
+    rng: RandomSource,
+    open_storage: OpenStorage,
+    data_dir: str,
+    name: str,
+    check_peers: Callable[[Identity, Sequence[Member]], None] = lambda own, peers: None,
+) -> RecoveryResult:
     """Turn the last survivor of a cluster into the sole member of a new one.
 
     Every entry in its log will be committed, even if it was never acknowledged, and entries held only by other nodes
     are lost. Clients may have seen the lost revisions, so the new cluster skips ahead, as after a restore. Raises the
-    same `StartupError` codes as starting a node.
+    same `StartupError` codes as starting a node. `check_peers(own, peers)` may raise before anything is changed.
     """
     if not files.exists(f"{data_dir}/META") and not files.list_dir(f"{data_dir}/wal"):
         raise StartupError(f"no node data found in {data_dir}")
@@ -280,6 +310,10 @@ def recover(files: Files, rng: RandomSource, open_storage: OpenStorage, data_dir
         meta = directory.check(name)
         if meta is not None:
             upgrade(files, open_storage, directory, meta)
+        with open_checked(files, data_dir, partial(open_read_only, open_storage)) as (wal, machine):
+            recorded, _ = newest_configuration(wal.entries, *_members_and_position(machine), ())
+        own = Identity(recorded.cluster_id if meta is None else meta.cluster_id, name, wal.node_id)
+        check_peers(own, [member for member in recorded.members if member.name != name])
         ancestors = () if meta is None else meta.lineage  # without META, the original cluster is unknown
         with _open_log_and_state(files, open_storage, data_dir) as (wal, machine):
             applied_members, applied_at = _members_and_position(machine)
