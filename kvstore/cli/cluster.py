@@ -11,7 +11,7 @@ import msgspec
 from kvstore.cli.shared.dev_cluster import read_dev_cluster
 from kvstore.cli.shared.options import Connection, NodeName, connection_options, dev_directory, output_option
 from kvstore.cli.shared.text import UNAVAILABLE, as_json, echo, print_json, print_result, print_table, progress
-from kvstore.client.admin.members import member_status, newest_status, probe_commit, probe_quorum
+from kvstore.client.admin.members import foreign_endpoints, member_status, newest_status, probe_commit, probe_quorum
 from kvstore.client.client import Client
 from kvstore.protocol import alarms
 from kvstore.protocol.errors import KvError, OutcomeUnknown, Refused
@@ -38,12 +38,16 @@ def status(digest: bool, output: str, connection: Connection) -> int:
       kvstore status --output json
 
     If the cluster is available, the exit code is 0, even if a node is down. Otherwise it is 3, and standard error
-    says why.
+    says why. It also warns if the endpoints belong to different clusters.
     """
     timeout_s = connection.timeout_s if digest else min(_STATUS_TIMEOUT_S, connection.timeout_s)
 
     async def check(client: Client) -> tuple[Responses, str]:
-        nodes = await _fetch_statuses(client, timeout_s, digest=digest)
+        nodes, mismatch = await asyncio.gather(
+            _fetch_statuses(client, timeout_s, digest=digest), _cluster_mismatch(client, connection.timeout_s)
+        )
+        if mismatch:
+            echo(f"warning: {mismatch}", err=True)
         if any(not isinstance(response, KvError) and response.leader for _, response in nodes):
             return nodes, await _unavailable_reason(client, nodes)
         return nodes, f"there is no leader; {_summarize_members(nodes)}"
@@ -84,7 +88,7 @@ def health(output: str, connection: Connection) -> int:
 
     It commits a write that changes no record. If that succeeds, the exit code is 0, even if a node is down, behind,
     stalled or damaged: the output lists such nodes and all replica alarms. The exit code is 3 if the store is over its
-    quota, or if the write does not commit within --timeout seconds.
+    quota, if the write does not commit within --timeout seconds, or if the endpoints belong to different clusters.
     """
 
     async def check(client: Client) -> tuple[str, Responses]:
@@ -94,9 +98,14 @@ def health(output: str, connection: Connection) -> int:
         except KvError as error:
             reason = f"cannot commit a write: {error}"
         try:
-            nodes = await _fetch_statuses(client, min(_STATUS_TIMEOUT_S, connection.timeout_s))
+            nodes, mismatch = await asyncio.gather(
+                _fetch_statuses(client, min(_STATUS_TIMEOUT_S, connection.timeout_s)),
+                _cluster_mismatch(client, connection.timeout_s),
+            )
         except KvError as error:
             return reason or str(error), []
+        if mismatch:
+            return mismatch, nodes
         return (f"{reason}; {_summarize_members(nodes)}" if reason else await _unavailable_reason(client, nodes)), nodes
 
     reason, nodes = connection.call(check)
@@ -106,6 +115,17 @@ def health(output: str, connection: Connection) -> int:
     result = {"healthy": not reason, "reason": reason, "problems": _member_problems(nodes), "alarms": _alarms(nodes)}
     print_result(output, result, *lines)
     return UNAVAILABLE if reason else 0
+
+
+async def _cluster_mismatch(client: Client, timeout_s: float) -> str:
+    """Return a description of the problem if the endpoints belong to different clusters, or an empty string."""
+    foreign = await foreign_endpoints(client, min(_STATUS_TIMEOUT_S, timeout_s))
+    if not foreign:
+        return ""
+    return (
+        f"the endpoints belong to different clusters ({'; '.join(foreign)}). Stop the programs that write, and see "
+        '"Endpoints belong to different clusters" in docs/operate/operations.md'
+    )
 
 
 def _alarms(nodes: Responses) -> list[str]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from contextlib import suppress
 
 from kvstore.client.client import Client
@@ -24,6 +25,13 @@ async def probe_quorum(client: Client, *, timeout: float | None = None) -> None:
 async def probe_commit(client: Client) -> None:
     """Raise `KvError` unless a write commits. The probe is a session renewal, which requires no permissions."""
     await client._write(KeepSession(), None)
+
+
+async def foreign_endpoints(client: Client, timeout: float) -> list[str]:
+    """Describe each configured endpoint that belongs to another cluster than the client's. Dead ones are omitted."""
+    links = client._loop_state().pool.configured_links()
+    await asyncio.gather(*(client.status(link.address, timeout=timeout) for link in links), return_exceptions=True)
+    return [link.rejection.message for link in links if link.rejection and link.rejection.code == "wrong_cluster"]
 
 
 async def newest_status(client: Client, *, leader_timeout: float | None = None) -> NodeStatus:

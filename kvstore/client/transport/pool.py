@@ -424,6 +424,9 @@ class Pool:
     def has_only(self, links: tuple[Link, ...]) -> bool:
         return all(link in links for link in self._links.values())
 
+    def configured_links(self) -> list[Link]:
+        return [link for link in self._links.values() if link.is_configured]
+
     def is_leader(self, link: Link) -> bool:
         return link is self._leader
 
