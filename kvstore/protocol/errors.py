@@ -305,6 +305,7 @@ STARTUP_CODES = frozenset(
         "data_dir_mismatch",  # the directory belongs to another node or cluster
         "wal_damaged",
         "state_damaged",
+        "log_conflict",  # the leader's log contradicts an entry that this node has committed
         "duplicate_node",  # the directory is a copy, and the original node is running
         "address_in_use",
         "address_not_loopback",

@@ -57,7 +57,7 @@ LOSS_CONFIRMATION_DELAY_S = 1.0
 
 
 class SafetyViolation(Exception):
-    """A committed entry would have to change. Raft proves that this cannot happen, so the node stops."""
+    """A committed entry would have to change, which Raft rules out unless disks were rolled back or copied."""
 
 
 class Send(Struct, frozen=True, gc=False):
@@ -201,23 +201,17 @@ class Guard:
         prev_index = request.prev_index
         entries = request.entries
         end = prev_index + len(entries)
+        if prev_index <= commit:
+            self._check_committed(peer, request, min(end, commit))
         if prev_index < commit:
             # Our committed entries, even compacted ones, match the log of every later leader.
             if end < commit:
                 return self._heartbeat(peer, request, end, end + 1, True)
-            if end > prev_index and entries[commit - prev_index - 1][0] != log.term_at(commit):
-                raise SafetyViolation(
-                    f"{peer} sent a conflicting entry for committed index {commit} in term {request.term}"
-                )
             entries = entries[commit - prev_index :]
             prev_index = commit
         elif prev_index > log.last_index:
             return self._heartbeat(peer, request, commit, log.last_index + 1, False)
         elif log.term_at(prev_index) != request.prev_term:
-            if prev_index == commit:
-                raise SafetyViolation(
-                    f"{peer} reported a conflicting term, {request.prev_term}, for committed entry {commit}"
-                )
             return self._heartbeat(peer, request, commit, commit + 1, False)
         matched_count = 0
         for term, _ in entries:
@@ -242,6 +236,20 @@ class Guard:
             "entries": new_entries,
         }
         return [Deliver(peer, message), Send(peer, AppendReply(request.term, end + 1, True))]
+
+    def _check_committed(self, peer: str, request: AppendEntries, index: int) -> None:
+        """Raise `SafetyViolation` if the append contradicts our committed entry at `index`.
+
+        Logs that agree on one entry agree on all earlier ones, so only the last committed entry in it is compared.
+        """
+        offset = index - request.prev_index
+        term = request.entries[offset - 1][0] if offset else request.prev_term
+        # The term of a compacted entry is unknown, but cannot exceed that of the first entry in the log.
+        first_index = self.log.first_index
+        own_term = self.log.term_at(max(index, first_index))
+        assert own_term is not None
+        if term > own_term or (term < own_term and index >= first_index):
+            raise SafetyViolation(f"the leader {peer} has a conflicting term, {term}, for committed entry {index}")
 
     def _heartbeat(
         self, peer: str, request: AppendEntries, verified_index: int, next_index: int, success: bool

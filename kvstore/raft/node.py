@@ -72,7 +72,7 @@ from kvstore.raft.membership.saved import SavedMembers
 from kvstore.raft.model.config import RaftConfig, RaftStatus
 from kvstore.raft.model.fsm import Checkpoint, EntryKind, StateMachine
 from kvstore.raft.model.members import Configuration, NewerConfiguration, committed_configuration, newest_configuration
-from kvstore.raft.preflight import open_checked
+from kvstore.raft.preflight import check_no_conflict, open_checked, record_conflict
 from kvstore.raft.proposals import ProposalCallback, Proposals
 from kvstore.raft.reads import ReadIndex
 from kvstore.raft.replicas import Replicas
@@ -208,6 +208,7 @@ class RaftNode:
         self._wake()
 
     async def _check_directory(self) -> None:
+        check_no_conflict(self._env.files, self._data_dir)
         with open_checked(self._env.files, self._data_dir, self._open_read_only) as (wal, machine):
             members, _ = newest_configuration(wal.member_entries, machine.members if machine else b"", (0, 0), ())
         if self.config.listen_address:
@@ -555,8 +556,10 @@ class RaftNode:
             self._fail_storage(error)
         except NewerConfiguration as error:
             self._fail(StartupError(f"{error}: install a newer kvstore on this node", code="data_format_newer"))
+        except actions.SafetyViolation as error:
+            self._fail(record_conflict(self._env.files, self._data_dir, str(error)))
         except Exception as error:
-            # A `SafetyViolation` or a bug. The node's state may be inconsistent, so it must stop.
+            # A bug. The node's state may be inconsistent, so it must stop.
             self._fail(InternalError(f"this node is stopping because a Raft invariant was violated: {error!r}"))
         else:
             if self._are_identities_stale and self._engine.is_leader:

@@ -7,7 +7,7 @@ tables that it no longer lists. Only the log reveals that the remaining state is
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, closing, contextmanager
+from contextlib import ExitStack, closing, contextmanager, suppress
 from typing import TypeVar
 
 from kvstore.protocol.errors import StartupError
@@ -17,6 +17,32 @@ from kvstore.raft.snapshot.state_directory import StateDirectory
 from kvstore.system.env import Files
 
 M = TypeVar("M", bound=StateMachine)
+
+CONFLICT_FILE = "CONFLICT"
+"""Keeps a node from starting once a leader has contradicted its committed entries. `kvstore recover` removes it."""
+
+
+def record_conflict(files: Files, data_dir: str, reason: str) -> StartupError:
+    """Write `CONFLICT_FILE`, and return the error with which the node must stop."""
+    with suppress(OSError):  # without the file, the next append stops the node again
+        files.replace(f"{data_dir}/{CONFLICT_FILE}", reason.encode())
+    return _conflict_error(data_dir, reason)
+
+
+def check_no_conflict(files: Files, data_dir: str) -> None:
+    """Raise `StartupError` if a conflict is recorded. Raises OSError."""
+    path = f"{data_dir}/{CONFLICT_FILE}"
+    if files.exists(path):
+        raise _conflict_error(data_dir, files.read(path).decode(errors="replace"))
+
+
+def _conflict_error(data_dir: str, reason: str) -> StartupError:
+    return StartupError(
+        f"{reason}. Most likely, a majority of the nodes was rolled back or copied, and this directory may hold the "
+        f'only copy of acknowledged writes. Keep it with `cp -a {data_dir} {data_dir}.conflict`, then see "Logs '
+        'conflict" in docs/operate/operations.md',
+        code="log_conflict",
+    )
 
 
 @contextmanager

@@ -1,6 +1,6 @@
 """A node's identity: its name and cluster, as recorded in the data directory.
 
-The server owns these files (`KEY`, `MEMBERS`, `wal/` and `state/` belong to Raft):
+The server owns these files (`CONFLICT`, `KEY`, `MEMBERS`, `wal/` and `state/` belong to Raft):
 
 - `LOCK` is held by the process that uses the directory.
 - `META` records the data format, node name and cluster. It is written when the cluster is bootstrapped
@@ -26,6 +26,7 @@ from kvstore.protocol.limits import EMBEDDED_NODE, is_node_name
 from kvstore.protocol.model import Member
 from kvstore.raft.log.wal import Wal
 from kvstore.raft.membership.bootstrap import was_bootstrapped_with
+from kvstore.raft.preflight import CONFLICT_FILE
 from kvstore.raft.snapshot.state_directory import StateDirectory
 from kvstore.raft.wire.connection import NOT_BOOTSTRAPPED
 from kvstore.system.env import Files, RandomSource
@@ -39,7 +40,9 @@ ANCESTORS_MAX = 64
 UNFINISHED_RESTORE_ID = "unfinished-restore"
 # Entries that may exist before the first start writes `META`. `lost+found` is created by the file system.
 _ALLOWED_WITHOUT_META = {"LOCK", "META.tmp", "wal", "state", "lost+found"}
-_ALLOWED_WITHOUT_META |= {name + suffix for name in ("KEY", "MEMBERS", "REVOKED") for suffix in ("", ".tmp")}
+_ALLOWED_WITHOUT_META |= {
+    name + suffix for name in (CONFLICT_FILE, "KEY", "MEMBERS", "REVOKED") for suffix in ("", ".tmp")
+}
 # The first segment starts small because Raft reads it before extending it, and reading a full segment takes 100 ms.
 _FIRST_SEGMENT_BYTES = 4096
 _SEGMENT = re.compile(r"[0-9]+\.wal")

@@ -25,7 +25,7 @@ from kvstore.raft.log.wal import Wal
 from kvstore.raft.membership.bootstrap import bootstrap_hash, derive_cluster_id, restored_bootstrap_hash
 from kvstore.raft.model.fsm import EntryKind
 from kvstore.raft.model.members import Configuration, newest_configuration
-from kvstore.raft.preflight import open_checked
+from kvstore.raft.preflight import CONFLICT_FILE, open_checked
 from kvstore.raft.snapshot.state_directory import DIVERGED_NOTE, StateDirectory
 from kvstore.raft.wire.connection import NOT_BOOTSTRAPPED, Identity
 from kvstore.raft.wire.probe import OTHER_MEMBER, SAME_MEMBER, probe
@@ -339,6 +339,9 @@ def recover(
             wal.sync()
             wal.close()
             last_index = wal.last_index
+        if files.exists(f"{data_dir}/{CONFLICT_FILE}"):  # the new cluster continues this node's history
+            files.remove(f"{data_dir}/{CONFLICT_FILE}")
+            files.sync_dir(data_dir)
     lost_members = tuple(member.name for member in configuration.members if member.name != name)
     return RecoveryResult(new_id, ancestors[0] if ancestors else "", last_index, lost_members)
 

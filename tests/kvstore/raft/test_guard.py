@@ -178,6 +178,29 @@ def test_conflict_at_commit_index_is_safety_violation(node: FakeNode) -> None:
         node.guard.receive("a", append(5, (1, 0), (1, NOOP), (1, NOOP), (3, NOOP)), NOW)
 
 
+@pytest.mark.parametrize(
+    "message",
+    [
+        append(5, (12, 5)),  # a heartbeat
+        append(5, (12, 1)),  # an older term
+        append(5, (10, 1), (5, NOOP)),  # entries that end below the commit index
+        append(5, (5, 5)),  # compacted, but later than the term of entry 10
+    ],
+)
+def test_conflict_below_commit_index_is_safety_violation(message: AppendEntries) -> None:
+    node = FakeNode(terms=(1, 2, 2, 3), first_index=10)
+    node.engine.commit_index = 13
+    with pytest.raises(SafetyViolation):
+        node.guard.receive("a", message, NOW)
+
+
+@pytest.mark.parametrize("previous", [(5, 1), (9, 2), (10, 2), (11, 3)])
+def test_delayed_heartbeat_below_commit_index_is_acknowledged(previous: tuple[int, int]) -> None:
+    node = FakeNode(terms=(2, 3, 4), first_index=10)
+    node.engine.commit_index = 12
+    assert deliver_append(node, append(5, previous))[1] == AppendReply(5, previous[0] + 1, True)
+
+
 def test_follower_ignores_second_leader_in_same_term(node: FakeNode) -> None:
     node.guard.receive("a", append(5, (5, 1)), NOW)
     assert node.guard.receive("c", append(5, (5, 1)), NOW) == []

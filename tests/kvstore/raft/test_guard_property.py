@@ -403,7 +403,7 @@ def test_junk_raises_nothing_and_corrupts_nothing(role: str, steps: list[tuple[M
             assert node.wal.entries == before
         except SafetyViolation:
             assert isinstance(message, AppendEntries)
-            assert contradicts(message, before[commit_index - 1])
+            assert any(contradicts(message, entry) for entry in before[:commit_index])
             assert node.wal.entries == before
             assert node.engine.commit_index == commit_index
         if follow_up == "tick":

@@ -195,7 +195,7 @@ def test_message_that_contradicts_committed_entries_stops_node() -> None:
     cluster.time.advance(0.01)
     failure = cluster.nodes["b"].failure
     assert failure is not None
-    assert failure.code == "internal"
+    assert failure.code == "log_conflict"
     assert cluster.machine("b").payloads == [b"x"]
     assert cluster.wal("b").entries[-1][0] == data("x")
 
