@@ -690,7 +690,7 @@ def recover(
     """Create a new cluster from one surviving node.
 
     \b
-      kvstore recover d1 --name n1
+      kvstore recover d1 --name n1 --replay
 
     This is the last resort, when a majority of the nodes is permanently lost, or when one log entry crashes every
     node. The node becomes the only member of a new cluster. Stop all other nodes, and recover only one.
@@ -703,6 +703,8 @@ def recover(
       the old cluster. Add new, empty nodes with `kvstore join`.
     - If several nodes survive, use the one with the most complete log. `kvstore inspect` shows it: compare the last
       term first, then the last index. Prefer a node for which it reports no damage.
+    - A node that was down or behind may be older than your backup. --replay prints the node's last revision: if
+      `kvstore backup --check` shows a later one, restore the backup instead of starting the node.
 
     \b
     Exit code 0: done.
@@ -737,7 +739,10 @@ def recover(
 
     if replay or skipped:
         with _handle_os_errors(f"replay the log of {data_dir}"):
-            offline.replay(SystemFiles(), RocksStorage, data_dir, skipped, report_entry)
+            revision = offline.replay(SystemFiles(), RocksStorage, data_dir, skipped, report_entry)
+        if recovered.lost_members:  # otherwise this may be a repeated recovery, which has skipped ahead twice
+            advice = "If `kvstore backup --check` shows a later one, restore that backup instead of starting this node"
+            echo(f"the data of {name} ends at revision {revision}. {advice}", err=True)
     if output == "json":
         print_json(as_json(recovered))
         return

@@ -37,7 +37,8 @@ def damage_advice(data_dir: str) -> str:
     """Return recovery instructions for an unusable data directory, for each possible state of the other nodes."""
     return (
         f"Keep the damaged directory: stop this node, and run `mv {data_dir} {data_dir}.damaged`. If a majority of the "
-        "voters is intact, replace this node (`kvstore leave`, then `kvstore join`). Otherwise run `kvstore recover` "
-        'on an intact node, which may be a learner. Use a backup only if no node is intact. See "Damaged data" in '
+        "voters is intact, replace this node (`kvstore leave`, then `kvstore join`). Otherwise stop all nodes, and run "
+        "`kvstore recover --replay` on one intact node, which may be a learner. Restore the backup if no node is "
+        'intact, or if `kvstore backup --check` shows a later revision than the recovery. See "Damaged data" in '
         "docs/operate/operations.md"
     )

@@ -20,7 +20,7 @@ from kvstore.backup.changes import Replay
 from kvstore.backup.restore import FIRST_TERM, StateBuilder, first_index
 from kvstore.protocol import codec, versions
 from kvstore.protocol.errors import Refused, StartupError
-from kvstore.protocol.model import AccessKey, Member, SkipRevisions
+from kvstore.protocol.model import RESTORED_AHEAD, AccessKey, Member, SkipRevisions
 from kvstore.raft.log.wal import Wal
 from kvstore.raft.membership.bootstrap import bootstrap_hash, derive_cluster_id, restored_bootstrap_hash
 from kvstore.raft.model.fsm import EntryKind
@@ -357,11 +357,12 @@ def replay(
     data_dir: str,
     skipped: Collection[int],
     progress: Callable[[int, bool], None],
-) -> None:
+) -> int:
     """Apply the whole log except for the `skipped` entries, then clear it so that joining nodes never receive them.
 
     Call this only after `recover`, because the state will diverge from that of the other nodes. If the process dies,
-    both can be repeated. `progress(index, is_skipped)` is called before each entry.
+    both can be repeated. `progress(index, is_skipped)` is called before each entry. Returns the revision from which
+    the last recovery skipped ahead.
 
     Raises `StartupError` as when starting a node, and `Refused` if an entry fails or a skipped one is not a data entry.
     """
@@ -388,6 +389,7 @@ def replay(
         machine.flush()
         wal.reset(machine.applied_index, machine.applied_term)
         wal.sync()
+        return machine.revision - RESTORED_AHEAD
 
 
 def inspect(files: Files, open_storage: OpenStorage, data_dir: str, *, digest: bool = False) -> dict[str, Any]:

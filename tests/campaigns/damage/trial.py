@@ -260,8 +260,9 @@ class Trial:
         cluster.initialised.update(self._nodes)
         if intact or self._case.file in ("meta", "key"):
             require("kvstore recover")
+            replay = ["--replay"] if all("recover --replay" in text for text in advice.values()) else []
             survivor = await self._most_complete(intact or broken)
-            await self._command("recover", self._nodes[survivor].data_dir, "--name", survivor, "--yes")
+            await self._command("recover", self._nodes[survivor].data_dir, "--name", survivor, "--yes", *replay)
             self._outcome = "recover"
         else:
             require("backup")

@@ -238,7 +238,7 @@ async def test_node_with_unknown_peers_does_not_assume_it_has_the_only_copy(tmp_
         (state_dir(cluster, "n1") / "CURRENT").write_bytes(b"damaged")
         cluster.start("n1")
         assert await asyncio.to_thread(node.reap) == EXIT_STARTUP_ERROR
-        assert "Use a backup only if no node is intact" in node.log()
+        assert "Restore the backup if no node is intact" in node.log()
         assert "restore a backup" not in node.log()
 
 
