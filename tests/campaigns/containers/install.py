@@ -120,7 +120,8 @@ def run_kubernetes(terminal: Terminal) -> None:
             roll_out("deployment", name, f"k scale deployment/{name} --replicas 2", 2)
             roll_out("deployment", name, f"k rollout restart deployment/{name}", 2)
             log(f"scaled and restarted {name} without affecting other pods")
-        roll_out("statefulset", "kvstore", *code_blocks("Replace a lost disk"), 3)
+        (replace_disk,) = code_blocks("Replace a lost disk")
+        roll_out("statefulset", "kvstore", f"{replace_disk.rstrip()} || exit", 3)  # `bash -e` ignores a broken && chain
         assert "3 of 3" in terminal.run("kvstore health")
         leader = terminal.run("kvstore status --output json | jq -r '.[0].status.leader'")
         roll_out("statefulset", "kvstore", f"k delete pod {leader}", 3)
