@@ -12,7 +12,7 @@ from aiohttp import web
 
 import kvstore
 from services.shared.store.connecting import connect_command
-from services.shared.store.master_keys import add_master_key
+from services.shared.store.master_keys import MASTER_KEY, add_master_key
 from services.shared.store.migrations import Migrations
 from services.shared.store.owners import Service
 from services.shared.store.personal_data import POLL_EVERY_S, personal_data
@@ -75,12 +75,20 @@ async def keep_unlocked(
 
 
 async def rotate_master_key(endpoints: str, migrations: Migrations) -> str:
-    """Rewrap a service's keys with a new master key, and return instructions for the operator."""
+    """Rewrap a service's keys with a new master key, and return instructions. Raises `kvstore.StartupError`."""
     service = migrations.service
     async with connect_command(endpoints, migrations) as store:
         codec = personal_data(store, service)
         await codec.check_unlocked()
         path = add_master_key(service)
+        if await codec.uses_current_master_key():
+            raise kvstore.StartupError(
+                f"nothing was changed, because the first key in {MASTER_KEY[service]} is already in use. You must keep "
+                "that key. If an earlier run has just switched to it, only check that every process has it (on one "
+                "server, run `sudo deploy/server.sh install`). To rotate, put a new key before it, as in 'NEW OLD', "
+                "restart the processes, and run this command again",
+                code="master_key_unchanged",
+            )
         await codec.rewrap()
     copy_hint = (
         f"Added a new key at the top of {path}. Copy the file to every host that runs this service.\n" if path else ""

@@ -244,7 +244,7 @@ def rotate_master_key(endpoints: str) -> None:
     """Rotate the master key for this service's personal data.
 
     Records do not need to be re-encrypted, and the service keeps running. If you keep the key in the variable
-    USERS_MASTER_KEY or in a key management service, first create a new key there.
+    USERS_MASTER_KEY, first set it to 'NEW OLD'. With a key management service, first create a new key there.
     """
     from services.shared.customer_keys import rotate_master_key as rotate
     from services.users.migrations import MIGRATIONS

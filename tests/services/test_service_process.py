@@ -214,7 +214,10 @@ async def test_staff_and_key_management_commands(tmp_path: Path) -> None:
             assert len((await SigningKeys(store).published()).keys) == 3
             entries = (await store.range(prefix=b"users/audit/entry/")).records
         assert json.loads(entries[0].value)["action"] == "signing_keys_rotated"
-        code, output = await command("users", "rotate-master-key", "--endpoints", cluster.endpoints)
+        keys = f"{'new' * 11} {os.environ['USERS_MASTER_KEY']}"
+        code, output = await command(
+            "users", "rotate-master-key", "--endpoints", cluster.endpoints, USERS_MASTER_KEY=keys
+        )
         assert (code, "Keep the old key" in output) == (0, True), output
         code, output = await command(
             "users", "--port=0", "--orders-url=", "--endpoints", cluster.endpoints, USERS_MASTER_KEY="another" * 5

@@ -61,6 +61,10 @@ class SecretMasterKey:
             for key in keys
         }
 
+    def is_current(self, wrapped: bytes) -> bool:
+        """Return whether `wrapped` was encrypted with the first key."""
+        return wrapped.startswith(next(iter(self._keys)))
+
     async def wrap(self, plain: bytes) -> bytes:
         name, key = next(iter(self._keys.items()))
         return name + key.encrypt(plain)

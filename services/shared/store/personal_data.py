@@ -54,7 +54,7 @@ import kvstore
 from services.shared.metering import unpaused
 from services.shared.problems import Problem
 from services.shared.store.ids import now_ms
-from services.shared.store.master_keys import load_master_key
+from services.shared.store.master_keys import SecretMasterKey, load_master_key
 from services.shared.store.owners import Service
 from services.shared.store.records import encode, record_of
 from services.shared.store.sealing import KEY_BYTES, DataKey, R, is_blank, seal, sealed_part, unseal
@@ -341,6 +341,12 @@ class PersonalData:
         await self.poll()
         if self.are_locked:
             raise Problem("store_unavailable", _LOCKED_MESSAGE)
+
+    async def uses_current_master_key(self) -> bool:
+        """Return whether the shop keys are known to be wrapped with the current key. A KMS does not reveal that."""
+        master_key = load_master_key(self._service, create=False)
+        keys = await self._shop_keys()
+        return isinstance(master_key, SecretMasterKey) and master_key.is_current(keys.stored.wrapped)
 
     async def rewrap(self) -> None:
         """Rewrap the shop keys with the current master key. Call `check_unlocked` first."""
