@@ -3,7 +3,7 @@
 #
 #     sudo deploy/server.sh install                 # rerun after changing the settings, the overlay or Python
 #     sudo deploy/server.sh upgrade [--no-backup]   # to the version of this checkout
-#     sudo deploy/server.sh restore --from BACKUPS --keys FILE [--at TIME]
+#     sudo deploy/server.sh restore --from BACKUPS --keys FILE [--at TIME] [--keep-current-files]
 #     sudo deploy/server.sh run audit               # or another command of `python -m services`
 set -eu
 checkout=$(cd "$(dirname "$0")/.." && pwd)

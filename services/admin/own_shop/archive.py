@@ -143,10 +143,8 @@ class Keys:
             archive.comment = b"%d" % saved_ms
             for path in files:
                 name = path.relative_to(shop_dir)
-                top, *rest = name.parts  # an overlay file may have been replaced by a link since it was listed
-                content = read_inside(shop_dir / top, Path(*rest)) if top == "overlay" else path.read_bytes()
                 try:
-                    archive.writestr(str(name), content)
+                    archive.writestr(str(name), read_shop_file(shop_dir, path))
                 except UnicodeEncodeError:
                     raise kvstore.StartupError(f"the name {bytes(path)!r} is not UTF-8: rename that file") from None
         return bytes(pyrage.encrypt(buffer.getvalue(), [self._files_identity.to_public()]))
@@ -183,6 +181,12 @@ def files_to_save(shop_dir: Path) -> list[Path]:
     overlay_paths = [overlay / name for name in overlay_files(overlay)]
     paths += [path for path in overlay_paths if not path.is_symlink() and path.stat().st_nlink == 1]
     return sorted(filter(Path.is_file, paths))
+
+
+def read_shop_file(shop_dir: Path, path: Path) -> bytes:
+    """Read one of `files_to_save`. Raises OSError, including if a link has since replaced a file of the overlay."""
+    top, *rest = path.relative_to(shop_dir).parts
+    return read_inside(shop_dir / top, Path(*rest)) if top == "overlay" else path.read_bytes()
 
 
 class Generation(NamedTuple):

@@ -127,6 +127,12 @@ def _find_assignments(text: str, name: str) -> list[re.Match[str]]:
     return [token for token in _TOKEN.finditer(text) if token[0].lstrip("'\"").startswith(f"{name}=")]
 
 
+def find_values(content: bytes, name: str) -> list[str]:
+    """Return every value that a settings file assigns to `name`, even if the rest of the file is invalid."""
+    assignments = _find_assignments(content.decode("utf-8-sig", "replace"), name)
+    return [shlex.split(assignment[0])[0].partition("=")[2] for assignment in assignments]
+
+
 def apply_settings() -> None:
     """Give this process the settings and modules of the shop in the working directory.
 

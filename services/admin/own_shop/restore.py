@@ -16,10 +16,9 @@ import shlex
 import shutil
 import subprocess
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
 from datetime import datetime, timedelta
-from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -32,12 +31,14 @@ from services.admin.own_shop.archive import (
     SAVED_AT,
     Generation,
     Keys,
+    files_to_save,
     format_time,
     generation_number,
     is_marked_lost,
     is_restorable,
     list_archives,
     list_series,
+    read_shop_file,
     read_untrusted,
 )
 from services.admin.own_shop.layout import (
@@ -49,6 +50,7 @@ from services.admin.own_shop.layout import (
     TRIAL_MARKER,
     exit_if_installed,
     exit_if_root_in_users_shop,
+    find_values,
     local_backups,
     lock_shop,
     read_settings,
@@ -58,12 +60,14 @@ from services.admin.own_shop.layout import (
 from services.admin.own_shop.rollback import read_rollback, restore_command
 from services.shared.command_line import Command
 from services.shared.private_files import SECRETS, make_private_directory, replace_file, sync_directory
+from services.shared.store.master_keys import KEY_CHARS_MIN
 
 _CLOCK_SKEW_S = 60  # the same tolerance as `kvstore restore`
 _WATCH_DURATION_S = 3.0  # the follower of a running shop replaces its manifest about once a second
 # When a shop is stopped, its services finish their work after the backup has exited. A longer gap is a stalled backup.
 _SHUTDOWN_DURATION_S = 60
 _NODE_DIR = "data/n1"
+_GIVEN = click.core.ParameterSource.COMMANDLINE
 # A trial keeps only these settings, because any other may be a credential.
 _TRIAL_SETTINGS = (
     r"SHOP_(LANGUAGE|TIME_ZONE)|BANK_TRANSFER_(INSTRUCTIONS|IMAGE)|KVSTORE_QUOTA"
@@ -94,6 +98,9 @@ _TRIAL_SETTINGS = (
     "--allow-older-files", is_flag=True, help="Continue even if the newest settings, secrets and erasures are lost."
 )
 @click.option("--allow-data-loss", is_flag=True, help="Continue even if the shop kept running after its last backup.")
+@click.option(
+    "--keep-current-files", is_flag=True, help="Keep the shop's settings, secrets, modules and overlay as they are now."
+)
 @click.option("--trial", is_flag=True, help="Restore a copy with emails, webhooks, payments and backups disabled.")
 @click.option("--directory", type=Path, default="my-shop", show_default=True)
 @click.option("--store-port", type=click.IntRange(1024, 65000), default=7411, show_default=True)
@@ -137,6 +144,7 @@ def _staging_dir(shop_dir: Path) -> Path:
 def _restore_to_staging(
     directory: Path, *, source: Path, keys_file: Path, at: datetime | None, revision: int | None, trial: bool,
     store_port: int, allow_unauthenticated: bool, allow_older_files: bool, allow_data_loss: bool,
+    keep_current_files: bool,
 ) -> None:  # fmt: skip
     if not keys_file.exists():
         message = f"{keys_file} does not exist: pass your copy of {KEYS_FILE} as KEYS=FILE (on a server: --keys FILE)"
@@ -158,7 +166,7 @@ def _restore_to_staging(
         )
         archives = [archive for path in paths for archive in list_archives(path)]
         if at is None and revision is None:
-            _require_one_history(generations, partial(restore_command, shop_dir, source, keys_file, is_trial=trial))
+            _require_one_history(generations)
         restore_args = _select_restore_point(
             [generation for generation in generations if generation.chains], at, revision
         )
@@ -170,12 +178,15 @@ def _restore_to_staging(
         _require_stopped(source / keys.shop)
     elif shop_dir.exists() and not (shop_dir / TRIAL_MARKER).exists():
         raise kvstore.StartupError(f"a trial must not replace the shop in {directory}: use another clone")
-    files = {str(TOKEN_FILE): secrets.token_hex(16).encode(), **_load_files(keys, archives, shop_dir)}
-    saved_ms = int(files.pop(SAVED_AT))
+    newest_files = keys.unpack(archives[0])  # even for an earlier time, so that rotated secrets do not come back
+    saved_ms = int(newest_files.pop(SAVED_AT))
+    files = _read_current_files(shop_dir) if keep_current_files else newest_files
+    files.setdefault(str(TOKEN_FILE), secrets.token_hex(16).encode())
     for name, content in {**files, str(KEYS_FILE): keys_file.read_bytes()}.items():
         make_private_directory((staging / name).parent)
         replace_file(staging / name, content)
     settings = _read_restored_settings(staging, source)
+    _merge_all_copies(keys, archives, shop_dir, settings)
     if trial:
         _convert_to_trial(staging, settings)
     elif source != shop_dir / (settings.get("BACKUP_DIRECTORY") or local_backups(shop_dir)):
@@ -212,7 +223,17 @@ def _read_restored_settings(staging: Path, source: Path) -> dict[str, str]:
         return {"BACKUP_DIRECTORY": str(source)}
 
 
-def _require_one_history(generations: list[Generation], command_for: Callable[[int], str]) -> None:
+def _command_with(**changes: object) -> str:
+    """Return the running command with some options changed, in the form in which the owner has called it."""
+    context = click.get_current_context()
+    options = {name: value for name, value in context.params.items() if context.get_parameter_source(name) is _GIVEN}
+    shop_dir = context.params["directory"].resolve()
+    if options.pop("draft_only", False):
+        del options["directory"]  # added by `server.py`
+    return restore_command(shop_dir, options.pop("source").resolve(), options.pop("keys_file"), **options | changes)
+
+
+def _require_one_history(generations: list[Generation]) -> None:
     """Raise `kvstore.StartupError` if the newest generation's store kept running after a rollback."""
     chains = [
         (generation.path, chain)
@@ -229,11 +250,11 @@ def _require_one_history(generations: list[Generation], command_for: Callable[[i
     ]
     for end_ms in lost_ends_ms:
         lines.append(f"The shop before the rollback. This loses all orders and changes after {format_time(end_ms)}:")
-        lines.append(f"    {command_for(end_ms)}")
+        lines.append(f"    {_command_with(at=format_time(end_ms))}")
     lines += [
         "The shop as it continued. This loses the orders and changes from the time of the snapshot until "
         f"{format_time(lost_ends_ms[-1])}, and any after {format_time(generations[0].last_ms)}:",
-        f"    {command_for(generations[0].last_ms)}",
+        f"    {_command_with(at=format_time(generations[0].last_ms))}",
         "Neither brings back the changes to settings, secrets and the overlay that the rollback undid, so repeat those",
     ]
     raise kvstore.StartupError("\n".join(lines), code="backup_time_unclear")
@@ -375,29 +396,57 @@ def _select_restore_point(generations: list[Generation], at: datetime | None, re
     return [str(nearest.path / "store"), option if revision is None else f"--revision={revision}"]
 
 
-def _load_files(keys: Keys, archives: list[Path], shop_dir: Path) -> dict[str, bytes]:
-    """Return the newest files, even for a point-in-time restore, so that rotated secrets do not come back.
+def _read_current_files(shop_dir: Path) -> dict[str, bytes]:
+    """Return the files that a backup of the current shop would contain. Raises OSError or `kvstore.StartupError`."""
+    if not (shop_dir / SETTINGS).exists() or (shop_dir / TRIAL_MARKER).exists():  # a trial's files are from a backup
+        raise kvstore.StartupError(
+            f"{shop_dir} has no shop whose files could be kept. Go back to a snapshot of the server, or see "
+            '"After a break-in" in docs/operate/security.md for how to check the backed-up files before they run',
+            code="no_current_shop",
+        )
+    return {str(path.relative_to(shop_dir)): read_shop_file(shop_dir, path) for path in files_to_save(shop_dir)}
 
-    Erasures and master keys are merged from all copies, because an earlier state may need any of them.
-    """
-    files = keys.unpack(archives[0])
 
-    def merge(name: str, content: bytes) -> None:
-        if content:
-            files[name] = b"\n".join(dict.fromkeys([*files.get(name, b"").splitlines(), *content.splitlines()])) + b"\n"
-
-    for archive in archives[1:]:
+def _merge_all_copies(keys: Keys, archives: list[Path], shop_dir: Path, settings: dict[str, str]) -> None:
+    """Add the erasures and master keys of all copies to the staged shop, because an earlier state may need any."""
+    staging = _staging_dir(shop_dir)
+    for archive in archives:
         try:
-            older = keys.unpack(archive)
+            saved_files = keys.unpack(archive)
         except (OSError, kvstore.StartupError) as error:
             _raise_unless_superseded(archive.parent, error)
         else:
-            for name in (ERASURES, *MASTER_KEYS):
-                merge(name, older.get(name, b""))
+            _merge_lines(staging / ERASURES, saved_files.get(ERASURES, b"").splitlines())
+            _merge_master_keys(staging, settings, saved_files)
     for old_directory in (shop_dir, *replaced_directories(shop_dir)):  # the shop may have outlived its last backup
         if (old_directory / ERASURES).exists() and not (old_directory / TRIAL_MARKER).exists():
-            merge(ERASURES, (old_directory / ERASURES).read_bytes())
-    return files
+            _merge_lines(staging / ERASURES, (old_directory / ERASURES).read_bytes().splitlines())
+
+
+def _merge_lines(path: Path, lines: list[bytes]) -> None:
+    """Append the lines that a file does not contain yet. Raises OSError."""
+    present = path.read_bytes().splitlines() if path.exists() else []
+    if set(lines) - set(present):
+        make_private_directory(path.parent)
+        replace_file(path, b"\n".join(dict.fromkeys([*present, *lines])) + b"\n")
+
+
+def _merge_master_keys(staging: Path, settings: dict[str, str], saved_files: Mapping[str, bytes]) -> None:
+    """Add an archive's master keys to the setting that is in use, or else to the file. Updates `settings` too.
+
+    An intruder may have planted them. They go last, where they only decrypt, and invalid ones are dropped, because
+    they would keep the services from starting.
+    """
+    for path in MASTER_KEYS:
+        name = Path(path).name
+        values = find_values(saved_files.get(str(SETTINGS), b""), name)
+        values.append(saved_files.get(path, b"").decode(errors="replace"))
+        saved_keys = [key for key in " ".join(values).split() if len(key) >= KEY_CHARS_MIN and key.isprintable()]
+        if current_keys := settings.get(name, "").split():
+            settings[name] = " ".join(dict.fromkeys([*current_keys, *saved_keys]))
+            set_setting(staging / SETTINGS, name, settings[name])
+        else:
+            _merge_lines(staging / path, [key.encode() for key in saved_keys])
 
 
 def _restore_store(restore_args: list[str], shop_dir: Path, port: int) -> dict[str, Any]:

@@ -17,6 +17,7 @@ import shlex
 import sys
 import time
 from contextlib import suppress
+from datetime import datetime
 from pathlib import Path
 from queue import Empty, SimpleQueue
 from threading import Thread
@@ -69,17 +70,24 @@ def read_rollback(shop_dir: Path) -> Rollback | None:
         sys.exit(f"{marker} says that the server was rolled back, but is damaged. Delete it, and restore the shop.")
 
 
-def restore_command(shop_dir: Path, backups: Path, keys_file: Path, at_ms: int = 0, *, is_trial: bool = False) -> str:
-    """Return the command with which the owner restores and starts a shop."""
+def restore_command(shop_dir: Path, backups: Path, keys_file: Path, **options: object) -> str:
+    """Return the command with which the owner restores a shop. `options` are those of `restore.py`."""
+    flags = ["--from", str(backups), "--keys", str(keys_file)]
+    variables = [f"RESTORE={backups}", f"KEYS={keys_file}"]
+    for name, value in options.items():
+        flag = f"--{name.replace('_', '-')}"
+        text = value.isoformat() if isinstance(value, datetime) else str(value)
+        if value is True:
+            flags.append(flag)
+            variables.append(f"{name.upper()}=1")
+        elif value:
+            flags += [flag, text]
+            variables.append(f"{name.upper()}={text}")
     if shop_dir == SERVER_DIR:
-        command = ["sudo", "deploy/server.sh", "restore", "--from", str(backups), "--keys", str(keys_file)]
-        return shlex.join([*command, "--at", format_time(at_ms)] if at_ms else command)
-    command = ["make", "shop", f"RESTORE={backups}", f"KEYS={keys_file}"]
-    if at_ms:
-        command.append(f"AT={format_time(at_ms)}")
-    if is_trial:
-        command.append("TRIAL=1")
-    return f"{shlex.join(command)} && make shop"
+        return shlex.join(["sudo", "deploy/server.sh", "restore", *flags])
+    if options.keys() & {"directory", "store_port"}:  # the Makefile has no variables for these
+        return shlex.join([sys.executable, "-m", "services.admin.own_shop.restore", *flags])
+    return f"{shlex.join(['make', 'shop', *variables])} && make shop"
 
 
 def exit_if_rolled_back(shop_dir: Path) -> None:
@@ -94,10 +102,12 @@ def exit_if_rolled_back(shop_dir: Path) -> None:
         "The shop stays closed, because its database was rolled back to an earlier copy [rolled_back].\n"
         f"That copy was last backed up at {format_time(rollback.database_ms)}, but the backups continue until "
         f"{format_time(rollback.backups_ms)}.\n"
-        "To bring back everything that was backed up, run this in your clone:\n"
+        "To bring back everything that was backed up, run this in your clone. It also installs the newest settings, "
+        "secrets, modules and overlay, including any that an intruder has changed:\n"
         f"    {restore_command(*paths)}\n"
-        "If you wanted an earlier state, give its time instead, so that you can review what was lost:\n"
-        f"    {restore_command(*paths, rollback.database_ms)}\n"
+        "If you wanted an earlier state, this keeps those files as they are now, and lets you review what was lost. "
+        'After a break-in, first read "After a break-in" in docs/operate/security.md:\n'
+        f"    {restore_command(*paths, at=format_time(rollback.database_ms), keep_current_files=True)}\n"
         "Opening anyway loses the later orders and erasures, and repeats invoice numbers. A restore can then no longer "
         "keep all orders. To do that nevertheless:\n"
         f"    {reopen}"

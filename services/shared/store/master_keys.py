@@ -27,7 +27,7 @@ from services.shared.store.sealing import DataKey, DecryptionError
 # Setting names, by service.
 MASTER_KEY: Final = {service: f"{service.name}_MASTER_KEY" for service in Service}
 KEY_SERVICE: Final = {service: f"{service.name}_KEY_SERVICE" for service in Service}
-_KEY_CHARS_MIN: Final = 32  # generated keys have at least 192 random bits
+KEY_CHARS_MIN: Final = 32  # generated keys have at least 192 random bits
 _NAME_BYTES: Final = 8
 
 
@@ -48,9 +48,9 @@ class SecretMasterKey:
         """Parse whitespace-separated keys. Raises `kvstore.StartupError` if one is too short."""
         self._service = service
         keys = text.split()
-        if not keys or min(map(len, keys)) < _KEY_CHARS_MIN:
+        if not keys or min(map(len, keys)) < KEY_CHARS_MIN:
             raise kvstore.StartupError(
-                f"{MASTER_KEY[service]} needs keys of at least {_KEY_CHARS_MIN} random characters",
+                f"{MASTER_KEY[service]} needs keys of at least {KEY_CHARS_MIN} random characters",
                 code="wrong_master_key",
             )
         # The keys are random, so a slow key derivation function is unnecessary.

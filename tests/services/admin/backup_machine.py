@@ -32,6 +32,9 @@ from tests.support.patience import until
 from tests.support.rig.cluster import free_base_port
 from tests.support.rig.process import Process, python
 
+FIRST_KEY = "first" * 7
+ROTATED_KEY = "rotated" * 5
+
 
 class Machine:
     """A shop directory with a real node, a backup directory, and the owner's copy of the backup keys."""
@@ -39,7 +42,9 @@ class Machine:
     def __init__(self, path: Path) -> None:
         self.path, self.shop_dir, self.disk, self.port = path, path / "shop", path / "disk", free_base_port()
         self.url = f"127.0.0.1:{self.port + 10}"
-        for name in (*MASTER_KEYS, ERASURES, "data/token"):
+        for name in MASTER_KEYS:
+            self.write(name, f"{FIRST_KEY}\n")
+        for name in (ERASURES, "data/token"):
             self.write(name, "first\n")
         self.write(str(SETTINGS), "")
         ensure_keys(self.shop_dir)

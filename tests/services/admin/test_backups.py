@@ -51,7 +51,14 @@ from services.orders.records.settings import alert_key
 from services.shared.events.sending import ALL_NETWORKS, is_internal_address_error, webhook_session
 from services.shared.store.ids import now_ms
 from services.shared.store.records import encode
-from tests.services.admin.backup_machine import Machine, machine, run_in_background, write_manifest
+from tests.services.admin.backup_machine import (
+    FIRST_KEY,
+    ROTATED_KEY,
+    Machine,
+    machine,
+    run_in_background,
+    write_manifest,
+)
 from tests.services.clocks import DAY_S, YEAR_S, clock_ahead
 from tests.services.full_store import QUOTA_BYTES, fill_store
 from tests.support.imports import ROOT
@@ -88,14 +95,14 @@ async def test_shop_can_be_restored_twice_with_its_original_keys(machine: Machin
     assert len(replaced_directories(shop_dir)) == 1
     async with machine.run() as store:
         assert [record.text for record in (await store.range("order")).records] == ["good"]
-        machine.write(MASTER_KEYS[0], "rotated\n")
+        machine.write(MASTER_KEYS[0], f"{ROTATED_KEY}\n")
         timestamp = await machine.wait_for_backup()
 
     for directory in (shop_dir, *replaced_directories(shop_dir)):
         shutil.rmtree(directory)
     assert machine.restore().partition(" state at ")[2][:19] >= timestamp[:19]
     assert (shop_dir / ERASURES).read_text() == "first\nlater\nnever saved\n"
-    assert (shop_dir / MASTER_KEYS[0]).read_text() == "rotated\nfirst\n"
+    assert (shop_dir / MASTER_KEYS[0]).read_text() == f"{ROTATED_KEY}\n{FIRST_KEY}\n"
     assert (shop_dir / "overlay/static/a.css").read_text() == "a colour"
     assert read_settings(shop_dir / SETTINGS) == {"BACKUP_DIRECTORY": str(machine.disk)}
 
@@ -275,6 +282,11 @@ async def test_server_restore_does_not_read_backups_as_root(
     assert (result.exit_code, (machine.shop_dir / "later.py").exists()) == (0, False), result.output
     assert {path.owner() for path in (machine.shop_dir, *machine.shop_dir.rglob("*"))} == {"root"}
     assert any((machine.shop_dir / "data/n1").iterdir())
+
+    machine.write("kept.py", "")
+    monkeypatch.setattr(restore, "read_shop_file", None)
+    result = CliRunner().invoke(server.restore, [*options, "disk", "--keep-current-files"])
+    assert (result.exit_code, (machine.shop_dir / "kept.py").exists()) == (0, True), result.output
 
 
 @pytest.mark.slow

@@ -28,7 +28,7 @@ from services.shared.store.alarms import alarm_kind, read_alarms
 from services.shared.store.ids import now_ms
 from tests.campaigns.one_machine.trading_day import TradingDay
 from tests.campaigns.one_machine.visitors import BANK_DETAILS, ORDERS, USERS, Visitors
-from tests.services.admin.backup_machine import Machine, machine
+from tests.services.admin.backup_machine import FIRST_KEY, ROTATED_KEY, Machine, machine
 from tests.services.admin.make_shop import own_shop
 from tests.support.patience import PATIENCE_S, block_until, until
 from tests.support.rig.cluster import free_base_port
@@ -69,7 +69,7 @@ async def roll_back(machine: Machine) -> None:
     await sell(machine, "yesterday")
     shutil.copytree(machine.shop_dir, machine.path / "image")
     shutil.copytree(machine.disk, machine.path / "old-disk")
-    machine.write(MASTER_KEYS[0], "rotated\nfirst\n")
+    machine.write(MASTER_KEYS[0], f"{ROTATED_KEY}\n{FIRST_KEY}\n")
     machine.write(ERASURES, "first\ntoday\n")
     await sell(machine, "today")
     replace_directory(machine.shop_dir, machine.path / "image")
@@ -80,6 +80,8 @@ async def test_shop_stays_closed_until_it_is_restored(machine: Machine) -> None:
     refusal = await start(machine)
     assert refusal.exit_code == 1
     assert f"RESTORE={machine.disk}" in refusal.output
+    everything, earlier_state = re.findall(r"^    make shop .+", refusal.output, re.M)
+    assert ("KEEP_CURRENT_FILES=1" in everything, "KEEP_CURRENT_FILES=1" in earlier_state) == (False, True)
     assert (await check(machine)).output == refusal.output
     for segment in machine.shop_dir.glob("data/n1/wal/*.wal"):
         os.utime(segment, (0, time.time() + 5 * 3600))
@@ -92,7 +94,7 @@ async def test_shop_stays_closed_until_it_is_restored(machine: Machine) -> None:
 @pytest.mark.slow
 async def test_shop_opens_after_a_deliberate_restore_of_the_earlier_state(machine: Machine) -> None:
     await roll_back(machine)
-    machine.restore("--at", re.findall(r"AT=(\S+)", (await start(machine)).output)[0])
+    machine.restore("--keep-current-files", "--at", re.findall(r"AT=(\S+)", (await start(machine)).output)[0])
     assert (await start(machine)).exit_code == 0
     await sell(machine, "later")
     assert (await start(machine)).exit_code == 0
@@ -111,11 +113,11 @@ async def test_shop_that_opened_anyway_stays_open_and_has_two_histories(machine:
     assert (await start(machine)).exit_code == 0
     async with machine.run() as store:
         assert list(map(alarm_kind, await read_alarms(store))) == ["rolled_back"]
-    for at, order in zip(re.findall(r"AT=(\S+)", machine.restore(code=1)), ("today", "later"), strict=True):
+    for at, order in zip(re.findall(r"--at (\S+)", machine.restore(code=1)), ("today", "later"), strict=True):
         shutil.rmtree(machine.shop_dir)
         machine.restore("--at", at)
         assert await orders(machine) == {"yesterday", order}
-        assert "rotated" in (machine.shop_dir / MASTER_KEYS[0]).read_text()
+        assert ROTATED_KEY in (machine.shop_dir / MASTER_KEYS[0]).read_text()
         assert "today" in (machine.shop_dir / ERASURES).read_text()
 
 
