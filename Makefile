@@ -94,7 +94,7 @@ else ifeq ($(origin RESTORE),command line)
 	    --keys "$${KEYS:-my-shop/backup-keys}" $(if $(AT),--at "$$AT") $(if $(REVISION),--revision "$$REVISION") \
 	    $(if $(filter 1,$(ALLOW_UNAUTHENTICATED)),--allow-unauthenticated) \
 	    $(if $(filter 1,$(ALLOW_DATA_LOSS)),--allow-data-loss) \
-	    $(if $(filter-out 0,$(KEEP_CURRENT_FILES)),--keep-current-files) \
+	    $(if $(filter-out 0,$(KEEP_CURRENT_FILES)),--keep-current-files) $(if $(HISTORY),--history "$$HISTORY") \
 	    $(if $(filter 1,$(ALLOW_OLDER_FILES)),--allow-older-files) $(if $(TRIAL),--trial)
 else ifeq ($(origin TRIAL),command line)
 	@echo "TRIAL=1 requires RESTORE=DIR. To start a trial that is already restored, run: make shop" >&2; exit 2

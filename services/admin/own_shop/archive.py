@@ -199,6 +199,7 @@ class Generation(NamedTuple):
     first_ms: int
     path: Path
     chains: tuple[Chain, ...] = ()
+    ancestors: tuple[str, ...] = ()  # the ids of the clusters that this one was restored from
 
     @property
     def cluster_id(self) -> str:
@@ -213,8 +214,9 @@ class Generation(NamedTuple):
         checksum, _, body = (read_untrusted(manifest) if manifest.exists() else b"").partition(b"\n")
         if checksum.partition(b" ")[0] == hashlib.sha256(body).hexdigest().encode():
             with suppress(msgspec.DecodeError, RecursionError):  # a valid checksum does not imply authenticity
-                if chains := [chain for chain in msgspec.json.decode(body, type=_Manifest).chains if chain.bases]:
-                    return cls(chains[-1].time_ms, chains[0].bases[0].time_ms, path, tuple(chains))
+                parsed = msgspec.json.decode(body, type=_Manifest)
+                if chains := tuple(chain for chain in parsed.chains if chain.bases):
+                    return cls(chains[-1].time_ms, chains[0].bases[0].time_ms, path, chains, parsed.ancestors[1:])
                 return cls(0, 0, path)
         advice = f"Replace it with a good copy, restore from the last .base file next to it, or move {path} away"
         raise kvstore.StartupError(f"{manifest} is missing or damaged. {advice}", code="backup_damaged")

@@ -41,6 +41,7 @@ from services.admin.own_shop.archive import (
     read_shop_file,
     read_untrusted,
 )
+from services.admin.own_shop.histories import select_history
 from services.admin.own_shop.layout import (
     CLIENT_PORT_OFFSET,
     KEYS_FILE,
@@ -89,6 +90,7 @@ _TRIAL_SETTINGS = (
     type=int,
     help="Restore up to this revision. If a backup is damaged, the error message says which to use.",
 )
+@click.option("--history", metavar="ID", help="If two servers wrote backups, the error message lists the choices.")
 @click.option(
     "--allow-unauthenticated",
     is_flag=True,
@@ -144,7 +146,7 @@ def _staging_dir(shop_dir: Path) -> Path:
 def _restore_to_staging(
     directory: Path, *, source: Path, keys_file: Path, at: datetime | None, revision: int | None, trial: bool,
     store_port: int, allow_unauthenticated: bool, allow_older_files: bool, allow_data_loss: bool,
-    keep_current_files: bool,
+    keep_current_files: bool, history: str | None,
 ) -> None:  # fmt: skip
     if not keys_file.exists():
         message = f"{keys_file} does not exist: pass your copy of {KEYS_FILE} as KEYS=FILE (on a server: --keys FILE)"
@@ -165,6 +167,7 @@ def _restore_to_staging(
             path for generation in generations for path in (*list_series(generation.path), generation.path)
         )
         archives = [archive for path in paths for archive in list_archives(path)]
+        generations = select_history(generations, history, at, _command_with)
         if at is None and revision is None:
             _require_one_history(generations)
         restore_args = _select_restore_point(
@@ -173,6 +176,8 @@ def _restore_to_staging(
     if not archives or not restore_args:
         message = f"{source} has no backups for the keys in {keys_file} (expected in {keys.shop})"
         raise kvstore.StartupError(f"{message}. Check both paths, and that the disk is mounted", code="key_unusable")
+    # The files come from the chosen history, if any. The others only add master keys and erasures.
+    archives.sort(key=lambda archive: archive.parent.name.rpartition("-")[0] != history)
     staging = _staging_dir(shop_dir)
     if not trial:
         _require_stopped(source / keys.shop)

@@ -208,7 +208,7 @@ def _restore_arguments(options: Mapping[str, Any]) -> Iterator[str]:
                 yield f"{option.opts[0]}={value.absolute()}"
             case datetime():
                 yield f"{option.opts[0]}={value.isoformat()}"
-            case int():
+            case int() | str():
                 yield f"{option.opts[0]}={value}"
 
 

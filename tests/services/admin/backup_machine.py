@@ -111,10 +111,12 @@ async def run_in_background(coroutine: Coroutine[None, None, None]) -> AsyncIter
             await task
 
 
-def write_manifest(generation: Path, days_ago: float) -> None:
+def write_manifest(generation: Path, days_ago: float, ancestors: tuple[str, ...] = (), days: float = 0) -> None:
+    """Describe backups that end `days_ago`, and cover `days`."""
     time_ms = now_ms() - int(days_ago * 86_400_000)
     with closing(DirectoryWriter(str(generation / "store"), [])) as writer:
         writer.manifest.chains.clear()
+        writer.manifest.ancestors = ancestors
         writer.start_chain((1, 0), time_ms, 0)
-        writer.chain.bases.append(Base(1, b"", 1, time_ms, b""))
+        writer.chain.bases.append(Base(1, b"", 1, time_ms - int(days * 86_400_000), b""))
         writer.commit()
