@@ -15,7 +15,6 @@ import click
 from click.core import ParameterSource
 
 import kvstore
-from kvstore.cli.shared.dev_cluster import read_dev_cluster
 from kvstore.client.checks.arguments import TIMEOUT_MAX_S
 from kvstore.client.client import Client
 from kvstore.client.transport.url import URL_VARIABLES
@@ -231,6 +230,8 @@ def dev_option(command: F) -> F:
     def with_dev(*args: Any, endpoints: str, dev: str | None, **kwargs: Any) -> Any:
         if dev is None:
             return command(*args, endpoints=endpoints, **kwargs)
+        from kvstore.cli.shared.dev_cluster import read_dev_cluster  # `kvstore get` should start quickly
+
         if is_given("endpoints"):
             raise click.UsageError("pass either --dev or --endpoints, not both")
         try:
