@@ -165,7 +165,7 @@ async def _review_refunds(store: kvstore.Client, record: kvstore.Record) -> Conv
         refund_rules.deduct(draft, totals.unpaid())
     if is_open and stored.has_lost_goods and any(line.open and totals.needs_decision(line) for line in order.lines):
         draft.hold(HoldReason.LOST_AFTER_REFUND)
-    return Conversion(draft.operations(), [draft.unchanged])
+    return Conversion(draft.finalise(), [draft.unchanged])
 
 
 def _is_confirmed(record: kvstore.Record) -> bool:
@@ -202,7 +202,7 @@ async def _clear_pending_flag(store: kvstore.Client, record: kvstore.Record) -> 
     draft = Draft(stored, now_ms())
     if not any(payment.state in IN_FLIGHT_STATES for payment in stored.payments.values()):
         draft.clear_flags(PROVIDER_PENDING)
-    return Conversion(draft.operations(), [draft.unchanged])
+    return Conversion(draft.finalise(), [draft.unchanged])
 
 
 MIGRATIONS: Final = Migrations(

@@ -276,7 +276,7 @@ class OrderStore:
         A late payment or a replacement takes stock without a place, so it may take only a limited release's free units.
         """
         compare = [draft.unchanged]
-        operations = draft.operations()
+        operations = draft.finalise()
         for number, record in draft.before.dead_letters.items():
             if draft.refunds[number].state is not RefundState.PENDING:
                 compare.append(kvstore.unchanged(record.key, record.mod_revision))  # a retry may be sending the refund

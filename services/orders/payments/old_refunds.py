@@ -119,7 +119,7 @@ async def record_debts(store: kvstore.Client, record: kvstore.Record) -> Convers
     _grant_unpaid(draft)
     refund_rules.rebalance(draft)  # pays nothing, because every outstanding grant is open or awaits a dispute
     settle(draft)
-    return Conversion(draft.operations(), [draft.unchanged])
+    return Conversion(draft.finalise(), [draft.unchanged])
 
 
 def _chargebacks_to_disputes(draft: Draft) -> None:

@@ -147,7 +147,7 @@ class PaymentJobs:
             return [], []
         draft = Draft(full_order, now_ms())
         draft.add_attention_code(code)
-        return [draft.unchanged], draft.operations()
+        return [draft.unchanged], draft.finalise()
 
     async def handle_expiry(self, run: JobRun) -> None:
         if not await self._postpone_after_restore(run, int(run.job.subject)):

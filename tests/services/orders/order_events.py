@@ -22,7 +22,7 @@ COUNTERS = {"on_hand": ["on_hand"], "reserved": ["reserved"], "total": ["on_hand
 
 def checked_operations(draft: Draft) -> list[kvstore.Operation]:
     """Return a draft's operations, asserting that each visible change to the order or its parts has an event."""
-    operations = draft.operations()
+    operations = draft.finalise()
     before = draft.before
     records = (
         kvstore.Record(unstable.append_key(operation.prefix, 1), operation.value, 1, 1, 1)

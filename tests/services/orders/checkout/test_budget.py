@@ -118,7 +118,7 @@ async def test_transfer_awaiting_stock_cannot_be_dismissed_or_expire(
     overdue = Draft(stored, stored.order.expires_ms + 1)
     cancellation_rules.expire(overdue)
     payment_rules.wait_for_customer(overdue, 1)
-    assert not overdue.operations()
+    assert not overdue.finalise()
     assert not (await audit(store)).violations
     await paid_shop.shop.stock(paid_shop.staff, "mug", 1, price=100)
     assert (await mark_paid(paid_shop, order))["state"] == "confirmed"

@@ -35,18 +35,18 @@ class InvoicedRules(OrderRules):
     def __init__(self) -> None:
         super().__init__()
         self.documents: list[Document] = []
-        operations = Draft.operations
+        finalise = Draft.finalise
 
         def issue_immediately(draft: Draft) -> list[kvstore.Operation]:
             remaining = []
-            for operation in operations(draft):
+            for operation in finalise(draft):
                 if isinstance(operation, kvstore.Append) and operation.prefix == PENDING_DOCUMENTS:
                     self.issue(draft, operation.value)
                 elif not (isinstance(operation, kvstore.Put) and ISSUE_JOB.encode() in operation.key):
                     remaining.append(operation)
             return remaining
 
-        self.patcher = patch.object(Draft, "operations", issue_immediately)
+        self.patcher = patch.object(Draft, "finalise", issue_immediately)
         self.patcher.start()
 
     def teardown(self) -> None:

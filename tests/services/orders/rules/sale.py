@@ -67,7 +67,7 @@ class Sale:
         draft = Draft(self.full_order, self._rules.now_ms)
         writes = []
         rule(draft, *arguments, **options)
-        for operation in draft.operations():
+        for operation in draft.finalise():
             if isinstance(operation, kvstore.Append) and operation.prefix == PENDING_DOCUMENTS:
                 cause = decode_cause(operation.value)
                 earlier = [document.summary for document in self.documents]

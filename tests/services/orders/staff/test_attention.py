@@ -30,7 +30,7 @@ def draft() -> Draft:
 def draft_writes(draft: Draft) -> dict[bytes, bytes | None]:
     """Return the draft's writes by key, with None for a deletion."""
     writes: dict[bytes, bytes | None] = {}
-    for write in draft.operations():
+    for write in draft.finalise():
         if isinstance(write, kvstore.Put):
             writes[write.key] = write.value
         elif isinstance(write, kvstore.Delete):

@@ -176,7 +176,7 @@ class OrderStory(Transcript):
             self.effect("meanwhile:", response.__name__)
             draft = Draft(self._order(), self.now_ms)
             response(draft)
-            self.store.write(draft.operations())
+            self.store.write(draft.finalise())
         self.effect("provider:", request, "->", repr(response))
         if isinstance(response, Exception):
             raise response
