@@ -18,7 +18,6 @@ grant, which is withdrawn when a later grant absorbs the amount.
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Sequence
 from typing import Final
 
@@ -185,17 +184,24 @@ def resolve_refund_amount(draft: Draft, due: Purpose, chosen: int | None, *, nee
 
 
 def deduct(draft: Draft, due: Purpose, granted: int = 0) -> None:
-    """Record that staff chose to refund only `granted` out of `due`. Call this before adding the grant."""
+    """Record that staff chose to refund only `granted` out of `due`. Call this before adding the grant.
+
+    Example: a lamp that cost 100 is returned and staff grant 50, so 50 is deducted. If they had already granted 30 for
+    a scratch, only the remaining 70 is due, but granting 50 still deducts 50. A manual grant is never netted against a
+    return, so deducting only 20 would leave a shortfall, which flags the order.
+    """
     order = draft.order
-    paid = due.up_to(granted)
     totals = grant_totals(draft)
-    withheld = Counter({line.sku: line.amount for line in due.lines})
-    # If `due` covers a line's whole remaining balance, also deduct what manual grants have used of its price.
-    withheld |= Counter(
-        {line.sku: totals.shortfall(line) for line in order.lines if 0 < totals.remaining(line) == withheld[line.sku]}
-    )
-    withheld.subtract({line.sku: line.amount for line in paid.lines})
-    draft.set_lines(replace(line, deducted=line.deducted + withheld[line.sku]) for line in order.lines)
+    paid = due.up_to(granted)
+    due_by_sku = {line.sku: line.amount for line in due.lines if line.amount > 0}
+    paid_by_sku = {line.sku: line.amount for line in paid.lines}
+    lines = []
+    for line in order.lines:
+        owed = due_by_sku.get(line.sku, 0)
+        if owed and owed == totals.remaining(line):  # manual grants may have capped it
+            owed = max(owed, totals.shortfall(line))
+        lines.append(replace(line, deducted=line.deducted + owed - paid_by_sku.get(line.sku, 0)))
+    draft.set_lines(lines)
     draft.set(shipping_deducted=order.shipping_deducted + due.shipping - paid.shipping)
 
 
@@ -304,18 +310,46 @@ def unassigned_amount(order: Order, grants: Sequence[Grant]) -> int:
 
 
 def apply_offsets(draft: Draft) -> None:
-    """Apply rule 4. If offset money has returned to the shop, reopen the grants that it settled, newest first."""
+    """Offset money from lost disputes and dashboard refunds against grants (rule 4), or undo that if it has returned.
+
+    Example: grants of 30 and 50 are outstanding, and 100 is refunded in the dashboard. That settles both, and the other
+    20 gets a provisional grant. If 40 of the 100 then returns to the shop, the provisional grant is withdrawn, and the
+    newer grant is reopened with 20 outstanding.
+    """
     grants = [grant for grant in draft.grants.values() if grant.origin is not GrantOrigin.PROVIDER]
-    surplus = unassigned_amount(draft.order, grants)
-    for grant in grants if surplus > 0 else reversed(grants):
-        if change := max(-grant.set_off, min(surplus, grant.outstanding)):
-            _update_grant(draft, grant, set_off_delta=change)
-            surplus -= change
-    from_dashboard = max(0, surplus - draft.order.disputes.lost)
-    if from_dashboard < sum(grant.amount for grant in _provisional_grants(draft)):
+    unassigned = unassigned_amount(draft.order, grants)
+    if unassigned < 0:
+        _reverse_offsets(draft, grants, -unassigned)
+        remainder = 0
+    else:
+        remainder = _offset_against(draft, grants, unassigned)
+    # A lost dispute needs no credit note, so only the rest of the remainder gets a provisional grant.
+    _update_provisional_grants(draft, max(0, remainder - draft.order.disputes.lost))
+
+
+def _offset_against(draft: Draft, grants: Sequence[Grant], amount: int) -> int:
+    """Settle outstanding grants with `amount`, oldest first, and return the remainder."""
+    for grant in grants:
+        if share := min(amount, grant.outstanding):
+            _update_grant(draft, grant, set_off_delta=share)
+            amount -= share
+    return amount
+
+
+def _reverse_offsets(draft: Draft, grants: Sequence[Grant], amount: int) -> None:
+    """Take back `amount` of the grants' offsets, newest first, which reopens them."""
+    for grant in reversed(grants):
+        if share := min(amount, grant.set_off):
+            _update_grant(draft, grant, set_off_delta=-share)
+            amount -= share
+
+
+def _update_provisional_grants(draft: Draft, total: int) -> None:
+    """Make the provisional grants add up to `total`. A grant cannot shrink, so a lower total replaces them all."""
+    if total < sum(grant.amount for grant in _provisional_grants(draft)):
         for grant in _provisional_grants(draft):
             draft.transition_part(grant, GrantEvent.WITHDRAW, set_off=0)
-    if uncovered := from_dashboard - sum(grant.amount for grant in _provisional_grants(draft)):
+    if uncovered := total - sum(grant.amount for grant in _provisional_grants(draft)):
         add_grant(
             draft, GrantOrigin.PROVIDER, uncovered, HoldReason.REFUNDED_AT_PROVIDER.value, NO_PURPOSE, set_off=uncovered
         )
