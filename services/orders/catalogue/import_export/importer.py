@@ -21,7 +21,7 @@ from __future__ import annotations
 import asyncio
 import re
 from collections import Counter, defaultdict
-from collections.abc import AsyncGenerator, Iterator
+from collections.abc import AsyncGenerator, Iterator, Sequence
 from typing import BinaryIO, Final
 
 from msgspec import Struct, field
@@ -36,7 +36,7 @@ from services.contracts.catalogue.slugs import guess_slugs
 from services.orders.catalogue.catalogue import Catalogue
 from services.orders.catalogue.images import Images
 from services.orders.catalogue.import_export.changes import field_changes
-from services.orders.catalogue.import_export.entries import Entry, Refused, is_valid
+from services.orders.catalogue.import_export.entries import Entry, Refused, VariantEntry, is_valid
 from services.orders.catalogue.import_export.image_sources import ImageSources
 from services.orders.catalogue.import_export.merging import (
     MergedProduct,
@@ -109,6 +109,44 @@ class _ProductResult(Struct, frozen=True):
     changes: list[FieldChange]
     stock: list[tuple[Item, int]]
     shelf_counts: list[CountInput]
+
+
+class _VariantStock(Struct, frozen=True):
+    """A variant in the file, and its stored stock. `total` includes unshipped orders, and is read only for a count."""
+
+    sku: str
+    variant: VariantEntry
+    on_hand_record: kvstore.Record | None
+    total: int
+
+    @property
+    def on_hand(self) -> int:
+        return int(self.on_hand_record.value) if self.on_hand_record else 0
+
+    @property
+    def target(self) -> int:
+        """The quantity on hand that the file asks for."""
+        if self.variant.on_shelf is not None:
+            return self.on_hand + self.variant.on_shelf - self.total
+        if self.variant.stock is None:
+            return self.on_hand
+        if self.variant.stock == 0 and self.on_hand < 0:  # a quantity of 0 does not clear a shortfall
+            return self.on_hand
+        return self.variant.stock
+
+    def is_outdated(self, adjustment: kvstore.Record | None) -> bool:
+        """Return whether the stock has changed since the file's figure was true, given its latest adjustment."""
+        exported_revision = self.variant.stock_revision
+        if self.variant.on_shelf is not None:  # sales do not affect the shelf count
+            is_adjusted = 0 < exported_revision < revision_of(adjustment)
+            return is_adjusted or self.variant.expected_on_shelf not in (None, max(0, self.total))
+        revision = revision_of(self.on_hand_record)
+        is_set_by_import = (
+            adjustment is not None
+            and adjustment.mod_revision == revision
+            and decode_adjustment(adjustment.value).reason == ADJUSTMENT_REASON
+        )
+        return not is_set_by_import and revision != exported_revision
 
 
 class _StockChanges(Struct, frozen=True):
@@ -416,47 +454,48 @@ class Importer:
 
     async def _stock_changes(self, entry: Entry, product: MergedProduct) -> _StockChanges:
         """Return the file's changes to the stock, skipping outdated quantities and counts with a warning."""
-        target = {sku: variant.stock for sku, variant in product.variants.items() if variant.stock is not None}
-        levels = await self._store.get_many(map(on_hand_key, product.variants))
-        records = dict(zip(product.variants, levels, strict=True))
-        current = {sku: int(record.value) if record else 0 for sku, record in records.items()}
-        # A quantity of 0 does not clear a shortfall.
-        target = {sku: count for sku, count in target.items() if count or current[sku] >= 0}
-        counts = {sku: variant.on_shelf for sku, variant in product.variants.items() if variant.on_shelf is not None}
-        counters = zip(counts, await self._store.get_many(map(total_key, counts)), strict=True)
-        totals = {sku: int(counter.value) if counter else 0 for sku, counter in counters}
-        target |= {sku: current[sku] + count - totals[sku] for sku, count in counts.items()}
-        differing_records = {
-            sku: record for sku, count in target.items() if (record := records[sku]) and current[sku] != count
-        }
-        prefixes = map(adjustments_prefix, differing_records)
+        stocks = await self._read_stock(product)
+        differing = [stock for stock in stocks if stock.target != stock.on_hand]
+        outdated_skus = await self._outdated_skus(differing)
+        changes = _StockChanges({stock.sku: (stock.on_hand, stock.on_hand) for stock in stocks}, [], {}, [])
+        for stock in differing:
+            row = stock.variant.row
+            on_shelf = stock.variant.on_shelf
+            if stock.sku in outdated_skus:
+                entry.warn(row, "stock_kept", str(stock.on_hand) if on_shelf is None else stock.sku)
+                continue
+            changes.levels[stock.sku] = (stock.on_hand, stock.target)
+            if on_shelf is None:
+                changes.deltas[stock.sku] = stock.target - stock.on_hand
+                changes.guards.append(kvstore.unchanged(on_hand_key(stock.sku), revision_of(stock.on_hand_record)))
+            else:
+                changes.shelf_counts.append(CountInput(stock.sku, on_shelf, stock.total))
+                if stock.target < 0 and stock.on_hand_record is not None:
+                    entry.warn(row, "count_too_low", str(on_shelf))
+        return changes
+
+    async def _read_stock(self, product: MergedProduct) -> list[_VariantStock]:
+        records = await self._store.get_many(map(on_hand_key, product.variants))
+        counted_skus = [sku for sku, variant in product.variants.items() if variant.on_shelf is not None]
+        counters = await self._store.get_many(map(total_key, counted_skus))
+        totals = {sku: int(counter.value) for sku, counter in zip(counted_skus, counters, strict=True) if counter}
+        return [
+            _VariantStock(sku, variant, record, totals.get(sku, 0))
+            for (sku, variant), record in zip(product.variants.items(), records, strict=True)
+        ]
+
+    async def _outdated_skus(self, stocks: Sequence[_VariantStock]) -> set[str]:
+        """Return the SKUs whose figure in the file is outdated. A SKU that has never had stock accepts any figure."""
+        stocked = [stock for stock in stocks if stock.on_hand_record is not None]
+        prefixes = (adjustments_prefix(stock.sku) for stock in stocked)
         latest_adjustments = await read_ranges(
             self._store, [kvstore.Range(prefix, kvstore.prefix_end(prefix), limit=1) for prefix in prefixes]
         )
-        for (sku, record), adjustments in zip(differing_records.items(), latest_adjustments, strict=True):
-            is_imported = any(
-                adjustment.mod_revision == record.mod_revision
-                and decode_adjustment(adjustment.value).reason == ADJUSTMENT_REASON
-                for adjustment in adjustments
-            )
-            variant = product.variants[sku]
-            is_stale = not is_imported and record.mod_revision != variant.stock_revision
-            if sku in counts:  # sales do not affect the shelf count
-                is_adjusted = any(0 < variant.stock_revision < adjustment.mod_revision for adjustment in adjustments)
-                is_stale = is_adjusted or variant.expected_on_shelf not in (None, max(0, totals[sku]))
-            if is_stale:
-                entry.warn(variant.row, "stock_kept", sku if sku in counts else record.value.decode())
-                del target[sku]
-            elif target[sku] < 0:
-                entry.warn(variant.row, "count_too_low", str(counts[sku]))
-        changed_skus = [sku for sku, count in target.items() if count != current[sku]]
-        deltas = {sku: target[sku] - current[sku] for sku in changed_skus if sku not in counts}
-        return _StockChanges(
-            levels={sku: (count, target.get(sku, count)) for sku, count in current.items()},
-            shelf_counts=[CountInput(sku, counts[sku], totals[sku]) for sku in changed_skus if sku in counts],
-            deltas=deltas,
-            guards=[kvstore.unchanged(on_hand_key(sku), revision_of(records[sku])) for sku in deltas],
-        )
+        return {
+            stock.sku
+            for stock, adjustments in zip(stocked, latest_adjustments, strict=True)
+            if stock.is_outdated(adjustments[0] if adjustments else None)
+        }
 
     async def _add_images(self, entry: Entry, product: MergedProduct, product_id: int) -> bool:
         """Add the images that the product is missing, and return whether any were added."""
