@@ -62,8 +62,8 @@ class QueueReports:
             return msgspec.json.decode(body, type=QueueStatus)
 
     def _count_locally(self, report: QueueReport) -> QueueStatus:
-        """Keep the queue moving although the order service is an older version or does not trust this storefront."""
+        """Keep the queue moving although the order service is behind a proxy or does not trust this storefront."""
         if report.issued and not self._local_counters.issued:
-            log.warning("this process queues on its own; upgrade the order service, or check its --trusted-proxy")
+            log.warning("this process queues on its own; check the order service's URL and its --trusted-proxy")
         self._local_counters.apply(report, time.time())
         return self._local_counters.status(time.time(), {})

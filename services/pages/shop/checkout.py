@@ -274,7 +274,7 @@ async def _order_as_guest(visit: Visit, body: dict[str, object]) -> tuple[Reply,
 
 
 def _form_cart_number(visit: Visit) -> int:
-    return visit.number("cart_number", visit.memory.cart_number)  # the forms of 3.2.0 have none
+    return visit.number("cart_number", visit.memory.cart_number)  # a stored cart's form has none
 
 
 def _guest_cart_headers(visit: Visit) -> dict[str, str]:

@@ -45,8 +45,8 @@ async def show_documents(visit: Visit) -> View:
 
 
 async def _is_dated_ahead(visit: Visit) -> bool:
-    body = await visit.orders.find("/v1/incidents", IncidentsBody)  # version 3.2.0 lacks the endpoint
-    return body is not None and any(incident.kind == IncidentKind.INVOICES_DATED_AHEAD for incident in body.incidents)
+    body = await visit.orders.get("/v1/incidents", IncidentsBody)
+    return any(incident.kind == IncidentKind.INVOICES_DATED_AHEAD for incident in body.incidents)
 
 
 async def _read_settings(visit: Visit) -> tuple[Invoicing | None, str]:

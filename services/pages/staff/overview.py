@@ -80,17 +80,17 @@ async def _read_queues(visit: Visit) -> list[QueueStatus]:
 
 
 async def _read_store_alarms(visit: Visit) -> set[str]:
-    """Return the alarms of both services' stores. A service of version 3.1.0 lacks the endpoint, and reports none."""
+    """Return the alarms of both services' stores."""
     bodies = await asyncio.gather(
-        *(visit.optional(service, service.find("/v1/store-alarms", StoreAlarmsBody)) for service in visit.services)
+        *(visit.optional(service, service.get("/v1/store-alarms", StoreAlarmsBody)) for service in visit.services)
     )
     return {alarm for body in bodies if body is not None for alarm in body.alarms}
 
 
 async def _read_incidents(visit: Visit) -> list[tuple[str, Incident]]:
-    """Return each open incident with its service's name. A service of version 3.2.0 reports none."""
+    """Return each open incident with its service's name."""
     bodies = await asyncio.gather(
-        *(visit.optional(service, service.find("/v1/incidents", IncidentsBody)) for service in visit.services)
+        *(visit.optional(service, service.get("/v1/incidents", IncidentsBody)) for service in visit.services)
     )
     # The storefront may not write to the store, so it can report its own certificates only here.
     own_incident = visit.request.app[CERTIFICATES].incident()
@@ -102,9 +102,9 @@ async def _read_incidents(visit: Visit) -> list[tuple[str, Incident]]:
 
 
 async def _read_upgrades(visit: Visit) -> dict[str, UpgradeState]:
-    """Return each service's upgrade state by name. A service of version 3.1.0 lacks the endpoint, and is omitted."""
+    """Return each service's upgrade state by name. An unavailable service is omitted."""
     bodies = await asyncio.gather(
-        *(visit.optional(service, service.find("/v1/upgrade", UpgradeBody)) for service in visit.services)
+        *(visit.optional(service, service.get("/v1/upgrade", UpgradeBody)) for service in visit.services)
     )
     return {service.name: body.state for service, body in zip(visit.services, bodies, strict=True) if body is not None}
 

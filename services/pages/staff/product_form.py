@@ -118,10 +118,7 @@ class ProductForm:
             del variant["available"], variant["prior_price"]
             if variant["picture"] not in self._images:
                 variant["picture"] = ""
-        # Send the switch only if it was changed, because version 3.2.0 of the order service rejects the field.
-        is_limited = "is_limited_release" in visit.form
-        is_switched = "has_release_switch" in visit.form and is_limited != self._product.is_limited_release
-        # Likewise for 3.3.0 and the start time, whose seconds and UTC offset the form would also lose.
+        # Send the start time only if it was changed, because the form would lose its seconds and UTC offset.
         stored_start = visit.reader.datetime_input(self._product.starts_at)
         is_rescheduled = visit.form.get("starts_at", stored_start) != stored_start
         return {
@@ -132,7 +129,7 @@ class ProductForm:
             "pictures": [{"hash": image_hash, "alt": alt} for image_hash, alt in self._images.items()],
             "variants": variants,
             "is_active": "is_active" in visit.form,
-            **({"is_limited_release": is_limited} if is_switched else {}),
+            "is_limited_release": "is_limited_release" in visit.form,
             **({"starts_at": visit.moment("starts_at")} if is_rescheduled else {}),
         }
 

@@ -132,15 +132,11 @@ class Backend:
             return Problem("store_unavailable", f"{self.name} is not ready: {str(error) or 'no response'}")
 
     async def find_outage(self) -> Problem | None:
-        """Return why the service's `/uptime` fails, or None. Version 3.2.0 lacks it, and is checked for readiness."""
+        """Return why the service's `/uptime` fails, or None."""
+        url = f"{self.url}/uptime"
         timeout = aiohttp.ClientTimeout(total=OUTAGE_GRACE_S)
         try:
-            async with self.session.head(
-                f"{self.url}/uptime", timeout=timeout, middlewares=[retry_repeatable]
-            ) as response:
-                if response.status == 404:
-                    return await self.check_readiness()
-                response.raise_for_status()
+            async with self.session.head(url, timeout=timeout, raise_for_status=True, middlewares=[retry_repeatable]):
                 return None
         except (aiohttp.ClientError, TimeoutError) as error:
             return Problem("shop_impaired", f"{self.name} has an outage: {str(error) or 'no response'}")
