@@ -98,7 +98,8 @@ def _product_rows(
         "description": product.description,
         "brand": product.brand,
         "safety_information": product.safety_information,
-        "is_limited_release": str(product.is_limited_release).lower(),
+        # `false` would end a release that is announced between this export and its import.
+        "is_limited_release": "true" if product.is_limited_release else "",
         "tags": ", ".join(map(escape, product.tags)),
         "status": "active" if product.is_active else "draft",
         "categories": ", ".join(paths),

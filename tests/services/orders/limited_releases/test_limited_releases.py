@@ -94,6 +94,16 @@ async def test_updates_and_imports_preserve_the_switch(paid_shop: PaidShop, stor
         assert (await read_products(store))["shoe"].is_limited_release is expected
 
 
+async def test_export_from_before_a_release_does_not_end_it(paid_shop: PaidShop, store: kvstore.Client) -> None:
+    starts_at = "2100-07-01T08:00:00.000Z"
+    await release_shoe(paid_shop, 1, is_limited=False)
+    exported = b"".join([chunk async for chunk in export(store, str)])
+    assert (await update(paid_shop, shoe(is_limited_release=True, starts_at=starts_at))).ok
+    assert not remark_codes(await run_import(store, exported))
+    product = (await read_products(store))["shoe"]
+    assert (product.is_limited_release, product.starts_at) == (True, starts_at)
+
+
 async def test_buyers_need_a_verified_account_and_pay_online(paid_shop: PaidShop, store: kvstore.Client) -> None:
     await release_shoe(paid_shop, 5, limit=2)
     buyer = paid_shop.buyer
