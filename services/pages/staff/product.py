@@ -19,6 +19,7 @@ from services.pages.presentation.wording import N_, refusal_text
 from services.pages.serving.rendering import View
 from services.pages.serving.routing import Access, Page, redirect
 from services.pages.shop.cart import read_sku, sku_path
+from services.pages.shop.paying import payment_options
 from services.pages.shop.product import read_categories
 from services.pages.staff.product_form import (
     BLANK_OPTION_COUNT,
@@ -108,7 +109,15 @@ async def _show_editor(visit: Visit, product: ProductBody, etag: str) -> View:
         adjustments=adjustments,
         categories=categories,
         currencies=_CURRENCIES,
+        lacks_online_payment=product.is_limited_release and not await _can_pay_online(visit, product),
     )
+
+
+async def _can_pay_online(visit: Visit, product: ProductBody) -> bool:
+    """Return whether the checkout offers an online method for the highest price. Store credit does not count."""
+    price = max(variant.price for variant in product.variants)
+    options = await payment_options(visit, price, product.currency, as_guest=False, online_only=True, store_credit={})
+    return bool(options) or not price
 
 
 async def _read_stock(

@@ -9,8 +9,11 @@ from unittest.mock import AsyncMock
 import pytest
 from playwright.async_api import Browser, expect
 
+from services.contracts import credit
+from services.contracts.orders import PaymentFlow, PaymentMethodBody
 from services.orders.limited_releases import waitlist_rules, waitlists
 from services.orders.limited_releases.eligibility import LimitedReleases
+from services.orders.providers.methods import PaymentMethods
 from services.pages.serving.queue_page import STATUS_PATH
 from services.pages.shop import waitlist
 from services.shared.http.client_addresses import PROXIES, Proxies
@@ -66,6 +69,20 @@ async def test_staff_turn_the_switch_on_and_off(pages: Pages) -> None:
     for fields, is_limited in (({"customer_limit": "2"}, True), ({}, True), ({"is_limited_release": None}, False)):
         await staff.submit("save", fields)
         assert ("2 per customer" in (await guest.open("/products/cup")).text()) is is_limited
+
+
+async def test_product_form_warns_if_a_release_cannot_be_paid_online(
+    pages: Pages, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    staff = await (await pages.staff()).open(f"/staff/products/{await pages.paid_shop.shop.product_id('S')}")
+    assert not staff.page.select("#no-online-payment")
+    methods = [PaymentMethodBody(flow, flow, flow, None) for flow in (PaymentFlow.TRANSFER, PaymentFlow.ON_DELIVERY)]
+    methods.append(PaymentMethodBody(credit.PROVIDER, "Store credit", PaymentFlow.ACCOUNT, None))
+    monkeypatch.setattr(PaymentMethods, "offered", lambda *_: methods)
+    await staff.submit("save", {"brand": "Acme"})
+    assert "no online payment method" in staff.text("#no-online-payment")
+    await staff.submit("save", {"is_limited_release": None})
+    assert not staff.page.select("#no-online-payment")
 
 
 async def test_links_take_no_place(pages: Pages) -> None:
