@@ -347,34 +347,36 @@ class PaymentJobs:
         await self._orders.finish(run, payment.order_id, apply_result, full_order)
 
     async def _void(self, run: JobRun, payment: Payment) -> None:
-        captured_charge: Charge | None = None
         request = Void(key=payment.request_key, charge=payment.charge)
-        result = latest = await self._find_or_send(
-            run, payment, self._provider(payment).void, request, _lookup(payment)
-        )
-        if isinstance(result, ProviderRefused):
-            # There may be nothing to void, because the payment was declined or has already been captured.
-            current = latest = await self._current_result(payment)
-            if isinstance(current, Succeeded) and current.charge.captured:
-                captured_charge = current.charge
-            elif not (isinstance(current, Declined) or (isinstance(current, Succeeded) and current.charge.is_voided)):
+        result = await self._find_or_send(run, payment, self._provider(payment).void, request, _lookup(payment))
+        match result:
+            case Succeeded():
+                await self._orders.finish(run, payment.order_id, partial(_record_voided, payment, result.charge.id))
+            case Declined():
+                await self._orders.finish(run, payment.order_id, partial(_record_voided, payment, ""))
+            case ProviderRefused():
+                await self._resolve_rejected_void(run, payment, f"{result.detail} [{result.code}]")
+            case _:
+                raise Again(PROVIDER_PENDING)
+
+    async def _resolve_rejected_void(self, run: JobRun, payment: Payment, reason: str) -> None:
+        """Look up a payment whose void was rejected, and record its outcome if there was nothing left to void.
+
+        Otherwise store a new key, because a rejection is final for its key, and raise `Again` or `Park`.
+        """
+        match await self._current_result(payment):
+            case Succeeded(charge=charge) if charge.captured:
+                await self._orders.finish(run, payment.order_id, partial(_record_captured, payment, charge))
+            case Succeeded(charge=charge) if charge.is_voided:
+                await self._orders.finish(run, payment.order_id, partial(_record_voided, payment, charge.id))
+            case Declined():  # no funds were ever held
+                await self._orders.finish(run, payment.order_id, partial(_record_voided, payment, ""))
+            case Pending():  # it may become voidable
                 await self._orders.apply(payment.order_id, partial(_store_new_key, payment))
-                if isinstance(current, Pending):
-                    raise Again(PROVIDER_PENDING)
-                raise Park(VOID_REFUSED, f"{result.detail} [{result.code}]")
-        elif isinstance(result, Pending | RequiresAction):
-            raise Again(PROVIDER_PENDING)
-
-        def apply_result(draft: Draft) -> None:
-            _check_state(draft, payment)
-            if captured_charge is not None:
-                payment_rules.on_captured(draft, payment.attempt, captured_charge)
-            else:
-                payment_rules.on_voided(
-                    draft, payment.attempt, latest.charge.id if isinstance(latest, Succeeded) else ""
-                )
-
-        await self._orders.finish(run, payment.order_id, apply_result)
+                raise Again(PROVIDER_PENDING)
+            case _:  # funds are still held, or the customer can still pay
+                await self._orders.apply(payment.order_id, partial(_store_new_key, payment))
+                raise Park(VOID_REFUSED, reason)
 
     async def _current_result(self, payment: Payment) -> Result:
         """Fetch the payment's current state from the provider. Raises `Again` if it is unavailable."""
@@ -593,6 +595,16 @@ def _check_state(draft: Draft, payment: Payment) -> None:
     """Raise `Again` if the payment's state has changed since the provider was called."""
     if draft.payments[payment.attempt].state is not payment.state:
         raise Again(PAYMENT_MOVED, 0.0)
+
+
+def _record_voided(payment: Payment, charge_id: str, draft: Draft) -> None:
+    _check_state(draft, payment)
+    payment_rules.on_voided(draft, payment.attempt, charge_id)
+
+
+def _record_captured(payment: Payment, charge: Charge, draft: Draft) -> None:
+    _check_state(draft, payment)
+    payment_rules.on_captured(draft, payment.attempt, charge)
 
 
 def _store_new_key(payment: Payment, draft: Draft) -> None:
