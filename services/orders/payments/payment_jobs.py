@@ -352,9 +352,7 @@ class PaymentJobs:
         match result:
             case Succeeded():
                 await self._orders.finish(run, payment.order_id, partial(_record_voided, payment, result.charge.id))
-            case Declined():
-                await self._orders.finish(run, payment.order_id, partial(_record_voided, payment, ""))
-            case ProviderRefused():
+            case ProviderRefused() | Declined():
                 await self._resolve_rejected_void(run, payment, f"{result.detail} [{result.code}]")
             case _:
                 raise Again(PROVIDER_PENDING)

@@ -135,6 +135,12 @@ async def test_voids_and_expiry(story: OrderStory) -> None:
     await do(pay, "amex", AUTOMATIC)
     await work(REFUSED, charged(TOTAL))
 
+    await story.begin("A declined void is not recorded as a successful one", "paying")
+    await work(ACTION)
+    await do(customer_cancels)
+    await work(DECLINED, charged())
+    await work(DECLINED, charged(TOTAL))
+
     await story.begin("The order is cancelled during a provider call", "paying")
     await work(ACTION)
     await work(customer_cancels, charged())
