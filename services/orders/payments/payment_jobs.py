@@ -46,6 +46,7 @@ from services.orders.payments.refusals import RefusalCounter
 from services.orders.payments.unknown_payments import UNKNOWN_PAYMENT_JOB, UnknownPayments
 from services.orders.providers.credit import StoreCredit
 from services.orders.providers.loading import by_name
+from services.orders.providers.offline import RemovedManualMethod
 from services.orders.providers.provider import (
     Ability,
     Authorise,
@@ -163,8 +164,7 @@ class PaymentJobs:
         return True
 
     async def handle_changes(self, run: JobRun) -> None:
-        if run.job.subject in self._limiters:
-            await self._limiters[run.job.subject].acquire()
+        await self._throttle(run.job.subject)
         await read_changes(self._store, run, self._providers.get(run.job.subject), self._inbox)
 
     # --- payments -----------------------------------------------------------------------------------------------------
@@ -488,12 +488,21 @@ class PaymentJobs:
     # --- requests to the provider -------------------------------------------------------------------------------------
 
     def _provider(self, payment: Payment) -> Provider:
-        """Return the payment's provider. Raises `Again` if this worker lacks it, since another worker may have it."""
+        """Return the payment's provider, or a stand-in for a manual method that has been removed.
+
+        Raises `Again` if this worker lacks any other provider, since another worker may have it.
+        """
         provider = self._providers.get(payment.provider)
+        if provider is None and payment.flow.is_manual:
+            return RemovedManualMethod()
         if provider is None:
             log.warning("payment provider is not configured on this worker", provider=payment.provider)
             raise Again(PROVIDER_MISSING)
         return provider
+
+    async def _throttle(self, provider_name: str) -> None:
+        if provider_name in self._limiters:
+            await self._limiters[provider_name].acquire()
 
     async def _find_or_send(
         self,
@@ -513,7 +522,7 @@ class PaymentJobs:
             existing = await self._find(payment, lookup)
             if existing is not None:
                 return existing
-        await self._limiters[payment.provider].acquire()
+        await self._throttle(payment.provider)
         result = await self._send(payment.provider, payment, send, request)
         if isinstance(request, Authorise):
             self._refusals.record(payment.provider, payment.order_id, result)
@@ -543,7 +552,7 @@ class PaymentJobs:
     async def _find(self, payment: Payment, lookup: Lookup) -> Result | None:
         """Return the current result of a request, or None if the provider has none. Raises `Again`."""
         provider = self._provider(payment)
-        await self._limiters[payment.provider].acquire()
+        await self._throttle(payment.provider)
         try:
             with client_span("provider find", {}), self._track(payment.provider, "find", payment):
                 result = await provider.find(lookup, traceparent=traceparent() or None)

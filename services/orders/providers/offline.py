@@ -121,6 +121,20 @@ class BankTransfer(_OfflineProvider):
         return RequiresAction(lookup.charge, instructions=self._instructions) if is_waiting else None
 
 
+class RemovedManualMethod(BankTransfer):
+    """Stands in for any manual method that is no longer configured, so that its payments can still end.
+
+    As with a transfer, a payment that awaits the customer keeps waiting, and a void always succeeds. A payment that has
+    not started is rejected, so that the customer can choose another method.
+    """
+
+    def __init__(self) -> None:
+        super().__init__(instructions="")  # a waiting payment has its own copy
+
+    async def authorise(self, request: Authorise, *, traceparent: str | None = None) -> Result:
+        raise ProviderRefused("method_removed", "This payment method is not configured on this worker")
+
+
 class CashOnDelivery(_OfflineProvider):
     """Treats the customer's promise to pay the carrier as an authorisation.
 
