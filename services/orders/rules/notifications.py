@@ -138,7 +138,7 @@ def _state_notices(snapshot: OrderWithParts) -> Iterator[Notice]:
             yield Notice(OrderEmail.PAID)
     elif order.is_written_off:
         pass  # the customer has the goods and still owes their price, so "do not pay" would be wrong
-    elif order.state is not OrderState.PENDING_PAYMENT and (not order.with_payment or _is_past_checkout(snapshot)):
+    elif order.state is not OrderState.PENDING_PAYMENT and not _ends_silently(snapshot):
         yield Notice(OrderEmail.CANCELLED if order.state in _CANCELLED_STATES else OrderEmail.EXPIRED)
 
 
@@ -200,8 +200,16 @@ def _shop_notices(snapshot: OrderWithParts) -> Iterator[tuple[str, int]]:
         yield code, order.disputes.taken + order.disputes.won if code == HoldReason.CHARGED_BACK else 0
 
 
+def _ends_silently(snapshot: OrderWithParts) -> bool:
+    """Return whether the order is an abandoned checkout, whose expiry or cancellation needs no email.
+
+    The buyer of a limited release is always notified, because they may believe that they have secured their units.
+    """
+    order = snapshot.order
+    return order.with_payment and order.limited_release is None and not _is_past_checkout(snapshot)
+
+
 def _is_past_checkout(snapshot: OrderWithParts) -> bool:
-    """Return whether the order got past checkout. Abandoned checkouts expire silently."""
     return not snapshot.order.total or any(
         payment.authorised or payment.flow.is_manual for payment in snapshot.payments.values()
     )

@@ -24,7 +24,17 @@ from services.contracts.withdrawals import WithdrawalSource, WithdrawalState
 from services.orders.emails.owner import PendingDigest, collect
 from services.orders.emails.seller import LegalInfo
 from services.orders.emails.template_values import EXAMPLES, email_values
-from services.orders.records.orders import Grant, Order, OrderLine, Payment, Refund, Return, Shipment, Withdrawal
+from services.orders.records.orders import (
+    Grant,
+    LimitedRelease,
+    Order,
+    OrderLine,
+    Payment,
+    Refund,
+    Return,
+    Shipment,
+    Withdrawal,
+)
 from services.orders.rules.draft import FullOrder
 from services.orders.rules.next_steps import pending_steps
 from services.orders.rules.notifications import Notice, OrderEmail, new_customer_notices, new_shop_notices
@@ -245,6 +255,13 @@ def test_abandoned_checkout_notifies_nobody() -> None:
     for state in (OrderState.EXPIRED, OrderState.CANCELLED):
         ended = with_fields(declined, state=state)
         assert (new_customer_notices(declined, ended), new_shop_notices(declined, ended)) == ([], [])
+
+
+def test_abandoned_checkout_of_a_limited_release_notifies_the_buyer() -> None:
+    release = LimitedRelease(product_id=1, sku="cup", limit=2)
+    unpaid = with_fields(order_with_payment(PaymentState.VOIDED), with_payment=True, limited_release=release)
+    for state, email in ((OrderState.EXPIRED, OrderEmail.EXPIRED), (OrderState.CANCELLED, OrderEmail.CANCELLED)):
+        assert new_customer_notices(unpaid, with_fields(unpaid, state=state)) == [Notice(email)]
 
 
 def test_emails_render_and_show_the_address_only_if_paid_or_verified() -> None:
