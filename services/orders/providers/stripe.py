@@ -18,6 +18,7 @@ from __future__ import annotations
 
 import asyncio
 import re
+import urllib.request
 from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping, Sequence
 from contextlib import aclosing, suppress
 from typing import Any, Final, Generic, TypeVar
@@ -28,6 +29,7 @@ import stripe
 import structlog
 from msgspec import Struct
 from msgspec.structs import replace
+from yarl import URL
 
 import kvstore
 from services.contracts.orders import HoldReason, PaymentFlow
@@ -307,9 +309,11 @@ class _Transport(stripe.HTTPClient):
 
     name = "aiohttp"
 
-    def __init__(self, session: aiohttp.ClientSession, timeout_s: float) -> None:
+    def __init__(self, session: aiohttp.ClientSession, timeout_s: float, proxy_url: URL | None) -> None:
         super().__init__()
-        self._session, self._timeout = session, aiohttp.ClientTimeout(total=timeout_s)
+        self._session = session
+        self._timeout = aiohttp.ClientTimeout(total=timeout_s)
+        self._proxy_url = proxy_url
 
     async def request_async(
         self, method: str, url: str, headers: Mapping[str, str], post_data: Any = None
@@ -317,7 +321,13 @@ class _Transport(stripe.HTTPClient):
         body = bytearray()
         try:
             async with self._session.request(
-                method, url, headers=headers, data=post_data, timeout=self._timeout, allow_redirects=False
+                method,
+                url,
+                headers=headers,
+                data=post_data,
+                timeout=self._timeout,
+                allow_redirects=False,
+                proxy=self._proxy_url,
             ) as response:
                 async for chunk in response.content.iter_any():
                     body += chunk
@@ -325,12 +335,29 @@ class _Transport(stripe.HTTPClient):
                         raise ProviderUnknown("answer_too_large", f"the response exceeds {RESPONSE_BYTES_MAX} bytes")
         except TimeoutError:
             raise ProviderUnknown("timeout", f"no response within {self._timeout.total:g} s") from None
+        except aiohttp.ClientResponseError as error:  # its full text would include the proxy's password
+            raise ProviderUnknown("connection_lost", f"{error.status} {error.message}"[:200]) from None
         except (aiohttp.ClientError, OSError) as error:
             raise ProviderUnknown("connection_lost", str(error)[:200] or type(error).__name__) from None
         _decode(body, dict)  # the SDK assumes a JSON object
         if not 200 <= response.status < 300:
             raise _ApiError(response.status, _decode(body, _ErrorBody).error, response.headers)
         return bytes(body), response.status, response.headers
+
+
+def _proxy_for(url: URL) -> URL | None:
+    """Return the proxy that HTTPS_PROXY and NO_PROXY select for `url`, if any. Raises `kvstore.StartupError`.
+
+    aiohttp's `trust_env` would apply to every user of the shared session, and would add credentials from ~/.netrc.
+    """
+    address = urllib.request.getproxies_environment().get("https")
+    if not address or url.scheme != "https" or urllib.request.proxy_bypass(f"{url.host}:{url.port}"):
+        return None
+    with suppress(ValueError):
+        proxy = URL(address if "://" in address else f"http://{address}")
+        if proxy.host and proxy.scheme in ("http", "https"):
+            return proxy
+    raise kvstore.StartupError("HTTPS_PROXY must be the URL of an HTTP proxy, such as http://proxy.example:3128")
 
 
 class _Error(Struct, frozen=True):
@@ -463,7 +490,7 @@ class StripeProvider:
         self._url = url
         self._timeout_s = timeout_s
         self._key_field = key_field
-        self._transport = _Transport(session, timeout_s)
+        self._transport = _Transport(session, timeout_s, _proxy_for(URL(url)))
         self._client: tuple[str, stripe.StripeClient] | None = None
         self._sessions = _SessionIndex(
             lambda parameters: self._api.v1.checkout.sessions.list_async(parameters), key_field

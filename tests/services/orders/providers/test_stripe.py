@@ -12,6 +12,7 @@ from typing import Any
 
 import pytest
 from aiohttp import web
+from aiohttp.test_utils import RawTestServer
 from msgspec.structs import replace
 from stripe.params.checkout import SessionCreateParams
 
@@ -32,7 +33,7 @@ from services.orders.providers.provider import (
     Succeeded,
     Void,
 )
-from services.orders.providers.stripe import RESPONSE_BYTES_MAX, STRIPE, open_stripe
+from services.orders.providers.stripe import RESPONSE_BYTES_MAX, STRIPE, StripeProvider, open_stripe
 from services.orders.records.orders import address_key
 from services.pages.visitor.localization import Reader
 from services.shared.store.ids import now_ms
@@ -103,6 +104,27 @@ async def test_authorisation_is_rejected_if_its_idempotency_key_is_unusable(fake
         fake.failures = [web.json_response(error_body("the key", "idempotency_error"), status=status)]
         with pytest.raises(error_type):
             await fake.provider().authorise(payment_request())
+
+
+async def test_https_proxy_is_used_unless_bypassed(fake: FakeStripe, monkeypatch: pytest.MonkeyPatch) -> None:
+    tunnels = []
+
+    async def deny(request: web.BaseRequest) -> web.Response:
+        tunnels.append((request.method, request.headers["Proxy-Authorization"], request.headers.get("Authorization")))
+        return web.Response(status=403)
+
+    url = fake.url.replace("http:", "https:")
+    async with RawTestServer(deny) as proxy:
+        monkeypatch.setenv("https_proxy", f"shop:hunter2@127.0.0.1:{proxy.port}")
+        for no_proxy in ("intranet", "intranet,127.0.0.1"):
+            monkeypatch.setenv("no_proxy", no_proxy)
+            with pytest.raises(ProviderUnknown) as raised:
+                await StripeProvider(fake.session, "sk_test_1", [], url=url).authorise(payment_request())
+            assert "hunter2" not in str(raised.value)
+            assert tunnels == [("CONNECT", "Basic c2hvcDpodW50ZXIy", None)]
+    monkeypatch.setenv("https_proxy", "socks5://proxy.example")
+    with pytest.raises(kvstore.StartupError, match="HTTPS_PROXY"):
+        StripeProvider(fake.session, "sk_test_1", [])
 
 
 async def test_concurrent_lookups_share_the_session_listing(fake: FakeStripe) -> None:
