@@ -118,6 +118,7 @@ class ProductForm:
             del variant["available"], variant["prior_price"]
             if variant["picture"] not in self._images:
                 variant["picture"] = ""
+        has_release_switch = "has_release_switch" in visit.form  # an owner's copy of the template may lack it
         # Send the start time only if it was changed, because the form would lose its seconds and UTC offset.
         stored_start = visit.reader.datetime_input(self._product.starts_at)
         is_rescheduled = visit.form.get("starts_at", stored_start) != stored_start
@@ -129,7 +130,7 @@ class ProductForm:
             "pictures": [{"hash": image_hash, "alt": alt} for image_hash, alt in self._images.items()],
             "variants": variants,
             "is_active": "is_active" in visit.form,
-            "is_limited_release": "is_limited_release" in visit.form,
+            **({"is_limited_release": "is_limited_release" in visit.form} if has_release_switch else {}),
             **({"starts_at": visit.moment("starts_at")} if is_rescheduled else {}),
         }
 
