@@ -84,9 +84,9 @@ async def rotate_master_key(endpoints: str, migrations: Migrations) -> str:
         if await codec.uses_current_master_key():
             raise kvstore.StartupError(
                 f"nothing was changed, because the first key in {MASTER_KEY[service]} is already in use. You must keep "
-                "that key. If an earlier run has just switched to it, only check that every process has it (on one "
-                "server, run `sudo deploy/server.sh install`). To rotate, put a new key before it, as in 'NEW OLD', "
-                "restart the processes, and run this command again",
+                "that key and the others. If an earlier run has just switched to it, only check that every process has "
+                "it (on one server, run `sudo deploy/server.sh install`). To rotate, put the new key first, as in "
+                "'NEW OLD', restart the processes, and run this command again",
                 code="master_key_unchanged",
             )
         await codec.rewrap()

@@ -18,26 +18,28 @@ def select_history(
     generations: list[Generation], cluster_id: str | None, at: datetime | None, command_with: Callable[..., str]
 ) -> list[Generation]:
     """Return the chosen cluster's generations, or all if no choice is needed. Raises `kvstore.StartupError`."""
+    histories = _merge_by_cluster(generations)
     if cluster_id:
         if chosen := [generation for generation in generations if generation.cluster_id == cluster_id]:
             return chosen
-        message = f"these backups have no history {cluster_id}: restore without that option to see any choices"
+        known = (f"{history.cluster_id} (until {format_time(history.last_ms)})" for history in histories)
+        message = f"these backups have no history {cluster_id}. They contain: {', '.join(known)}"
         raise kvstore.StartupError(message, code="history_unknown")
     at_ms = round(at.timestamp() * 1000) if at else math.inf
-    rivals = _find_rivals(_merge_by_cluster(generations), at_ms)
+    rivals = _find_rivals(histories, at_ms)
     if not rivals:
         return generations
     lines = [
         "an old server or snapshot ran again after a restore had replaced it, so the backups contain histories that "
         "cannot be merged. Switch off the old server, and choose one, usually the first. Each has its own settings and "
-        "overlay, and lacks the orders that only another took. The backups keep them all, so you can choose again."
+        "overlay, and lacks the orders that only another took. Save these commands, in case you need to choose again."
     ]
     for history in rivals:
         label = "The replacement" if history is rivals[0] else "The old server"
         time = at if history.first_ms <= at_ms <= history.last_ms else None
         lines.append(f"{label}, as of {format_time(int(at_ms) if time else history.last_ms)}:")
         lines.append(f"    {command_with(history=history.cluster_id, at=time)}")
-    lines.append("If the shop on this machine ran after that time, the command first asks you to save its orders")
+    lines.append("If the shop on this machine ran after that time, first save its later orders")
     raise kvstore.StartupError("\n".join(lines), code="backup_history_unclear")
 
 

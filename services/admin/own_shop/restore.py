@@ -68,6 +68,7 @@ _WATCH_DURATION_S = 3.0  # the follower of a running shop replaces its manifest 
 # When a shop is stopped, its services finish their work after the backup has exited. A longer gap is a stalled backup.
 _SHUTDOWN_DURATION_S = 60
 _NODE_DIR = "data/n1"
+_MASTER_KEYS_BYTES_MAX = 32 * 1024  # hundreds of keys. No process could start with a variable of 128 KiB
 _GIVEN = click.core.ParameterSource.COMMANDLINE
 # A trial keeps only these settings, because any other may be a credential.
 _TRIAL_SETTINGS = (
@@ -212,9 +213,15 @@ def _restore_to_staging(
             _require_current_backup(shop_dir / name, restore_info)
     next_step = "Run `make shop` to start this trial" if trial else f"New backups will be written to {source}"
     click.echo(f"Restored {directory} to its state at {restore_info['time']}. {next_step}.")
+    _describe_restored_shop(restore_info["backup_end"], saved_ms, has_kept_files=keep_current_files)
+
+
+def _describe_restored_shop(backup_end: str, saved_ms: int, *, has_kept_files: bool) -> None:
     click.echo("The restored shop has no orders, payments or other changes from after that time.")
+    if has_kept_files:
+        click.echo("It keeps the settings, secrets, modules and overlay that it had before this restore.")
     saved_at = time.strftime("%FT%TZ", time.gmtime(saved_ms // 1000)) if saved_ms else "an unknown time"
-    click.echo(f"These backups end at {restore_info['backup_end']}, and their files were saved at {saved_at}.")
+    click.echo(f"These backups end at {backup_end}, and their files were saved at {saved_at}.")
     click.echo("Check these dates: anyone with write access to the backups could have substituted an older copy.")
 
 
@@ -415,7 +422,7 @@ def _read_current_files(shop_dir: Path) -> dict[str, bytes]:
 def _merge_all_copies(keys: Keys, archives: list[Path], shop_dir: Path, settings: dict[str, str]) -> None:
     """Add the erasures and master keys of all copies to the staged shop, because an earlier state may need any."""
     staging = _staging_dir(shop_dir)
-    for archive in archives:
+    for archive in reversed(archives):  # oldest first, so that an intruder's keys cannot crowd out the owner's
         try:
             saved_files = keys.unpack(archive)
         except (OSError, kvstore.StartupError) as error:
@@ -447,11 +454,17 @@ def _merge_master_keys(staging: Path, settings: dict[str, str], saved_files: Map
         values = find_values(saved_files.get(str(SETTINGS), b""), name)
         values.append(saved_files.get(path, b"").decode(errors="replace"))
         saved_keys = [key for key in " ".join(values).split() if len(key) >= KEY_CHARS_MIN and key.isprintable()]
-        if current_keys := settings.get(name, "").split():
-            settings[name] = " ".join(dict.fromkeys([*current_keys, *saved_keys]))
-            set_setting(staging / SETTINGS, name, settings[name])
+        key_file = staging / path
+        keys_in_settings = settings.get(name, "").split()
+        current_keys = keys_in_settings or (key_file.read_text().split() if key_file.exists() else [])
+        merged = " ".join(dict.fromkeys([*current_keys, *saved_keys]))
+        if len(merged.encode()) > _MASTER_KEYS_BYTES_MAX:
+            click.echo(f"Warning: ignoring a backed-up {name} that is implausibly long.", err=True)
+        elif keys_in_settings:
+            settings[name] = merged
+            set_setting(staging / SETTINGS, name, merged)
         else:
-            _merge_lines(staging / path, [key.encode() for key in saved_keys])
+            _merge_lines(key_file, [key.encode() for key in saved_keys])
 
 
 def _restore_store(restore_args: list[str], shop_dir: Path, port: int) -> dict[str, Any]:

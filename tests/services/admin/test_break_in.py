@@ -81,6 +81,12 @@ def test_saved_master_keys_follow_the_one_in_use(
     assert keys.split() == [FIRST_KEY, ROTATED_KEY]
 
 
+def test_planted_key_cannot_overflow_the_environment(machine: Machine) -> None:
+    break_in_and_roll_back(machine, {KEY_FILE: "x" * 140_000})
+    assert "implausibly long" in machine.restore("--keep-current-files")
+    assert (machine.shop_dir / KEY_FILE).read_text().split() == [FIRST_KEY]
+
+
 @pytest.mark.parametrize("is_trial", [True, False])
 def test_files_cannot_be_kept_without_a_real_shop(machine: Machine, is_trial: bool) -> None:
     break_in_and_roll_back(machine, {})
