@@ -737,12 +737,14 @@ def recover(
     def report_entry(index: int, is_skipped: bool) -> None:
         echo(f"{'skipping' if is_skipped else 'applying'} entry {index}", err=True)
 
+    last_revision = "to see the last revision, run `kvstore recover --replay` on a copy from before this recovery"
     if replay or skipped:
         with _handle_os_errors(f"replay the log of {data_dir}"):
             revision = offline.replay(SystemFiles(), RocksStorage, data_dir, skipped, report_entry)
         if recovered.lost_members:  # otherwise this may be a repeated recovery, which has skipped ahead twice
-            advice = "If `kvstore backup --check` shows a later one, restore that backup instead of starting this node"
-            echo(f"the data of {name} ends at revision {revision}. {advice}", err=True)
+            last_revision = f"the data of {name} ends at revision {revision}"
+    advice = "If `kvstore backup --check` shows a later one, restore that backup instead of starting this node"
+    echo(f"{last_revision}. {advice}", err=True)
     if output == "json":
         print_json(as_json(recovered))
         return

@@ -270,15 +270,15 @@ class RecoveryResult(Struct, frozen=True):
 
 
 async def check_not_running(env: Environment, own: Identity, peers: Sequence[Member]) -> None:
-    """Raise `Refused` if a node of our cluster answers at the address of one of `peers`.
+    """Raise `Refused` if a node answers at the address of one of `peers`.
 
-    A node that requires TLS counts too, because it does not reveal its cluster to a caller without a certificate.
+    A node of another cluster counts too, because it may be a member that has already been recovered.
     """
     codes = await asyncio.gather(*(probe(env, own, peer.peer_address) for peer in peers))
     running = [
         f"{peer.name} ({peer.peer_address})"
         for peer, code in zip(peers, codes, strict=True)
-        if code in (SAME_MEMBER, OTHER_MEMBER, "tls_required")
+        if code in (SAME_MEMBER, OTHER_MEMBER, "wrong_cluster", "tls_required")
     ]
     if running:
         raise Refused(

@@ -35,7 +35,7 @@ async def wait_until_recorded(cluster: Cluster, name: str) -> None:
     await until(has_saved_members, PATIENCE_S, f"{name} to save the members")
 
 
-async def test_recover_refuses_to_split_cluster_and_health_reports_split(new_cluster: Cluster) -> None:
+async def test_recover_refuses_to_split_cluster(new_cluster: Cluster) -> None:
     async with new_cluster as cluster:
         await wait_until_recorded(cluster, "n3")
         cluster.kill("n3")
@@ -50,9 +50,13 @@ async def test_recover_refuses_to_split_cluster_and_health_reports_split(new_clu
         assert contents(directory) == before
 
         assert (await run_command(*recover, "--ignore-member", "n2"))[0] == 0
-        cluster.initialised.add("n3")
-        cluster.start("n3")
-        await until(lambda: cluster.status("n3"), PATIENCE_S, "n3 to serve")
+
+
+async def test_health_fails_and_status_warns_if_endpoints_belong_to_different_clusters(tmp_path: Path) -> None:
+    for name in ("first", "second"):
+        (tmp_path / name).mkdir()
+    async with Cluster(tmp_path / "first", 1) as first, Cluster(tmp_path / "second", 1) as second:
+        endpoints = ("--endpoints", f"{first.endpoints},{second.endpoints}", "--timeout", str(PATIENCE_S))
         code, out, _ = await run_command("health", *endpoints)
         assert (code, "not healthy: the endpoints belong to different clusters" in out) == (3, True), out
         assert "warning: the endpoints belong to different clusters" in (await run_command("status", *endpoints))[2]

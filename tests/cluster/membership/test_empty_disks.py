@@ -49,6 +49,7 @@ async def test_wiped_majority_waits_and_survivor_keeps_data(tmp_path: Path) -> N
         assert not (cluster.nodes["n2"].data_dir / "META").exists()
 
         cluster.stop("n1")
+        cluster.stop("n3")
         code, _, err = await run_command("recover", str(cluster.nodes["n1"].data_dir), "--name", "n1", "--yes")
         assert code == 0, err
         cluster.initialised.add("n1")

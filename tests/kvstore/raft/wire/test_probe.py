@@ -32,7 +32,7 @@ def test_probe_falls_back_to_plaintext_like_the_transport(pki: Pki) -> None:
     assert cluster.run_in_loop(probe(env, Identity("cluster", "n1", "1"), "n1:1")) == SAME_MEMBER
 
 
-def test_recovery_ignores_dead_hanging_and_reused_addresses() -> None:
+def test_recovery_is_blocked_only_by_a_node_of_any_cluster() -> None:
     cluster = Cluster(["node"])
     cluster.start("node")
     for host in ("silent", "unreachable"):
@@ -42,7 +42,8 @@ def test_recovery_ignores_dead_hanging_and_reused_addresses() -> None:
     env = cluster.environment("survivor")
 
     started_at = cluster.time.monotonic()
-    cluster.run_in_loop(check_not_running(env, Identity("other", "survivor", "1"), peers))
+    cluster.run_in_loop(check_not_running(env, Identity("cluster", "survivor", "1"), peers[:-1]))
     assert cluster.time.monotonic() - started_at < 1.5 * PROBE_TIMEOUT_S, "the probes should run concurrently"
-    with pytest.raises(Refused, match=r"the address of node \(node:1\);"):
-        cluster.run_in_loop(check_not_running(env, Identity("cluster", "survivor", "1"), peers))
+    for cluster_id in ("cluster", "other"):
+        with pytest.raises(Refused, match=r"the address of node \(node:1\);"):
+            cluster.run_in_loop(check_not_running(env, Identity(cluster_id, "survivor", "1"), peers))
