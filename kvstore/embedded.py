@@ -194,7 +194,7 @@ class EmbeddedClient(DualClient):
         return super()._reset_after_fork(), inherited
 
     async def _open_store(self) -> None:
-        self._check_can_open()
+        self._check_not_forked()
         await wait_for_dropped_clients()
         store = _open_stores.setdefault(self._real_path, _Store(self._real_path, self._quota_bytes))
         if conflict := store.sharing_conflict(self._quota_bytes):
@@ -216,6 +216,10 @@ class EmbeddedClient(DualClient):
             self._shutdown_hook = at_loop_shutdown(lambda: self._close_store(store))
 
     async def _start_node(self) -> tuple[ServerNode, LoopScheduler]:
+        if not threading.main_thread().is_alive():  # threads cannot start during interpreter shutdown
+            raise StartupError(
+                "a store cannot be opened during interpreter shutdown, such as in an `atexit` handler: open it earlier"
+            )
         import ctypes  # noqa: F401  # preload, because importing in a fork handler is unsafe
 
         try:
@@ -270,11 +274,7 @@ class EmbeddedClient(DualClient):
             raise
         return node, scheduler
 
-    def _check_can_open(self) -> None:
-        if not threading.main_thread().is_alive():  # threads cannot start during interpreter shutdown
-            raise StartupError(
-                "a store cannot be opened during interpreter shutdown, such as in an `atexit` handler: open it earlier"
-            )
+    def _check_not_forked(self) -> None:
         if _opener_pid and _opener_pid[0] != os.getpid():
             raise StartupError(
                 "this process was forked from one that had opened an embedded store, and RocksDB does not work after a "

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Iterator, Sequence
-from concurrent.futures import ThreadPoolExecutor
+from concurrent import futures  # importing `ThreadPoolExecutor` fails once the main thread has returned
 from contextlib import contextmanager
 from io import BufferedReader
 from typing import Any, BinaryIO, Literal
@@ -129,7 +129,7 @@ def _pipe_to_thread(mode: Literal["rb", "wb"], worker: Callable[[BinaryIO], None
         with open(worker_fd, "rb" if mode == "wb" else "wb") as stream:
             worker(stream)
 
-    with ThreadPoolExecutor(1) as pool:
+    with futures.ThreadPoolExecutor(1) as pool:
         future = pool.submit(run)
         try:
             with open(caller_fd, mode) as stream:

@@ -34,6 +34,7 @@ from kvstore.system.files import disk
 from kvstore.system.files.paths import absolute_path
 from kvstore.system.files.private import private_opener
 from kvstore.system.installed import version
+from kvstore.system.threads import to_thread
 
 # Concurrent lease status requests, enough to hide the round-trip time.
 _LEASE_CONCURRENCY = 64
@@ -122,7 +123,7 @@ async def back_up_to_file(
         with encrypting(cast(BinaryIO, _Tee(file, on_encrypted)), keys) if keys else nullcontext(file) as stream:
             result = await back_up(client, stream, version(), progress, in_thread=_syncing_runner(file), keys=keys)
         file.flush()
-        await asyncio.to_thread(disk.sync, file.fileno())  # may take seconds for a large file
+        await to_thread(disk.sync, file.fileno())  # may take seconds for a large file
     sync_parent_directory(destination, dir_fd)
     return result
 
@@ -139,7 +140,7 @@ def _syncing_runner(file: BinaryIO) -> ThreadRunner:
             disk.sync(file.fileno())
             synced_bytes = size_bytes
 
-    return lambda func, records: asyncio.to_thread(write, func, records)
+    return lambda func, records: to_thread(write, func, records)
 
 
 async def back_up_to_stream(
@@ -153,7 +154,7 @@ async def back_up_to_stream(
         result = await back_up(client, cast(BinaryIO, _ForwardOnly(plaintext)), version(), progress, keys=keys)
     stream.flush()
     if stat.S_ISREG(os.fstat(stream.fileno()).st_mode):
-        await asyncio.to_thread(disk.sync, stream.fileno())
+        await to_thread(disk.sync, stream.fileno())
     return result
 
 
@@ -220,7 +221,7 @@ async def back_up(
     version: str,
     progress: Progress = lambda done, total: None,
     wall_ms: Callable[[], int] = SystemClock.wall_ms,
-    in_thread: ThreadRunner = asyncio.to_thread,
+    in_thread: ThreadRunner = to_thread,
     keys: Sequence[WriteKey] = (),
 ) -> BackupResult:
     """Write a snapshot of all records at one revision, and all leases, to an open file, signed with `keys`.

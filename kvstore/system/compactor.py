@@ -64,7 +64,10 @@ class Compactor:
             debt.work_bytes += work_bytes
             if debt.work_bytes >= DEBT_BYTES_MIN and self._thread is None:
                 self._thread = threading.Thread(target=self._run, name="compactor", daemon=True)
-                self._thread.start()
+                try:
+                    self._thread.start()
+                except RuntimeError:  # out of threads, or Python is exiting; the next debt tries again
+                    self._thread = None
 
     def set_paused(self, is_paused: bool) -> None:
         """Pause or resume all compactions, including RocksDB's own."""

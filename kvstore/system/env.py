@@ -16,10 +16,8 @@ import mmap
 import os
 import random
 import shutil
-import threading
 import time
 from collections.abc import Callable, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from typing import Any, Protocol
 
 from msgspec import Struct
@@ -31,6 +29,7 @@ from kvstore.system.dialling import Dialler
 from kvstore.system.files import disk
 from kvstore.system.files.private import make_private_directories, regular_file_opener
 from kvstore.system.sockets import enable_keepalive
+from kvstore.system.threads import DaemonThreads
 from kvstore.system.tls.transport import Acceptor, HandshakeLimit, PeerCheck, RejectionCallback, Tls, TlsStream
 from kvstore.system.tls.x509 import Purpose
 
@@ -301,27 +300,25 @@ class LoopScheduler:
         self.call_later = loop.call_later
         # There is a thread each for syncs, flushes and checkpoints, so none waits for another. Start them all now, so
         # that the node can still sync its log if the system runs out of threads later.
-        self._threads = ThreadPoolExecutor(max_workers=_THREAD_COUNT, thread_name_prefix="kvstore")
-        all_started = threading.Barrier(_THREAD_COUNT)
         try:
-            for _ in range(_THREAD_COUNT):
-                self._threads.submit(all_started.wait)
+            self._threads = DaemonThreads(_THREAD_COUNT, "kvstore")
         except RuntimeError as error:
-            all_started.abort()  # release the threads that did start, or the process could never exit
             raise StartupError(
                 f"cannot start the {_THREAD_COUNT} threads that a node needs ({error}): raise the process limit "
                 "(ulimit -u), or stop other processes"
             ) from error
+        self._threads.join_at_exit()
 
     def run_in_thread(self, work: Callable[[], Any], done: Callable[[Any, BaseException | None], None]) -> None:
         def on_done(future: asyncio.Future[Any]) -> None:
             error = future.exception()
             done(None if error else future.result(), error)
 
-        self._loop.run_in_executor(self._threads, work).add_done_callback(on_done)
+        asyncio.wrap_future(self._threads.submit(work), loop=self._loop).add_done_callback(on_done)
 
     def close(self) -> None:
-        self._threads.shutdown(wait=True)
+        self._threads.close()
+        self._threads.join()
 
 
 class _TcpListener:

@@ -195,6 +195,12 @@ async def test_failed_open_can_be_retried_in_the_same_process(tmp_path: Path, mo
         await store.put(b"k", b"v")
 
 
+def run_program(program: str, directory: Path) -> subprocess.CompletedProcess[str]:
+    environment = os.environ | {"PYTHONPATH": str(ROOT)}
+    command = [sys.executable, "-c", program]
+    return subprocess.run(command, cwd=directory, env=environment, capture_output=True, text=True, timeout=PATIENCE_S)
+
+
 def test_opening_a_store_during_interpreter_shutdown_raises(tmp_path: Path) -> None:
     """Regression test: a first call from `atexit` used to raise a bare `RuntimeError`."""
     program = textwrap.dedent(
@@ -214,14 +220,66 @@ def test_opening_a_store_during_interpreter_shutdown_raises(tmp_path: Path) -> N
                 kv.get(b"a")
         """
     )
-    result = subprocess.run(
-        [sys.executable, "-c", program],
-        cwd=tmp_path, env=os.environ | {"PYTHONPATH": str(ROOT)}, capture_output=True, text=True,
-    )  # fmt: skip
+    result = run_program(program, tmp_path)
     assert result.stderr == ""
     error, revision = result.stdout.splitlines()
     assert "open it earlier" in error
     assert revision == "1"
+
+
+@pytest.mark.parametrize("start", ["atexit.register(use_store)", "threading.Thread(target=use_store).start()"])
+def test_open_store_works_after_the_main_thread_has_returned(tmp_path: Path, start: str) -> None:
+    program = textwrap.dedent(
+        f"""
+        import atexit, threading
+
+        def refuse(thread):
+            raise RuntimeError("can't create new thread at interpreter shutdown")
+
+        def use_store():
+            if threading.current_thread() is not threading.main_thread():
+                threading.main_thread().join()
+            threading.Thread.start = refuse  # as Python 3.12 does
+            for _ in range(3):
+                kv.put(b"large", bytes(500_000))
+                kv.compact(kv.delete(b"large").revision)
+            with kvstore.open_embedded_sync("data") as other, other.lock("lock"):
+                other.put(b"a", b"")
+            print(kv.backup("backup").records)
+            kv.close()
+
+        {start}  # an `atexit` handler that is registered before the import runs after ours
+        import kvstore.state.machine, kvstore.system.compactor
+
+        kvstore.state.machine.FLUSH_BYTES = kvstore.system.compactor.DEBT_BYTES_MIN = 1  # flush and compact eagerly
+        kv = kvstore.open_embedded_sync("data")
+        kv.get(b"a")
+        """
+    )
+    result = run_program(program, tmp_path)
+    assert (result.returncode, result.stderr, result.stdout) == (0, "", "1\n")
+
+
+def test_exit_waits_for_work_that_the_last_handler_leaves_running(tmp_path: Path) -> None:
+    """Python would otherwise kill the thread, which aborts the process during a flush."""
+    program = textwrap.dedent(
+        """
+        import asyncio, atexit, threading
+
+        def work():
+            closing.wait()
+            print("finished")
+
+        atexit.register(lambda: scheduler.run_in_thread(work, print))
+        from kvstore.system.env import LoopScheduler
+
+        scheduler = LoopScheduler(asyncio.new_event_loop())
+        closing = threading.Event()
+        close = scheduler._threads.close
+        scheduler._threads.close = lambda: (closing.set(), close())
+        """
+    )
+    assert run_program(program, tmp_path).stdout == "finished\n"
 
 
 async def test_sync_usage_of_an_asyncio_client_raises_a_helpful_error(tmp_path: Path) -> None:
