@@ -118,7 +118,7 @@ class StateHealth:
         if directory.has_diverged:
             suspects.add(self._name)
         alarms = [f"{REPLICAS_DIFFER}:{name}" for name in sorted(suspects)]
-        if self._machine.damage or self._wal.damage or directory.has_damaged:
+        if self._machine.damage or self._wal.damage or directory.has_damaged or self.integrity.record.keeps_alarm:
             alarms.append(f"{STATE_DAMAGED}:{self._name}")
         return alarms
 

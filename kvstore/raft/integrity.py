@@ -2,8 +2,8 @@
 
 Verification runs on every scrub, and after a read of the state has failed. It bypasses caches.
 
-- If the state is intact, the failure was transient, and the alarm is cleared. It stays if an earlier verification
-  had confirmed corruption, because a compaction may have deleted the damaged file since.
+- If the state is intact, the failure was transient, and the alarm is cleared. It stays if corruption had been
+  confirmed earlier (`damage_record.py`).
 - If the state is damaged, `needs_replacement` is set, and the node requests a snapshot (`health.py`).
 - If the log or a metadata file is damaged, it is rewritten from memory.
 """
@@ -15,6 +15,7 @@ from collections.abc import Callable
 
 from kvstore.protocol.alarms import STATE_DAMAGED
 from kvstore.protocol.errors import StartupError
+from kvstore.raft.damage_record import DamageRecord
 from kvstore.raft.flush import StateFlusher
 from kvstore.raft.log.storage_failure import HEADROOM_BYTES, is_damage_confirmed
 from kvstore.raft.log.wal import Wal
@@ -57,15 +58,17 @@ class IntegrityChecker:
         self._state_directory = state_directory
         paths = filter(env.files.exists, (f"{data_dir}/META", f"{data_dir}/KEY"))
         self._identity_files = {path: env.files.read(path) for path in paths}
+        self.record = DamageRecord(state_directory, env.clock, log)
         self.needs_replacement = self._is_running = False
         self._failing_since = self._verify_at = math.inf
 
     def step(self, now: float, *, is_syncing: bool) -> None:
         """Start a verification if one is due, and rewrite a damaged log. Raises OSError."""
         wal = self._wal
+        self.record.step(now)
         if not self._machine.damage:  # an ordinary snapshot may have replaced the state
             self.needs_replacement = False
-        elif not self.needs_replacement:
+        if (self._machine.damage or self.record.unrepaired_damage) and not self.needs_replacement:
             self._verify_at = min(self._verify_at, now + self._backoff_s(now))
         if now >= self._verify_at and not self._is_running:
             self._verify()
@@ -77,18 +80,16 @@ class IntegrityChecker:
         """Verify all files at the next step, unless a verification is running."""
         self._verify_at = -math.inf
 
-    def keep_damage_alarm(self) -> None:
-        """Record any confirmed damage before an ordinary snapshot replaces the state. Raises OSError."""
+    def confirm_suspected_damage(self) -> None:
+        """Confirm damage without a further verification, because a snapshot is about to replace the evidence."""
         damage = self._machine.damage
         if damage and (self.needs_replacement or not is_io_error(damage)):
-            self._log.error("discarding the damaged state", alarm=STATE_DAMAGED, reason=damage)
-            self._state_directory.record_rewrite(damage)
+            self.record.on_confirmed(damage)
 
     def _verify(self) -> None:
         self._is_running = True
         verify_log = self._wal.start_verification()
         was_suspect = bool(self._machine.damage)
-        confirmed_damage = self._machine.damage if self.needs_replacement else ""
 
         def work(scratch_path: str, is_cancelled: Callable[[], bool]) -> tuple[str, str]:
             log_damage = verify_log(is_cancelled)
@@ -105,14 +106,18 @@ class IntegrityChecker:
             self._flusher.is_requested |= was_suspect or bool(self._machine.damage)
             self._is_running = False
             if error is None:
-                self._on_verified(*damage, confirmed_damage)
+                self._on_verified(*damage)
             else:
                 self._on_failure(str(error), retry=True)
 
         self._snapshots.run_in_background(work, done)
 
-    def _on_verified(self, log_damage: str, state_damage: str, earlier_damage: str) -> None:
+    def _on_verified(self, log_damage: str, state_damage: str) -> None:
         failing_s = self._env.clock.monotonic() - self._failing_since
+        if not state_damage:
+            self.record.on_intact()
+        elif not is_io_error(state_damage):  # an I/O error may turn out to be transient, however long it has lasted
+            self.record.on_confirmed(state_damage)
         self.needs_replacement = is_damage_confirmed(state_damage, failing_s)
         if self.needs_replacement:
             self._log.error("serving with a damaged state", alarm=STATE_DAMAGED, advice=_ADVICE)
@@ -120,9 +125,6 @@ class IntegrityChecker:
             self._wal.damage = log_damage
         errors = [damage for damage in (log_damage, state_damage) if damage]
         try:
-            if earlier_damage and not (self.needs_replacement or is_io_error(earlier_damage)):
-                self._log.error("the damaged files are gone", alarm=STATE_DAMAGED, reason=earlier_damage)
-                self._state_directory.record_rewrite(earlier_damage)
             self._restore_metadata_files()
         except OSError as error:
             errors.append(str(error))

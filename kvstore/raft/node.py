@@ -224,7 +224,6 @@ class RaftNode:
         if config.listen_address:
             self._key = proofs.NodeKey.open(files, env.rng, f"{self._data_dir}/KEY")
         self._state_directory = StateDirectory(files, f"{self._data_dir}/state")
-        has_damage_marker = files.exists(f"{self._data_dir}/state/DAMAGED")  # written by version 3.0.0
         self._state_directory.sweep()
         check_not_outvoted(config, files, self._state_directory)
         self._saved_members = saved = SavedMembers(files, self._data_dir)
@@ -254,8 +253,6 @@ class RaftNode:
             self._log,
             self._fail,
         )
-        if has_damage_marker:
-            self.health.integrity.request()
         self.clocks = ClockPoller(self, env.clock, self._roster, self._transport)
         election_s = config.election_min_ms / 1000, config.election_max_ms / 1000
         self._elections = Elections(env.rng, *election_s, env.clock.monotonic())
@@ -310,6 +307,7 @@ class RaftNode:
         self._transport.stop()
         await self._sync.finish()
         await self._flusher.finish()
+        self.health.integrity.record.try_save()
         if self._failure is not None:
             self._wal.release()  # discard the buffer, where a failed iteration may have left a partial record
         for resource in (self._wal, self.machine):
@@ -941,7 +939,7 @@ class RaftNode:
             self._apply_slices.cancel()
             try:
                 self.health.keep_disputed_state(peer)
-                self.health.integrity.keep_damage_alarm()
+                self.health.integrity.confirm_suspected_damage()
                 self.machine.restore(path)
                 self._state_directory.switch(path)
                 self._wal.reset(checkpoint.index, checkpoint.term)

@@ -49,7 +49,7 @@ _SEGMENT = re.compile(r"[0-9]+\.wal")
 _RAFT_FILE_PATTERNS = {
     "wal": re.compile(rf"{_SEGMENT.pattern}|next\.tmp"),
     "state": re.compile(
-        r"CURRENT(\.tmp)?|(state|checkpoint|damaged|diverged)-[0-9]+|damaged-files|DAMAGED|repair|room\.tmp"
+        r"(CURRENT|DAMAGED)(\.tmp)?|(state|checkpoint|damaged|diverged)-[0-9]+|damaged-files|repair|room\.tmp"
     ),
 }
 

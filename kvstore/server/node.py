@@ -354,6 +354,7 @@ class ServerNode:
         self._reads.stop()
         self._relay.stop()
         await self._raft.stop()
+        self._raft.health.integrity.record.save()  # the new `RaftNode` knows only what is on disk
         self._directory.check(self.options.name, self.options.cluster_id)
         self._raft = await self._start_raft()
         self._assemble()

@@ -1,6 +1,7 @@
 """Manages `DATA/state`, and tracks which of its subdirectories is the current state.
 
     CURRENT         the name of the current state, with a checksum; replaced atomically and durably
+    DAMAGED         a record of confirmed damage to the state, which keeps the alarm active until it is repaired
     state-N         the current state, or one that is being received
     checkpoint-N    a copy that is being sent to a peer
     repair          receives a replacement while the state cannot be opened
@@ -44,6 +45,7 @@ class StateDirectory:
     def __init__(self, files: Files, directory: str) -> None:
         self._files = files
         self._directory = directory
+        self._damage_path = f"{directory}/{_MARKER}"
         self._current = ""
         self._in_use: set[str] = set()
         self._next_number = 0
@@ -157,7 +159,7 @@ class StateDirectory:
     def leftovers(self) -> list[str]:
         """Return the paths that are not current, reserved or quarantined."""
         protected = {self.current(), f"{self._directory}/{_POINTER}", *self.quarantined()} | self._in_use
-        protected.update(self.diverged_states())
+        protected.update(self.diverged_states(), [self._damage_path])
         paths = [f"{self._directory}/{name}" for name in self._files.list_dir(self._directory)]
         return [path for path in paths if path not in protected]
 
@@ -183,6 +185,25 @@ class StateDirectory:
                 self._files.rename(path, quarantine)
                 self.has_diverged = True
         return quarantine
+
+    def recorded_damage(self) -> str:
+        """Return the description of the damage that is not yet repaired, or "". Raises OSError."""
+        if not self._files.exists(self._damage_path):
+            return ""
+        return self._files.read(self._damage_path).decode(errors="replace") or "the state is damaged"
+
+    def record_damage(self, damage: str) -> None:
+        """Record durably that the state is damaged, until `record_repair` or `replace_damaged`. Raises OSError."""
+        self._files.replace(self._damage_path, damage.encode())
+
+    def record_repair(self, damage: str) -> None:
+        """Record durably that the state is intact again, although nothing was quarantined. Raises OSError."""
+        self.record_rewrite(damage)
+        self._remove_damage_record()
+
+    def _remove_damage_record(self) -> None:
+        if self._files.exists(self._damage_path):
+            self._files.remove(self._damage_path)  # if a crash undoes this, the state is only verified again
 
     def record_rewrite(self, damage: str) -> None:
         """Record durably that damaged files are being replaced without a quarantine. Raises OSError."""
@@ -231,6 +252,7 @@ class StateDirectory:
             if name != replacement and _STATE_NAME.fullmatch(name):
                 files.rename(f"{directory}/{name}", f"{quarantine}/{name}")
         files.replace(f"{quarantine}/{_MARKER}", damage.encode())
+        self._remove_damage_record()
         files.sync_dir(directory)
         return quarantine
 

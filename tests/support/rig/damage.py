@@ -117,7 +117,7 @@ class TableDamage:
     def _is_detected(self) -> bool:
         """Return whether the state is marked as damaged, is being repaired, or has been repaired."""
         return any(
-            path.name.startswith(("repair", "damaged-")) or (path / "DAMAGED").exists()
+            path.name.startswith(("repair", "damaged-", "DAMAGED")) or (path / "DAMAGED").exists()
             for path in self._directory.iterdir()
         )
 

@@ -26,7 +26,7 @@ def check_event(machine: Machine, event: str, fields: Mapping[str, Any]) -> None
     world = machine.world
     if event == "replicas differ":
         world.fail("false alarm", f"{machine.name} reports that replicas differ: {fields}")
-    elif event in ("repairing the damaged state", "discarding the damaged state"):
+    elif event in ("repairing the damaged state", "the damage is confirmed"):
         if not (machine.has_damaged_state or machine.is_irreparable):
             world.fail("false alarm", f"{machine.name} reports state damage that was not injected: {fields['reason']}")
     elif event == "scrub failed" and not (machine.has_damaged_state or machine.explains_damage(fields["error"])):
