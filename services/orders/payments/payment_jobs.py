@@ -108,6 +108,8 @@ POLL_RETRY_WINDOW_MS: Final = 10_000
 # between the two allows for clock skew and process pauses.
 _KEY_RETENTION_MIN_MS: Final = 3_600_000
 _NEW_REQUEST_AGE_MAX_MS: Final = 60_000
+# A method that this worker lacks may have just been added. Allow time for another worker, or for a restart.
+_REMOVED_METHOD_WAIT_MS = 60_000
 # A pending refund is retried with the queue's backoff up to this age, and then polled daily. The backoff lasts at least
 # 90 minutes, so the job is not dead-lettered first.
 _REFUND_BACKOFF_AGE_MAX_MS: Final = 3_600_000
@@ -273,6 +275,9 @@ class PaymentJobs:
     async def _authorise(self, run: JobRun, payment: Payment) -> Result | ProviderRefused:
         """Return the authorisation's result, sending the request if necessary. Raises `Again`."""
         provider = self._provider(payment)
+        is_recent = now_ms() - payment.created_ms < _REMOVED_METHOD_WAIT_MS
+        if isinstance(provider, RemovedManualMethod) and is_recent and not payment.is_unwanted:
+            raise Again(PROVIDER_MISSING)
         abilities = provider.method.abilities
         if payment.is_unwanted and Ability.VOID_UNSEEN in abilities:
             # No need to send it: the void that follows also cancels any request sent by another worker.

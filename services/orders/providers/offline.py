@@ -122,7 +122,7 @@ class BankTransfer(_OfflineProvider):
 
 
 class RemovedManualMethod(BankTransfer):
-    """Stands in for any manual method that is no longer configured, so that its payments can still end.
+    """Stands in for any manual method that is no longer configured, so that its payments can be paid or voided.
 
     As with a transfer, a payment that awaits the customer keeps waiting, and a void always succeeds. A payment that has
     not started is rejected, so that the customer can choose another method.

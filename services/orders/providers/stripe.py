@@ -355,9 +355,13 @@ def _proxy_for(url: URL) -> URL | None:
         return None
     with suppress(ValueError):
         proxy = URL(address if "://" in address else f"http://{address}")
-        if proxy.host and proxy.scheme in ("http", "https"):
+        f"{proxy.user}{proxy.password}".encode("latin-1")  # as aiohttp will
+        if proxy.host and proxy.scheme in ("http", "https") and not proxy.fragment and ":" not in (proxy.user or ""):
             return proxy
-    raise kvstore.StartupError("HTTPS_PROXY must be the URL of an HTTP proxy, such as http://proxy.example:3128")
+    raise kvstore.StartupError(
+        "HTTPS_PROXY must be the URL of an HTTP proxy, such as http://proxy.example:3128. Percent-encode any "
+        "punctuation in its password"
+    )
 
 
 class _Error(Struct, frozen=True):

@@ -8,7 +8,10 @@ import pytest
 
 import kvstore
 from services.admin.audit.run import audit
+from services.orders.payments import payment_jobs
 from tests.services.orders.ordering import CUP, TOTAL, order_path, start_payment, wait_for_attention
+from tests.support.patience import PATIENCE_S
+from tests.support.rig.cluster import until
 from tests.support.shop.paid_shop import PaidShop
 from tests.support.shop.shop import problem
 
@@ -18,7 +21,9 @@ pytestmark = pytest.mark.integration
 @pytest.mark.parametrize(
     ("method", "state"), [("bank_transfer", "requires_action"), ("cash_on_delivery", "authorised")]
 )
-async def test_existing_orders_can_end(store: kvstore.Client, tmp_path: Path, method: str, state: str) -> None:
+async def test_existing_orders_can_end(
+    store: kvstore.Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, method: str, state: str
+) -> None:
     async with PaidShop(store, tmp_path, all_methods=True) as before:
         await before.shop.stock(before.staff, "cup", 100, price=TOTAL // 2)
         paid, _ = await start_payment(before, method, state)
@@ -39,6 +44,11 @@ async def test_existing_orders_can_end(store: kvstore.Client, tmp_path: Path, me
         await after.expire_payment_deadline(expired)
         await after.wait_for_order(expired, state="expired")
 
+        async def is_left_to_another_worker() -> bool:
+            return any(b"provider_missing" in record.value for record in (await store.range(prefix="orders/")).records)
+
+        await until(is_left_to_another_worker, PATIENCE_S, "the payment's job to be retried")
+        monkeypatch.setattr(payment_jobs, "_REMOVED_METHOD_WAIT_MS", 0)
         await after.wait_for_payment(unstarted, "failed")
         await after.pay(unstarted)
         await after.wait_for_order(unstarted, payment_status="paid")

@@ -122,9 +122,10 @@ async def test_https_proxy_is_used_unless_bypassed(fake: FakeStripe, monkeypatch
                 await StripeProvider(fake.session, "sk_test_1", [], url=url).authorise(payment_request())
             assert "hunter2" not in str(raised.value)
             assert tunnels == [("CONNECT", "Basic c2hvcDpodW50ZXIy", None)]
-    monkeypatch.setenv("https_proxy", "socks5://proxy.example")
-    with pytest.raises(kvstore.StartupError, match="HTTPS_PROXY"):
-        StripeProvider(fake.session, "sk_test_1", [])
+    for unusable in ("socks5://proxy.example", "shop:€@proxy.example", "a%3Ab:c@proxy.example", "shop:12#3@proxy"):
+        monkeypatch.setenv("https_proxy", unusable)
+        with pytest.raises(kvstore.StartupError, match="HTTPS_PROXY"):
+            StripeProvider(fake.session, "sk_test_1", [])
 
 
 async def test_concurrent_lookups_share_the_session_listing(fake: FakeStripe) -> None:
