@@ -186,9 +186,9 @@ def resolve_refund_amount(draft: Draft, due: Purpose, chosen: int | None, *, nee
 def deduct(draft: Draft, due: Purpose, granted: int = 0) -> None:
     """Record that staff chose to refund only `granted` out of `due`. Call this before adding the grant.
 
-    Example: a lamp that cost 100 is returned and staff grant 50, so 50 is deducted. If they had already granted 30 for
-    a scratch, only the remaining 70 is due, but granting 50 still deducts 50. A manual grant is never netted against a
-    return, so deducting only 20 would leave a shortfall, which flags the order.
+    Example: a lamp that cost 100 is returned and staff grant 40, so 60 is deducted. If they had already granted 30 for
+    a scratch, only the remaining 70 is due, but granting 40 still deducts 60. A manual grant is never netted against a
+    return, so deducting only 30 would leave a shortfall, which flags the order.
     """
     order = draft.order
     totals = grant_totals(draft)
@@ -198,7 +198,7 @@ def deduct(draft: Draft, due: Purpose, granted: int = 0) -> None:
     lines = []
     for line in order.lines:
         owed = due_by_sku.get(line.sku, 0)
-        if owed and owed == totals.remaining(line):  # manual grants may have capped it
+        if owed and owed == totals.remaining(line):  # deduct from the price before manual grants capped it
             owed = max(owed, totals.shortfall(line))
         lines.append(replace(line, deducted=line.deducted + owed - paid_by_sku.get(line.sku, 0)))
     draft.set_lines(lines)
@@ -323,7 +323,7 @@ def apply_offsets(draft: Draft) -> None:
         remainder = 0
     else:
         remainder = _offset_against(draft, grants, unassigned)
-    # A lost dispute needs no credit note, so only the rest of the remainder gets a provisional grant.
+    # Lost disputes need no credit note, so they are excluded from the provisional grant.
     _update_provisional_grants(draft, max(0, remainder - draft.order.disputes.lost))
 
 
@@ -367,7 +367,7 @@ def _find_outstanding(draft: Draft, number: int) -> Grant:
 
 
 def _update_grant(draft: Draft, before: Grant, *, paid_out_delta: int = 0, set_off_delta: int = 0) -> Grant:
-    """Update a grant's settled amounts, and its state to match."""
+    """Update a grant's settled amounts, and its state to match. Reopening it flags the order as `refund_failed`."""
     after = replace(before, paid_out=before.paid_out + paid_out_delta, set_off=before.set_off + set_off_delta)
     event = None
     if after.outstanding > before.outstanding:

@@ -62,7 +62,7 @@ class QueueReports:
             return msgspec.json.decode(body, type=QueueStatus)
 
     def _count_locally(self, report: QueueReport) -> QueueStatus:
-        """Keep the queue moving although the order service is behind a proxy or does not trust this storefront."""
+        """Keep the queue moving when a proxy blocks the reports, or the order service does not trust us."""
         if report.issued and not self._local_counters.issued:
             log.warning("this process queues on its own; check the order service's URL and its --trusted-proxy")
         self._local_counters.apply(report, time.time())

@@ -69,7 +69,7 @@ async def register(visit: Visit) -> str | web.Response:
 
 async def sign_out(visit: Visit) -> str | web.Response:
     """Revoke the session. The browser's tokens are cleared even if the user service is unavailable."""
-    if visit.text("as_guest"):  # not a separate action, because version 3.1.0 may receive this form
+    if visit.text("as_guest"):
         return _continue_as_guest(visit)
     notice = N_("You have been signed out.")
     try:

@@ -402,7 +402,7 @@ _ACTIONS: Final[dict[str, Action]] = {
     "lose": mark_lost,
     "take-back": mark_returned_to_sender,
     "cancel": cancel_order,
-    "cancel-items": cancel_lines,  # not "cancel-lines", because 3.1.0 would accept the form and restock nothing
+    "cancel-items": cancel_lines,
     "write-off": write_off,
     "reissue": reissue_invoice,
     "withdraw-link": revoke_link,

@@ -11,8 +11,7 @@ A guest cart may not fit in one cookie, so it is spread over up to five more, in
 percent-encoded SKUs. They are not encrypted, because guests control their cart anyway. Lines are never split, so each
 cookie can be parsed on its own.
 
-The same cookies hold a copy of a signed-in user's cart, in the format `cup*2|tray*1`. Version 3.1.0 ignores such lines
-and drops them when it writes the cookies, so it never mistakes the copy for a guest cart that it should merge.
+The same cookies hold a copy of a signed-in user's cart, in the format `cup*2|tray*1`.
 """
 
 from __future__ import annotations
