@@ -17,8 +17,8 @@ SNAPSHOT_FAILED = "snapshot_failed"
 
 ADVICE = {
     DISK_STALLED: "its disk is very slow or unresponsive; check the disk",
-    STATE_DAMAGED: "it has found damaged files. After the repair, check its disk and delete state/damaged-*; if that "
-    "directory does not exist, or state/DAMAGED does, check the node's log and do not restart the node",
+    STATE_DAMAGED: "it has found damaged files. While state/DAMAGED exists, or if there is no state/damaged-*, it is "
+    "not repaired: check its log and do not restart the node. Otherwise check its disk and delete state/damaged-*",
     REPLICAS_DIFFER: "its data differs, or differed, from another replica's, so acknowledged writes may be missing. "
     "Run `kvstore verify`, and make a new full backup once the replicas are the same. After a repair, the alarm lasts "
     'until you move its state/diverged-* away. See "When replicas differ" in docs/operate/operations.md',

@@ -81,10 +81,11 @@ class IntegrityChecker:
         self._verify_at = -math.inf
 
     def confirm_suspected_damage(self) -> None:
-        """Confirm damage without a further verification, because a snapshot is about to replace the evidence."""
+        """Record damage without a further verification, before a snapshot replaces the evidence. Raises OSError."""
         damage = self._machine.damage
         if damage and (self.needs_replacement or not is_io_error(damage)):
             self.record.on_confirmed(damage)
+        self.record.save()
 
     def _verify(self) -> None:
         self._is_running = True

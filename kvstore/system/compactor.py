@@ -66,7 +66,7 @@ class Compactor:
                 self._thread = threading.Thread(target=self._run, name="compactor", daemon=True)
                 try:
                     self._thread.start()
-                except RuntimeError:  # out of threads, or Python is exiting; the next debt tries again
+                except RuntimeError:  # out of threads, or Python is exiting; the next call retries
                     self._thread = None
 
     def set_paused(self, is_paused: bool) -> None:

@@ -49,7 +49,7 @@ class DaemonThreads:
             thread.join()
 
     def join_at_exit(self) -> None:
-        """Finish the submitted work before Python kills daemon threads, which aborts the process inside RocksDB."""
+        """Finish the submitted work at exit, because killing a thread inside RocksDB aborts the process."""
         _joined_at_exit.add(self)
 
     def _serve(self) -> None:

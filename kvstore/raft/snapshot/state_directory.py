@@ -18,6 +18,7 @@ current nor quarantined are removed at startup, so a received snapshot takes eff
 from __future__ import annotations
 
 import re
+from contextlib import suppress
 from itertools import count
 
 import google_crc32c
@@ -190,7 +191,10 @@ class StateDirectory:
         """Return the description of the damage that is not yet repaired, or "". Raises OSError."""
         if not self._files.exists(self._damage_path):
             return ""
-        return self._files.read(self._damage_path).decode(errors="replace") or "the state is damaged"
+        description = b""
+        with suppress(OSError):  # it was written to a failing disk, and only aids diagnosis
+            description = self._files.read(self._damage_path)
+        return description.decode(errors="replace") or "the state is damaged"
 
     def record_damage(self, damage: str) -> None:
         """Record durably that the state is damaged, until `record_repair` or `replace_damaged`. Raises OSError."""

@@ -8,6 +8,7 @@ from unittest.mock import Mock, patch
 import pytest
 
 from kvstore.raft.log.storage_failure import IO_ERROR_GRACE_S
+from kvstore.raft.snapshot.state_directory import StateDirectory
 from tests.kvstore.raft.cluster import Cluster
 from tests.kvstore.server import virtual_cluster
 
@@ -84,6 +85,38 @@ def test_confirmed_damage_keeps_the_alarm_after_a_restart_and_shows_whether_it_i
     assert damage_records(cluster) == ["damaged-files"]
     cluster.disk("c").remove_tree("/data/state/damaged-files")
     assert not has_alarm(cluster)
+
+
+def test_snapshot_does_not_replace_damage_that_cannot_be_recorded() -> None:
+    cluster = Cluster()
+    cluster.start(*"abc")
+    cluster.make_leader("a")
+    cluster.crash_and_compact_others("c")
+    cluster.start("c")
+    machine = cluster.machine("c")
+    machine.damage = CORRUPTION
+    with (
+        patch.object(StateDirectory, "record_damage", side_effect=DISK_FULL),
+        patch.object(machine, "restore") as restore,
+    ):
+        cluster.until(lambda: cluster.has_logged("c", "installing a snapshot"))
+    restore.assert_not_called()
+
+
+def test_unreadable_record_keeps_the_alarm_and_the_node_starts() -> None:
+    cluster = start_isolated_node()
+    scrub(cluster, CORRUPTION)
+    cluster.crash("c")
+    read = cluster.disk("c").read
+
+    def fail_for_the_record(path: str) -> bytes:
+        if path.endswith("/DAMAGED"):
+            raise OSError(errno.EIO, IO_ERROR)
+        return read(path)
+
+    with patch.object(cluster.disk("c"), "read", fail_for_the_record):
+        cluster.start("c")
+    assert has_alarm(cluster)
 
 
 def test_record_is_retried_at_a_bounded_rate_while_the_disk_is_full(monkeypatch: pytest.MonkeyPatch) -> None:
