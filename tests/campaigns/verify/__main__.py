@@ -13,6 +13,8 @@ import sys
 
 from tests.campaigns.verify import page
 from tests.campaigns.verify.campaigns import CAMPAIGNS, GROUPS, select
+from tests.campaigns.verify.failures import FAILURES
+from tests.campaigns.verify.history import RECORDED
 from tests.campaigns.verify.runner import Overrides, verify
 from tests.support.imports import ROOT
 
@@ -45,10 +47,12 @@ def main(arguments: list[str]) -> int:
     if args.results or args.write_page:
         if args.names:
             parser.error("--results and --write-page cover all campaigns and take no names")
-        text = page.render(ROOT, select(GROUPS))
         if args.write_page:
-            (ROOT / page.PAGE).write_text(text, encoding="utf-8")
-        print(f"Wrote {page.PAGE}" if args.write_page else text)
+            page.write(ROOT, select(GROUPS))
+            print(f"Wrote {page.PAGE} and {RECORDED}.")
+            print(f"Explain any new failure in {FAILURES}, repeat this command, and commit all three files.")
+        else:
+            print(page.render(ROOT, select(GROUPS)))
         return 0
     try:
         campaigns = select(args.names or GROUPS)

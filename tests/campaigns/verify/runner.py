@@ -20,7 +20,8 @@ from msgspec.structs import replace
 
 from tests.campaigns.verify import NOT_RUN, history
 from tests.campaigns.verify.campaigns import Campaign
-from tests.campaigns.verify.history import STATE_DIR, Result, Run, git
+from tests.campaigns.verify.failures import FAILURES
+from tests.campaigns.verify.history import RECORDED, STATE_DIR, Result, Run, git
 
 INTERRUPTED: Final = 130
 # Over twice the longest campaign, so that a busy machine does not cause a failure. A larger size gets more time.
@@ -106,8 +107,8 @@ def _run(root: Path, campaign: Campaign, overrides: Overrides, title: str, *, sh
 
 
 def _checkout_state(root: Path) -> tuple[str, bool]:
-    """Return the current commit and whether the working tree is dirty, ignoring pages that campaigns generate."""
-    generated = ":!docs/verified.md", ":!docs/develop/mutants.md"
+    """Return the current commit and whether the working tree is dirty, ignoring the results of campaigns."""
+    generated = ":!docs/verified.md", ":!docs/develop/mutants.md", f":!{RECORDED}", f":!{FAILURES}"
     changes = git(root, "status", "--porcelain", "--untracked-files=normal", "--", ".", *generated)
     return git(root, "rev-parse", "--short=8", "HEAD"), bool(changes)
 
