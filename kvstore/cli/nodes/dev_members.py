@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import os
 import re
 import shlex
 from collections.abc import Iterable
@@ -27,6 +28,7 @@ from kvstore.raft.model.fsm import Checkpoint
 from kvstore.raft.model.members import Configuration
 from kvstore.server.identity import read_meta_if_exists
 from kvstore.system.env import SystemFiles
+from kvstore.system.files.private import private_opener
 
 NODES_MAX: Final = 9  # a tenth peer port would be the first client port
 _JOINING: Final = ".joining"
@@ -114,8 +116,8 @@ def _request_join(directory: Path) -> str:
         name = f"n{number}"
         if port_offset(name) not in used_offsets:
             with contextlib.suppress(FileExistsError):  # a concurrent join has taken this name
-                (directory / name).mkdir(0o700)
-                join_request(directory, name).touch(0o600)
+                os.mkdir(directory / name, 0o700)
+                open(join_request(directory, name), "x", opener=private_opener).close()
                 return name
     raise Refused(
         f"`kvstore dev` has ports for {NODES_MAX} nodes: remove one with `kvstore leave` first; nothing was changed"
