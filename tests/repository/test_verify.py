@@ -106,7 +106,7 @@ def test_another_checkout_keeps_results_and_causes(root: Path, tmp_path_factory:
     assert git(clone, "status", "--porcelain") == ""
     assert report_rows(clone) == [
         ["passed", "commit3", "2020-01-03 00:00", "", "3", "0:00", "**1** of 2"],
-        ["1", "A race", "commit3", "commit2", "`make verify NAME=flaky SEED=2`"],
+        ["1", "A race", "commit3", "commit2", f"`make verify NAME={FLAKY.name} SEED=2`"],
     ]
 
     add_run(clone, "passed", day=4)
