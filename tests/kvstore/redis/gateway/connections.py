@@ -68,7 +68,9 @@ class FakeConnection(asyncio.Transport):
     async def run(self, *command: bytes | str) -> Any:
         """Run a command and return its reply, an error as a string, or None if the connection has closed."""
         count = len(self.replies)
-        self.send(_encode(tuple(part.encode() if isinstance(part, str) else part for part in command)))
+        data = _encode(tuple(part.encode() if isinstance(part, str) else part for part in command))
+        while (data := self.send(data)) and not self.is_closed:
+            await until(lambda: self._is_reading or self.is_closed)
         await until(lambda: len(self.replies) > count or self.is_closed)
         reply = self.replies[count] if len(self.replies) > count else None
         return str(reply) if isinstance(reply, hiredis.ReplyError) else reply
