@@ -57,6 +57,7 @@ _Measure = Callable[[Path], Measurement]
 
 class Comparison(Struct, frozen=True, kw_only=True):
     machine: Machine
+    commit: str = ""
     command: str
     switched_on: str = ""  # the features enabled in our first shop, as shown in performance.md
     measurements: list[Measurement]

@@ -86,6 +86,7 @@ def measure(options: Options, console: Console) -> Report:
     return Report(
         machine=host,
         commit=current_commit(),
+        etcd_version=peers["etcd"].version if peers else "",
         command=report.command_line(sys.argv[1:]),
         started=started_at,
         window_s=options.window_s,

@@ -21,7 +21,7 @@ from bench.common.processes import current_commit
 from bench.common.results import ROUNDS_MIN, BenchError, Machine, write_json
 from bench.failover.ours import Shop, Store
 from bench.failover.peers import EtcdPeer, PatroniPeer
-from bench.failover.trial import Fault, Outcome, System, Timing, measure
+from bench.failover.trial import SLOW_S, Fault, Outcome, System, Timing, measure
 from kvstore.protocol import defaults
 
 SYSTEMS: dict[str, System] = {
@@ -31,7 +31,9 @@ SYSTEMS: dict[str, System] = {
     "etcd-tuned": EtcdPeer(f"--election-timeout={defaults.ELECTION_MIN_MS}"),
     "patroni": PatroniPeer(),
 }
-PATRONI_ROUNDS_MAX = 3  # each takes a minute
+# The default, and the minimum to publish. Random election timeouts make a pause vary twofold, so it takes 20 trials to
+# compare ours with a tuned etcd's. A trial of Patroni takes a minute.
+ROUNDS = {"kvstore": 20, "shop": ROUNDS_MIN, "etcd": ROUNDS_MIN, "etcd-tuned": 20, "patroni": 3}
 _OURS = ("kvstore", "shop")
 
 
@@ -47,12 +49,8 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     add = parser.add_argument
     parser.description = "Kill or freeze the leader during steady writes. See bench/README.md."
     add("--systems", type=subset_of(SYSTEMS), default=",".join(SYSTEMS), help="what to measure (default: %(default)s)")
-    add(
-        "--rounds",
-        type=between(1, 100),
-        default=ROUNDS_MIN,
-        help=f"trials per system and fault (default: %(default)s; at most {PATRONI_ROUNDS_MAX} for Patroni)",
-    )
+    default_rounds = ", ".join(f"{count} for {name}" for name, count in ROUNDS.items())
+    add("--rounds", type=between(1, 100), help=f"trials per system and fault (default: {default_rounds})")
     add("--scratch", type=absolute_path, help="data directory, on the disk to measure (default: temporary)")
     add("--plot", type=Path, default="build/bench/failover.png", help="file for the plot (default: %(default)s)")
     add("--json", type=Path, help="also write all results to this file")
@@ -64,7 +62,8 @@ def run(options: argparse.Namespace, console: Console) -> int:
     if not options.systems:
         raise BenchError("--systems must name at least one system")
     log = partial(console.out, highlight=False)
-    result = measure_rounds(options.systems, options.rounds, options.scratch, log)
+    rounds = {name: options.rounds or ROUNDS[name] for name in options.systems}
+    result = measure_rounds(rounds, options.scratch, log)
     log("", report.format_machine(result.machine), *dict.fromkeys(result.versions.values()), sep="\n")
     log(f"\n{format_outcomes(result.outcomes)}\n")
     write_json(options.json, result, console)
@@ -75,9 +74,9 @@ def run(options: argparse.Namespace, console: Console) -> int:
     return 0
 
 
-def measure_rounds(
-    systems: Sequence[str], rounds: int, scratch: Path | None, log: Callable[..., None]
-) -> FailoverReport:
+def measure_rounds(rounds: Mapping[str, int], scratch: Path | None, log: Callable[..., None]) -> FailoverReport:
+    """Run the given number of trials for each system and fault. Raises BenchError."""
+    systems = list(rounds)
     new_directory = partial(tempfile.TemporaryDirectory, prefix="kvstore-bench-", dir=scratch)
     with new_directory() as directory:
         result = FailoverReport(
@@ -87,11 +86,11 @@ def measure_rounds(
             versions={name: SYSTEMS[name].version() for name in systems},
             outcomes={name: {fault: [] for fault in Fault} for name in systems},
         )
-    for round_index, fault in itertools.product(range(rounds), Fault):
+    for round_index, fault in itertools.product(range(max(rounds.values())), Fault):
         for name in reversed(systems) if round_index % 2 else systems:
-            if name == "patroni" and round_index >= PATRONI_ROUNDS_MAX:
+            if round_index >= rounds[name]:
                 continue
-            log(f"round {round_index + 1} of {rounds}, {fault}, {name}: ", end="")
+            log(f"round {round_index + 1} of {rounds[name]}, {fault}, {name}: ", end="")
             with new_directory() as directory:
                 outcome = measure(SYSTEMS[name], fault, Path(directory), Timing())
             result.outcomes[name][fault].append(outcome)
@@ -114,6 +113,7 @@ def format_outcomes(outcomes: Mapping[str, Mapping[Fault, Sequence[Outcome]]]) -
         "pause, s: median (range)",
         "slowest write, s",
         "writes",
+        f"over {SLOW_S:g} s",
         "failed",
         "lost",
         "repeated",
@@ -129,6 +129,7 @@ def _format_rounds(rounds: Sequence[Outcome]) -> tuple[str, ...]:
         f"{median(pauses_s):.2f} ({min(pauses_s):.2f} to {max(pauses_s):.2f})",
         f"{max(outcome.slowest_s for outcome in rounds):.2f}",
         f"{sum(len(outcome.acknowledged_s) + outcome.failed for outcome in rounds):,}",
+        f"{sum(outcome.slow for outcome in rounds):,}",
         f"{sum(outcome.failed for outcome in rounds):,}",
         f"{sum(outcome.lost for outcome in rounds):,}",
         f"{sum(outcome.repeated for outcome in rounds):,}",

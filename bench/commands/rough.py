@@ -54,7 +54,7 @@ def run(options: argparse.Namespace, console: Console) -> int:
     log("1 of 3: gets and puts on three nodes")
     store = _measure_store(options.window, scratch, console)
     log("\n2 of 3: freezing and killing the leader during writes")
-    outcomes = failover.measure_rounds(["kvstore"], 1, scratch, log).outcomes
+    outcomes = failover.measure_rounds({"kvstore": 1}, scratch, log).outcomes
     failover.check_our_writes(outcomes)
     log("\n3 of 3: paid sales, each with tax, an invoice and emails")
     sales = _measure_sales(2 * options.window, scratch, log)  # sales complete in waves, a second or more apart

@@ -18,6 +18,7 @@ from rich.console import Console
 from bench.commands import compare, report
 from bench.common import machine, markdown
 from bench.common.arguments import absolute_path, between, subset_of
+from bench.common.processes import current_commit
 from bench.common.results import BenchError, Measurement, write_json
 from bench.peers.web import sale as peer
 from bench.sale import orders
@@ -137,6 +138,7 @@ def run(options: argparse.Namespace, console: Console) -> int:
         scratch.chmod(0o711)  # PostgreSQL runs as another user, and needs access to its subdirectory
         result = compare.Comparison(
             machine=machine.describe(scratch),
+            commit=current_commit(),
             command=report.command_line(sys.argv[1:]),
             switched_on=_describe_features(variants[0].run, demand),
             measurements=[],

@@ -87,18 +87,32 @@ def read(directory: Path) -> Summary:
 
 
 def published_tables(summary: Summary) -> Iterator[tuple[Path, str, str]]:
-    """Yield the page, name and text of each table. Raises BenchError if results or rounds are missing."""
+    """Yield the page, name and text of each table. Raises BenchError if the results are not fit to publish."""
     if not (summary.slow_disk and summary.failover and {"sale-whole", "sale-bare"} <= summary.shops.keys()):
         raise BenchError("some results are missing. Run all the commands in docs/store/performance.md")
-    for system in failover.SYSTEMS:
-        rounds = summary.failover.outcomes.get(system, {}).get(Fault.FREEZE, [])
-        _check_rounds(
-            f"failover of {system}", rounds, failover.PATRONI_ROUNDS_MAX if system == "patroni" else ROUNDS_MIN
-        )
+    _check_comparable(summary, summary.slow_disk, summary.failover)
+    for system, rounds_min in failover.ROUNDS.items():
+        trials = summary.failover.outcomes.get(system, {}).get(Fault.FREEZE, [])
+        _check_rounds(f"failover of {system}", trials, rounds_min)
     yield PERFORMANCE_PAGE, "figures", overview(summary, ROUNDS_MIN)
     yield PERFORMANCE_PAGE, "failover", _format_failover(summary.failover)
     yield PERFORMANCE_PAGE, "slow disk", _format_slow_disk(summary.slow_disk)
     yield README, "figures", _format_highlights(summary, summary.failover)
+
+
+def _check_comparable(summary: Summary, slow_disk: Report, failovers: FailoverReport) -> None:
+    """Raise BenchError unless all results come from one commit, one kind of machine and one current etcd."""
+    runs = (summary.store, slow_disk, failovers, summary.shops["sale-whole"], summary.shops["sale-bare"])
+    sources = {
+        "commits": {run.commit for run in runs},
+        "machines": {f"{run.machine.cpu} with {run.machine.cores} cores" for run in runs},
+        "versions of etcd": {summary.store.etcd_version, slow_disk.etcd_version, failovers.versions.get("etcd", "")},
+    }
+    for name, values in sources.items():
+        if len(values) > 1:
+            raise BenchError(f"the results come from different {name}: {sorted(values)}. Repeat the outdated runs")
+    if warning := etcd.version_warning(summary.store.etcd_version):
+        raise BenchError(warning)
 
 
 def with_table(page: str, name: str, table: str) -> str:
@@ -123,6 +137,8 @@ def overview(summary: Summary, rounds_min: int = 1) -> str:
     )
     rows = list(_store_rows(summary.store, _CLIENT_ROWS + _SERVER_ROWS, rounds_min))
     rows += [row for title, run in runs.items() for row in _shop_rows(title, run, rounds_min)]
+    if version := summary.store.etcd_version:
+        caption = f"{caption.rstrip()} {etcd.version_warning(version) or f'The peer is {version}.'}"
     return f"{_wrap(caption)}\n\n{markdown.table(_HEADER, rows)}"
 
 
@@ -158,9 +174,12 @@ def _format_highlights(summary: Summary, failovers: FailoverReport) -> str:
         return _format_rate(rounds)
 
     peers_pauses = f"etcd: {pause('etcd', 'etcd-tuned')}; PostgreSQL with Patroni: {pause('patroni')}"
+    slowest_purchase_s = max(outcome.slowest_s for outcome in failovers.outcomes["shop"][Fault.FREEZE])
+    shop_pause = f"{pause('shop')}; slowest purchase {number(slowest_purchase_s)} s"
     replicated, _ = web_sale.SYSTEMS["fastapi-replicated"]
     rows = [
         ("**pause after losing the leader's machine**", pause("kvstore"), peers_pauses),
+        ("the same for the shop, which also loses a worker", shop_pause, ""),
         store_row(_GETS.name, _GETS, _format_rate_and_p99),
         store_row(_PUTS.name, _PUTS, _format_rate_and_p99),
         store_row("a single put", _LONE_PUT, _format_p50),

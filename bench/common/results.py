@@ -56,6 +56,7 @@ class Machine(Struct, frozen=True, kw_only=True):
 class Report(Struct, frozen=True, kw_only=True):
     machine: Machine
     commit: str = ""
+    etcd_version: str = ""  # empty if etcd was not measured
     command: str
     started: str
     window_s: float

@@ -3,26 +3,30 @@
 from __future__ import annotations
 
 import asyncio
-import time
+import random
 from collections import Counter
 from collections.abc import AsyncIterator
 from contextlib import ExitStack, asynccontextmanager, closing
 from pathlib import Path
 
 import kvstore
-from bench.common.cluster import MeasuredCluster
+from bench.common.cluster import NODES, MeasuredCluster
 from bench.common.results import BenchError
-from bench.failover.trial import WRITERS, Client, WriteFailed
+from bench.failover.trial import Client, WriteFailed
 from bench.sale.buyers import FIRST_USER_ID, Buyers
 from bench.sale.connections import ConnectionPool
 from bench.sale.measure import Run, count_webhooks, provider_auth, running
 from bench.sale.orders import Order, synthetic
 from bench.sale.shop import OurShop
-from kvstore.protocol import defaults
 from services.admin.audit.orders.orders import ORDERS
 from services.orders.records.orders import decode_order
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import until
+
+# About 50 purchases per second. A few fast buyers would soon all be waiting for the frozen worker, and their wait would
+# look like a pause of the whole shop.
+_BUYERS = 50
+_THINK_MAX_S = 2.0
 
 
 class _OurSystem:
@@ -58,30 +62,30 @@ class Store(_OurSystem):
 
 
 class Shop(_OurSystem):
-    """Each write is a paid order by a new customer, as in `sale --bare`. The fault hits the store's leader."""
+    """Each write is a paid order by a new customer, as in `sale --bare`. Each machine has a node and a worker."""
 
     def start(self, directory: Path, cleanup: ExitStack) -> None:
         self._shop = OurShop()
         self._demand = synthetic()
         self._setup, self._provider = cleanup.enter_context(
-            running(self._shop, Run(), self._demand.products, directory)
+            running(self._shop, Run(workers=NODES), self._demand.products, directory)
         )
         self._cluster = self._shop.measured_cluster
+
+    def leader_pids(self) -> list[int]:
+        return [*super().leader_pids(), random.choice(self._shop.worker_pids)]
 
     @asynccontextmanager
     async def connect(self) -> AsyncIterator[Client]:
         async def buy(number: int) -> None:
             order = Order(number, self._demand.orders[number % len(self._demand.orders)].lines)
-            started_at = time.monotonic()
             try:
                 await Buyers(pool, self._setup.ring, iter([order]), 1, polls=False, two_requests=False).buy()
             except BenchError as error:
                 raise WriteFailed from error
-            if time.monotonic() - started_at > defaults.TIMEOUT_S:  # buyers retry for longer than the other clients
-                raise WriteFailed
 
-        with closing(ConnectionPool(self._setup.port, WRITERS)) as pool:
-            yield Client(buy, self._audit_paid_orders)
+        with closing(ConnectionPool(self._setup.port, _BUYERS)) as pool:
+            yield Client(buy, self._audit_paid_orders, writers=_BUYERS, think_max_s=_THINK_MAX_S)
 
     async def _audit_paid_orders(self) -> Counter[int]:
         """Return the number of paid orders by customer. Raises BenchError unless each has exactly one charge."""

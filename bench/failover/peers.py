@@ -12,10 +12,10 @@ from typing import Any
 
 import aiohttp
 
-from bench.common.processes import require, run_tool
+from bench.common.processes import run_tool
 from bench.failover.trial import Client, WriteFailed
 from bench.peers import patroni
-from bench.peers.etcd import Etcd, LoadSettings
+from bench.peers.etcd import Etcd, LoadSettings, installed_version
 from bench.peers.postgres_server import find_program
 from kvstore.protocol import defaults
 from tests.support.patience import PATIENCE_S
@@ -62,7 +62,7 @@ class EtcdPeer:
         self._arguments = arguments
 
     def version(self) -> str:
-        return _version_line(require("etcd", "etcd")).replace(" Version:", "")
+        return installed_version()
 
     def start(self, directory: Path, cleanup: ExitStack) -> None:
         self._etcd = _start_etcd(directory, cleanup, self._arguments)

@@ -18,10 +18,9 @@ from typing import Protocol
 from msgspec import Struct
 
 from bench.common.results import BenchError
+from kvstore.protocol import defaults
 
-# About 100 writes per second, which measures a pause to about 10 ms without saturating any system.
-WRITERS = 4
-_THINK_MAX_S = 0.08
+SLOW_S = defaults.TIMEOUT_S  # the stores' clients give up after this long, but buyers keep waiting
 
 
 class Fault(StrEnum):
@@ -36,6 +35,9 @@ class WriteFailed(Exception):
 class Client(Struct, frozen=True):
     write: Callable[[int], Awaitable[None]]  # stores a number, or raises WriteFailed
     read_back: Callable[[], Awaitable[Counter[int]]]  # returns how often each number was stored
+    # The defaults give about 100 writes per second, which measures a pause to about 10 ms without saturating any store.
+    writers: int = 4
+    think_max_s: float = 0.08  # the longest random delay between a writer's writes
 
 
 class System(Protocol):
@@ -60,6 +62,7 @@ class Timing(Struct, frozen=True):
 class Outcome(Struct, frozen=True, kw_only=True):
     pause_s: float  # the longest time without any acknowledgement
     slowest_s: float  # the longest that one write took to succeed or fail
+    slow: int  # acknowledged after more than `SLOW_S`
     failed: int
     lost: int  # acknowledged, but not stored
     repeated: int  # stored more than once
@@ -76,7 +79,7 @@ def measure(system: System, fault: Fault, directory: Path, timing: Timing) -> Ou
 async def _write_through_fault(system: System, fault: Fault, timing: Timing, cleanup: ExitStack) -> Outcome:
     async with system.connect() as client:
         writers = _Writers(client, timing.steady_s)
-        tasks = [asyncio.create_task(writers.write_until_recovered()) for _ in range(WRITERS)]
+        tasks = [asyncio.create_task(writers.write_until_recovered(index)) for index in range(client.writers)]
         try:
             await asyncio.sleep(timing.steady_s + random.uniform(0, timing.jitter_s))
             _inject(fault, await asyncio.to_thread(system.leader_pids), cleanup)
@@ -113,28 +116,32 @@ class _Writers:
         self._steady_s = steady_s
         self._numbers = itertools.count()
         self._acknowledged_at: dict[int, float] = {}
+        self._successes = [0] * client.writers  # consecutive, and since the fault
+        self._slow = 0
         self._failed = 0
         self._slowest_s = 0.0
 
-    async def write_until_recovered(self) -> None:
-        """Write until about `steady_s` worth of consecutive writes have succeeded after the fault.
+    async def write_until_recovered(self, writer: int) -> None:
+        """Write until every writer has had about `steady_s` worth of consecutive successes after the fault.
 
         One success is not enough, because a server's child processes may briefly outlive it.
         """
-        successes = 0
-        while successes * _THINK_MAX_S / 2 < self._steady_s:
-            await asyncio.sleep(random.uniform(0, _THINK_MAX_S))
+        think_max_s = self._client.think_max_s
+        while min(self._successes) * think_max_s / 2 < self._steady_s:
+            await asyncio.sleep(random.uniform(0, think_max_s))
             number = next(self._numbers)
             started_at = time.monotonic()
             try:
                 await self._client.write(number)
             except WriteFailed:
                 self._failed += 1
-                successes = 0
+                self._successes[writer] = 0
             else:
                 self._acknowledged_at[number] = time.monotonic()
+                if time.monotonic() - started_at > SLOW_S:
+                    self._slow += 1
                 if started_at > self.fault_at:
-                    successes += 1
+                    self._successes[writer] += 1
             self._slowest_s = max(self._slowest_s, time.monotonic() - started_at)
 
     def outcome(self, stored: Counter[int]) -> Outcome:
@@ -144,6 +151,7 @@ class _Writers:
         return Outcome(
             pause_s=max(end - start for start, end in itertools.pairwise(times_s) if end > 0),
             slowest_s=self._slowest_s,
+            slow=self._slow,
             failed=self._failed,
             lost=sum(not stored[number] for number in self._acknowledged_at),
             repeated=sum(count > 1 for count in stored.values()),

@@ -7,7 +7,10 @@ from __future__ import annotations
 
 import asyncio
 import os
+import re
+import sys
 from collections.abc import Iterable
+from functools import cache
 from itertools import islice
 from pathlib import Path
 
@@ -20,6 +23,7 @@ from bench.common.results import BenchError, Measurement
 from bench.store import etcd_grpc, load, workloads
 from bench.store.load import Load, Point
 from bench.store.workloads import Kind
+from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import free_ports
 from tests.support.rig.process import Process, wait_until
 
@@ -32,6 +36,27 @@ _QUOTA_BYTES = 8 << 30
 _FILL_CONCURRENCY = 32
 _PUTS_PER_TXN = 128
 _FILL_TIMEOUT_S = 60.0
+_FAIR_VERSION_MIN = (3, 5)  # 3.4 reads much more slowly
+
+
+@cache
+def installed_version() -> str:
+    """Return a string such as "etcd 3.5.30", and warn once if that is outdated. Raises BenchError without etcd."""
+    output = run_tool([require("etcd", "etcd"), "--version"], timeout_s=PATIENCE_S)
+    version = output.splitlines()[0].replace(" Version:", "")
+    if warning := version_warning(version):
+        print(f"warning: {warning}", file=sys.stderr)
+    return version
+
+
+def version_warning(version: str) -> str:
+    """Return a warning if a comparison with this version would be unfair to etcd, or else an empty string."""
+    if tuple(map(int, re.findall(r"\d+", version))) >= _FAIR_VERSION_MIN:
+        return ""
+    return (
+        f"{version} is slower than current releases, which flatters kvstore. "
+        "Put etcd 3.5 or newer first on PATH; see bench/README.md."
+    )
 
 
 class _Header(Struct, frozen=True):
@@ -64,6 +89,7 @@ class LoadSettings:
 class Etcd:
     def __init__(self, settings: LoadSettings) -> None:
         self._settings = settings
+        self.version = installed_version()
         self._etcd = require("etcd", "etcd")
         self._etcdctl = require("etcd", "etcdctl")
         self._servers: list[Process] = []

@@ -103,6 +103,10 @@ class OurShop:
     def measured_cluster(self) -> MeasuredCluster:
         return self._cluster
 
+    @property
+    def worker_pids(self) -> list[int]:
+        return [worker.pid for worker in self._roles["worker"]]
+
     def cpu_seconds(self) -> Mapping[str, float]:
         programs = {role: [process.pid for process in processes] for role, processes in self._roles.items()}
         return {role: machine.cpu_seconds(pids) for role, pids in {**self._cluster.pids, **programs}.items()}

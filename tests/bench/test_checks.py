@@ -66,11 +66,40 @@ def test_readme_shows_medians_the_best_etcd_and_replicated_postgresql() -> None:
     store = Mock(measurements=rounds(report.OURS, 200, *points) + rounds(etcd.SYSTEM, 300, *points))
     single, replicated = (name for name, _ in web_sale.SYSTEMS.values())
     sales = Mock(measurements=rounds(sale.OURS, 400) + rounds(replicated, 500) + rounds(single, 600))
-    pauses_s = {"kvstore": 1, "etcd": 3, "etcd-tuned": 2, "patroni": 20}
-    outcomes = {system: {Fault.FREEZE: [Mock(pause_s=pause_s)]} for system, pause_s in pauses_s.items()}
+    pauses_s = {"kvstore": 1, "shop": 1.5, "etcd": 3, "etcd-tuned": 2, "patroni": 20}
+    outcomes = {system: {Fault.FREEZE: [Mock(pause_s=pause_s, slowest_s=6)]} for system, pause_s in pauses_s.items()}
     summary = tables.Summary(store=store, shops={"sale-whole": sales, "sale-bare": sales})
     table = tables._format_highlights(summary, Mock(outcomes=outcomes, versions={"etcd": "etcd 3.4"}))
     page = " ".join(tables.with_table(tables.README.read_text(encoding="utf-8"), "figures", table).split())
     assert "| 1.00 s | etcd: 2.00 s; PostgreSQL with Patroni: 20.0 s |" in page
+    assert "| 1.50 s; slowest purchase 6.00 s |" in page
     assert "| put, 256 connections | 200/s, p99 20.0 ms | etcd: 300/s, p99 30.0 ms |" in page
     assert "without them | 400/s | FastAPI + asyncpg + PostgreSQL (3 nodes): 500/s |" in page
+
+
+@pytest.mark.parametrize(("version", "is_outdated"), [("3.4.23", True), ("3.5.0", False), ("3.10.1", False)])
+def test_outdated_etcd_gets_a_warning(version: str, is_outdated: bool) -> None:
+    assert bool(etcd.version_warning(f"etcd {version}")) is is_outdated
+
+
+@pytest.mark.parametrize(
+    ("commit", "cores", "store_etcd", "failover_etcd", "message"),
+    [
+        ("b", 2, "etcd 3.5.30", "etcd 3.5.30", "different commits"),
+        ("a", 4, "etcd 3.5.30", "etcd 3.5.30", "different machines"),
+        ("a", 2, "etcd 3.4.23", "etcd 3.5.30", "different versions of etcd"),
+        ("a", 2, "etcd 3.4.23", "etcd 3.4.23", "flatters kvstore"),
+        ("a", 2, "etcd 3.5.30", "etcd 3.5.30", "'failover of kvstore' has 19 rounds"),
+    ],
+)
+def test_misleading_results_are_not_published(
+    commit: str, cores: int, store_etcd: str, failover_etcd: str, message: str
+) -> None:
+    machine = Mock(cpu="Xeon", cores=2)
+    store = Mock(commit="a", machine=machine, etcd_version=store_etcd)
+    sales = Mock(commit=commit, machine=Mock(cpu="Xeon", cores=cores))
+    outcomes = {"kvstore": {Fault.FREEZE: [Mock()] * 19}}
+    failovers = Mock(commit="a", machine=machine, versions={"etcd": failover_etcd}, outcomes=outcomes)
+    shops: dict[str, Comparison] = {"sale-whole": sales, "sale-bare": sales}
+    with pytest.raises(BenchError, match=message):
+        list(tables.published_tables(tables.Summary(store=store, slow_disk=store, failover=failovers, shops=shops)))

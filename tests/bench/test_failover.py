@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 import signal
 from collections import Counter
 from collections.abc import AsyncIterator
@@ -16,7 +17,7 @@ from bench.commands.failover import check_our_writes
 from bench.common.results import BenchError
 from bench.failover.ours import Store
 from bench.failover.trial import Client, Fault, Timing, WriteFailed, measure
-from tests.support.patience import block_until
+from tests.support.patience import block_until, until
 from tests.support.rig.process import Process
 
 
@@ -56,6 +57,39 @@ class HangingSystem(Store):
     @asynccontextmanager
     async def connect(self) -> AsyncIterator[Client]:
         yield Client(lambda _: asyncio.Future[None](), asyncio.Future[Counter[int]])
+
+
+class StoreWithStuckWrite(Store):
+    """Acknowledges writes immediately, except that the first after the fault waits until 50 others have succeeded."""
+
+    def start(self, directory: Path, cleanup: ExitStack) -> None:
+        self._server = cleanup.enter_context(Process(directory / "server.log", ["cat"]))
+        self._stored = Counter[int]()
+        self._later_writes = itertools.count()
+
+    def leader_pids(self) -> list[int]:
+        block_until(lambda: self._stored)
+        return [self._server.pid]
+
+    @asynccontextmanager
+    async def connect(self) -> AsyncIterator[Client]:
+        async def write(number: int) -> None:
+            if not self._server.running and next(self._later_writes) == 0:
+                count = len(self._stored)
+                await until(lambda: len(self._stored) >= count + 50)
+            self._stored[number] += 1
+
+        async def read_back() -> Counter[int]:
+            return self._stored
+
+        yield Client(write, read_back, think_max_s=0.01)
+
+
+def test_slow_write_neither_fails_nor_stops_the_other_writers(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("bench.failover.trial.SLOW_S", 0.005)
+    outcome = measure(StoreWithStuckWrite(), Fault.KILL, tmp_path, Timing(steady_s=0.04, jitter_s=0))
+    assert outcome.slow >= 1
+    assert (outcome.failed, outcome.lost) == (0, 0)
 
 
 def test_lost_and_repeated_writes_are_detected(tmp_path: Path) -> None:
