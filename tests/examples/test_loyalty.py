@@ -31,7 +31,7 @@ ORDER = {"order_id": 1, "user_id": 7, "total": 2599, "currency": "EUR", "is_gues
 async def loyalty(tmp_path: Path) -> AsyncIterator[Loyalty]:
     async with kvstore.open_embedded(tmp_path / "store") as kv:
         service = Loyalty(kv, "http://users.invalid")
-        service.sessions.keys = Mock(get_signing_key_from_jwt=lambda token: KEY.public_key())
+        service.sessions.keys = Mock(get_signing_key_from_jwt=lambda token: jwt.Key.load(KEY.public_key(), "EdDSA"))
         service.sessions.current_until = math.inf  # no follower runs
         yield service
 
@@ -44,7 +44,7 @@ async def http(loyalty: Loyalty) -> AsyncIterator[Http]:
 
 def bearer(key: Ed25519PrivateKey = KEY, **changes: Any) -> dict[str, str]:
     claims = {"iss": "users", "aud": "services", "sub": "7", "sid": "laptop", "exp": time.time() + 600}
-    return {"Authorization": f"Bearer {jwt.encode(claims | changes, key, 'EdDSA')}"}
+    return {"Authorization": f"Bearer {jwt.encode(claims | changes, jwt.Key.load(key, 'EdDSA'))}"}
 
 
 async def deliver(loyalty: Loyalty, event_type: str, data: dict[str, Any]) -> None:

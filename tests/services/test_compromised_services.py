@@ -139,7 +139,8 @@ async def test_stolen_secrets_do_not_grant_account_access(pages: Pages, program:
     public_keys = [key["x"] for key in (await (await shop.users.get(JWKS_PATH)).json())["keys"]]
     secrets = [value for name, value in SECRETS.items() if name != MASTER_KEY[Service.USERS]] + [SECRET, *public_keys]
     forged_tokens = [key.sign(admin.id, Role.ADMIN, claims["sid"], Audience.USERS) for key in (rogue_key, look_alike)]
-    forged_tokens += [jwt.encode(claims, secret.ljust(32, "\0"), "HS256", {"kid": real_kid}) for secret in secrets]
+    hmac_keys = [jwt.Key.from_secret(secret.ljust(32, "\0")) for secret in secrets]
+    forged_tokens += [jwt.encode(claims, key, "HS256", {"kid": real_kid}) for key in hmac_keys]
     forged_tokens.append(jwt.encode(claims, "", "none", {"kid": real_kid}))
     await assert_tokens_rejected(shop, admin, forged_tokens)
 

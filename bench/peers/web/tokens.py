@@ -71,7 +71,7 @@ class TokenVerifier:
             key = self._keys[jwt.get_unverified_header(token)["kid"]]
             claims = jwt.decode(
                 token,
-                Ed25519PublicKey.from_public_bytes(key),
+                jwt.Key.load(Ed25519PublicKey.from_public_bytes(key), ALGORITHM),
                 algorithms=[ALGORITHM],
                 audience=self._audience.value,
                 issuer=ISSUER,

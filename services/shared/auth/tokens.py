@@ -186,7 +186,7 @@ class Tokens:
         try:
             payload = jwt.decode(
                 token,
-                key,
+                jwt.Key.load(key, ALGORITHM),
                 algorithms=[ALGORITHM],
                 audience=self.audience.value,
                 issuer=ISSUER,

@@ -91,7 +91,8 @@ class SigningKey(Struct, frozen=True):
             claims["sid"] = session_id
         if email:
             claims |= {"mailbox": tokens.mailbox_hash(base_address(email)), "email_verified": is_email_verified}
-        return jwt.encode(claims, Ed25519PrivateKey.from_private_bytes(self.secret), ALGORITHM, {"kid": self.kid})
+        key = jwt.Key.load(Ed25519PrivateKey.from_private_bytes(self.secret), ALGORITHM)
+        return jwt.encode(claims, key, headers={"kid": self.kid})
 
 
 class KeyRing(Struct, frozen=True, tag_field="v", tag=1):

@@ -313,7 +313,7 @@ def bearer_header(key: SigningKey, *, typ: str = "JWT", **overrides: Any) -> str
     claims = {"iss": ISSUER, "aud": "services", "sub": "7", "role": "admin", "iat": now, "exp": now + TOKEN_TTL_S}
     claims = {name: value for name, value in {**claims, **overrides}.items() if value is not None}
     private = Ed25519PrivateKey.from_private_bytes(key.secret)
-    return "Bearer " + jwt.encode(claims, private, "EdDSA", headers={"kid": key.kid, "typ": typ})
+    return "Bearer " + jwt.encode(claims, jwt.Key.load(private, "EdDSA"), headers={"kid": key.kid, "typ": typ})
 
 
 async def trusted_key(store: kvstore.Client) -> SigningKey:

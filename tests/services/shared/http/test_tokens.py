@@ -79,7 +79,7 @@ async def test_tokens_cannot_be_forged_from_public_keys(shop: Shop) -> None:
     head, body, signature = valid.split(".")
     attacker_key = SigningKey.new()
     forged = [
-        jwt.encode(claims, key.public, "HS256", {"kid": key.kid}),
+        jwt.encode(claims, jwt.Key.from_secret(key.public), "HS256", {"kid": key.kid}),
         jwt.encode(claims, "", "none", {"kid": key.kid}),
         SigningKey(key.kid, attacker_key.secret, attacker_key.public).sign(7, Role.CUSTOMER),
         f"{head}.{body}.",
