@@ -102,7 +102,7 @@ def published_tables(summary: Summary) -> Iterator[tuple[Path, str, str]]:
 
 def _check_comparable(summary: Summary, slow_disk: Report, failovers: FailoverReport) -> None:
     """Raise BenchError unless all results come from one commit, one kind of machine and one current etcd."""
-    runs = (summary.store, slow_disk, failovers, summary.shops["sale-whole"], summary.shops["sale-bare"])
+    runs = (summary.store, slow_disk, failovers, *summary.shops.values())
     sources = {
         "commits": {run.commit for run in runs},
         "machines": {f"{run.machine.cpu} with {run.machine.cores} cores" for run in runs},
@@ -111,6 +111,8 @@ def _check_comparable(summary: Summary, slow_disk: Report, failovers: FailoverRe
     for name, values in sources.items():
         if len(values) > 1:
             raise BenchError(f"the results come from different {name}: {sorted(values)}. Repeat the outdated runs")
+    if summary.store.commit.endswith(("-dirty", "unknown")):
+        raise BenchError("nobody could repeat these results. Measure in a git clone without uncommitted changes")
     if warning := etcd.version_warning(summary.store.etcd_version):
         raise BenchError(warning)
 

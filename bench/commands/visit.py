@@ -17,6 +17,7 @@ from bench.commands import compare, report
 from bench.common import machine, markdown
 from bench.common.arguments import absolute_path, between, subset_of
 from bench.common.markdown import number
+from bench.common.processes import current_commit
 from bench.common.results import BenchError, Measurement, merge_rounds, write_json
 from bench.peers.oscar import peer as oscar
 from bench.visit.measure import Run, measure
@@ -62,6 +63,7 @@ def run(options: argparse.Namespace, console: Console) -> int:
         scratch.chmod(0o711)  # PostgreSQL runs as another user, and needs access to its subdirectory
         result = compare.Comparison(
             machine=machine.describe(scratch),
+            commit=current_commit(),
             command=report.command_line(sys.argv[1:]),
             switched_on=f"10 pages with images, {load.products:,} products; 3 % buy, with tax, invoice and emails",
             measurements=[],

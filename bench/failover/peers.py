@@ -20,7 +20,9 @@ from bench.peers.postgres_server import find_program
 from kvstore.protocol import defaults
 from tests.support.patience import PATIENCE_S
 
-_ATTEMPT_TIMEOUT_S = 0.1  # far shorter than a deployment could afford, so that the client adds little to a pause
+# Far shorter than a deployment could afford, so that the client adds little to a pause.
+_ETCD_ATTEMPT_TIMEOUT_S = 0.03
+_PATRONI_ATTEMPT_TIMEOUT_S = 0.1  # a new connection has to start a process
 _RETRY_DELAY_S = 0.01  # keeps rejected attempts from taking CPU time from the recovery
 # Unlike DO NOTHING, the update makes a retry wait for a standby too.
 _INSERT = "INSERT INTO writes VALUES ($1) ON CONFLICT (number) DO UPDATE SET number = excluded.number"
@@ -30,11 +32,16 @@ class _RetryingWriter:
     """Tries the nodes in turn for as long as our client would. `address` is the node that last accepted a write."""
 
     def __init__(
-        self, addresses: Sequence[str], attempt: Callable[[str, int], Awaitable[None]], *errors: type[Exception]
+        self,
+        addresses: Sequence[str],
+        attempt: Callable[[str, int], Awaitable[None]],
+        attempt_timeout_s: float,
+        *errors: type[Exception],
     ) -> None:
         self.address = addresses[0]
         self._addresses = addresses
         self._attempt = attempt
+        self._attempt_timeout_s = attempt_timeout_s
         self._errors: tuple[type[Exception], ...] = (OSError, *errors)  # includes TimeoutError
 
     async def write(self, number: int) -> None:
@@ -43,7 +50,7 @@ class _RetryingWriter:
         address = self.address
         while True:
             try:
-                async with asyncio.timeout(_ATTEMPT_TIMEOUT_S):
+                async with asyncio.timeout(self._attempt_timeout_s):
                     await self._attempt(address, number)
             except self._errors as error:
                 if clock() > deadline:
@@ -87,7 +94,7 @@ class EtcdPeer:
             response = await call(writer.address, "range", key=unbounded, range_end=unbounded)
             return Counter({int(b64decode(record["key"])): int(record["version"]) for record in response["kvs"]})
 
-        writer = _RetryingWriter(list(self._etcd.pids), attempt, aiohttp.ClientError)
+        writer = _RetryingWriter(list(self._etcd.pids), attempt, _ETCD_ATTEMPT_TIMEOUT_S, aiohttp.ClientError)
         async with aiohttp.ClientSession(raise_for_status=True) as session:
             yield Client(writer.write, read_back)
 
@@ -133,7 +140,7 @@ class PatroniPeer:
             return Counter(row["number"] for row in await query(writer.address, "SELECT number FROM writes"))
 
         errors = asyncpg.PostgresError, asyncpg.InterfaceError, asyncpg.InternalClientError
-        writer = _RetryingWriter([node.url for node in self._nodes], attempt, *errors)
+        writer = _RetryingWriter([node.url for node in self._nodes], attempt, _PATRONI_ATTEMPT_TIMEOUT_S, *errors)
         try:
             yield Client(writer.write, read_back)
         finally:

@@ -18,9 +18,8 @@ from typing import Protocol
 from msgspec import Struct
 
 from bench.common.results import BenchError
-from kvstore.protocol import defaults
 
-SLOW_S = defaults.TIMEOUT_S  # the stores' clients give up after this long, but buyers keep waiting
+SLOW_S = 2.0  # longer than an election, but shorter than the lease of a frozen worker
 
 
 class Fault(StrEnum):
@@ -112,6 +111,7 @@ def _signal_if_alive(pid: int, number: int) -> None:
 class _Writers:
     def __init__(self, client: Client, steady_s: float) -> None:
         self.fault_at = float("inf")
+        self._recovered_at = float("inf")
         self._client = client
         self._steady_s = steady_s
         self._numbers = itertools.count()
@@ -143,13 +143,15 @@ class _Writers:
                 if started_at > self.fault_at:
                     self._successes[writer] += 1
             self._slowest_s = max(self._slowest_s, time.monotonic() - started_at)
+        self._recovered_at = min(self._recovered_at, time.monotonic())
 
     def outcome(self, stored: Counter[int]) -> Outcome:
         times_s = [round(moment - self.fault_at, 4) for moment in self._acknowledged_at.values()]
         if times_s[0] > 0:
             raise BenchError("no write succeeded before the fault")
+        recovered_s = self._recovered_at - self.fault_at  # later gaps only show that the writers are stopping
         return Outcome(
-            pause_s=max(end - start for start, end in itertools.pairwise(times_s) if end > 0),
+            pause_s=max(end - start for start, end in itertools.pairwise(times_s) if end > 0 and start < recovered_s),
             slowest_s=self._slowest_s,
             slow=self._slow,
             failed=self._failed,

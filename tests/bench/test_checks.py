@@ -83,23 +83,24 @@ def test_outdated_etcd_gets_a_warning(version: str, is_outdated: bool) -> None:
 
 
 @pytest.mark.parametrize(
-    ("commit", "cores", "store_etcd", "failover_etcd", "message"),
+    ("commit", "sales_commit", "cores", "store_etcd", "failover_etcd", "message"),
     [
-        ("b", 2, "etcd 3.5.30", "etcd 3.5.30", "different commits"),
-        ("a", 4, "etcd 3.5.30", "etcd 3.5.30", "different machines"),
-        ("a", 2, "etcd 3.4.23", "etcd 3.5.30", "different versions of etcd"),
-        ("a", 2, "etcd 3.4.23", "etcd 3.4.23", "flatters kvstore"),
-        ("a", 2, "etcd 3.5.30", "etcd 3.5.30", "'failover of kvstore' has 19 rounds"),
+        ("a", "b", 2, "etcd 3.5.30", "etcd 3.5.30", "different commits"),
+        ("a-dirty", "a-dirty", 2, "etcd 3.5.30", "etcd 3.5.30", "uncommitted changes"),
+        ("a", "a", 4, "etcd 3.5.30", "etcd 3.5.30", "different machines"),
+        ("a", "a", 2, "etcd 3.4.23", "etcd 3.5.30", "different versions of etcd"),
+        ("a", "a", 2, "etcd 3.4.23", "etcd 3.4.23", "flatters kvstore"),
+        ("a", "a", 2, "etcd 3.5.30", "etcd 3.5.30", "'failover of kvstore' has 19 rounds"),
     ],
 )
 def test_misleading_results_are_not_published(
-    commit: str, cores: int, store_etcd: str, failover_etcd: str, message: str
+    commit: str, sales_commit: str, cores: int, store_etcd: str, failover_etcd: str, message: str
 ) -> None:
     machine = Mock(cpu="Xeon", cores=2)
-    store = Mock(commit="a", machine=machine, etcd_version=store_etcd)
-    sales = Mock(commit=commit, machine=Mock(cpu="Xeon", cores=cores))
+    store = Mock(commit=commit, machine=machine, etcd_version=store_etcd)
+    sales = Mock(commit=sales_commit, machine=Mock(cpu="Xeon", cores=cores))
     outcomes = {"kvstore": {Fault.FREEZE: [Mock()] * 19}}
-    failovers = Mock(commit="a", machine=machine, versions={"etcd": failover_etcd}, outcomes=outcomes)
+    failovers = Mock(commit=commit, machine=machine, versions={"etcd": failover_etcd}, outcomes=outcomes)
     shops: dict[str, Comparison] = {"sale-whole": sales, "sale-bare": sales}
     with pytest.raises(BenchError, match=message):
         list(tables.published_tables(tables.Summary(store=store, slow_disk=store, failover=failovers, shops=shops)))
