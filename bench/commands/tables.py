@@ -102,7 +102,7 @@ def published_tables(summary: Summary) -> Iterator[tuple[Path, str, str]]:
 
 def _check_comparable(summary: Summary, slow_disk: Report, failovers: FailoverReport) -> None:
     """Raise BenchError unless all results come from one commit, one kind of machine and one current etcd."""
-    runs = (summary.store, slow_disk, failovers, *summary.shops.values())
+    runs: list[Report | FailoverReport | Comparison] = [summary.store, slow_disk, failovers, *summary.shops.values()]
     sources = {
         "commits": {run.commit for run in runs},
         "machines": {f"{run.machine.cpu} with {run.machine.cores} cores" for run in runs},
