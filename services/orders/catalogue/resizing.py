@@ -27,6 +27,7 @@ PIXELS_MAX: Final = 25_000_000
 # or not, still takes 2 bytes per sample. This allows as many samples as a CMYK file of `PIXELS_MAX` has, which is
 # 33 megapixels in full colour, and 50 or 66 with a camera's chroma subsampling.
 _JPEG_SAMPLES_MAX: Final = 4 * PIXELS_MAX
+Image.MAX_IMAGE_PIXELS = _JPEG_SAMPLES_MAX  # by default, Pillow warns about the largest greyscale files that we accept
 SIDE_PIXELS_MAX: Final = 16_384  # rows and columns have a memory overhead, even in an image 1 pixel wide
 # The marker and each valid length. The marker alone also occurs by accident, as in the video of a motion photo.
 _SCAN_HEADERS: Final = tuple(b"\xff\xda\x00%c" % (6 + 2 * components) for components in range(1, 5))
