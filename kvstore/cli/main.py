@@ -56,8 +56,7 @@ _ADVICE_BY_CODE = {
     "waits until the lock is free.",
     "lock_lost": "If the command had started, it was terminated. Check what it did before running it again.",
     "transfer_failed": "Nothing changed. Check the nodes with `kvstore status`, then try again or choose another node.",
-    "unauthenticated": f"Nothing changed. Set {URL_VARIABLES[0]} to the URL of a valid access key: see `kvstore access "
-    "--help`.",
+    "unauthenticated": f"Nothing changed. Check the access key in {URL_VARIABLES[0]}: see `kvstore access --help`.",
     "access_denied": "Nothing changed. An admin can grant access with `kvstore access change`. It replaces all of "
     "the key's permissions, so list the existing ones too.",
     "upgrade_pending": "Nothing changed. `kvstore status` shows unreachable members and, with --output json, each "
