@@ -160,31 +160,29 @@ def _format_slow_disk(store: Report) -> str:
 def _format_highlights(summary: Summary, failovers: FailoverReport) -> str:
     """Format a few medians for the README."""
 
-    def pause(*systems: str) -> str:
-        """Format the pause of the best of these systems."""
-        trials = (failovers.outcomes[system][Fault.FREEZE] for system in systems)
-        return f"{number(min(median(outcome.pause_s for outcome in outcomes) for outcomes in trials))} s"
+    def pause(system: str) -> str:
+        return f"{number(median(outcome.pause_s for outcome in failovers.outcomes[system][Fault.FREEZE]))} s"
 
-    def store_row(title: str, row: _Row, format_rounds: Callable[[list[Measurement]], str]) -> tuple[str, str, str]:
+    def store_row(row: _Row) -> tuple[str, str, str]:
         ours, theirs = _store_rounds(summary.store, row)
-        _check_rounds(title, theirs, ROUNDS_MIN)
-        return title, format_rounds(ours), f"{row.peer}: {format_rounds(theirs)}"
+        _check_rounds(row.name, theirs, ROUNDS_MIN)
+        return row.name, _format_rate_and_p99(ours), f"{row.peer}: {_format_rate_and_p99(theirs)}"
 
     def sales(name: str, system: str) -> str:
         rounds = _for_system(summary.shops[name].measurements, system)
         _check_rounds(f"{name}, {system}", rounds, ROUNDS_MIN)
         return _format_rate(rounds)
 
-    peers_pauses = f"etcd: {pause('etcd', 'etcd-tuned')}; PostgreSQL with Patroni: {pause('patroni')}"
+    peers_pauses = f"etcd: {pause('etcd')}, tuned {pause('etcd-tuned')}; PostgreSQL with Patroni: {pause('patroni')}"
     slowest_purchase_s = max(outcome.slowest_s for outcome in failovers.outcomes["shop"][Fault.FREEZE])
     shop_pause = f"{pause('shop')}; slowest purchase {number(slowest_purchase_s)} s"
     replicated, _ = web_sale.SYSTEMS["fastapi-replicated"]
     rows = [
         ("**pause after losing the leader's machine**", pause("kvstore"), peers_pauses),
         ("the same for the shop, which also loses a worker", shop_pause, ""),
-        store_row(_GETS.name, _GETS, _format_rate_and_p99),
-        store_row(_PUTS.name, _PUTS, _format_rate_and_p99),
-        store_row("a single put", _LONE_PUT, _format_p50),
+        store_row(_GETS),
+        store_row(_PUTS),
+        store_row(_LONE_PUT),
         ("sales with tax, invoice and emails", sales("sale-whole", sale.OURS), ""),
         ("sales without them", sales("sale-bare", sale.OURS), f"{replicated}: {sales('sale-bare', replicated)}"),
     ]
@@ -203,10 +201,6 @@ def _format_rate_and_p99(rounds: Sequence[Measurement]) -> str:
     for kind in rounds[0].latencies_ms:
         text += f" ({kind}s: {number(median(measurement.latencies_ms[kind][1] for measurement in rounds))} ms)"
     return text
-
-
-def _format_p50(rounds: Sequence[Measurement]) -> str:
-    return f"{number(median(measurement.p50_ms or 0 for measurement in rounds))} ms"
 
 
 def _median_rate(rounds: Sequence[Measurement]) -> float:

@@ -71,7 +71,7 @@ def test_readme_shows_medians_the_best_etcd_and_replicated_postgresql() -> None:
     summary = tables.Summary(store=store, shops={"sale-whole": sales, "sale-bare": sales})
     table = tables._format_highlights(summary, Mock(outcomes=outcomes, versions={"etcd": "etcd 3.4"}))
     page = " ".join(tables.with_table(tables.README.read_text(encoding="utf-8"), "figures", table).split())
-    assert "| 1.00 s | etcd: 2.00 s; PostgreSQL with Patroni: 20.0 s |" in page
+    assert "| 1.00 s | etcd: 3.00 s, tuned 2.00 s; PostgreSQL with Patroni: 20.0 s |" in page
     assert "| 1.50 s; slowest purchase 6.00 s |" in page
     assert "| put, 256 connections | 200/s, p99 20.0 ms | etcd: 300/s, p99 30.0 ms |" in page
     assert "without them | 400/s | FastAPI + asyncpg + PostgreSQL (3 nodes): 500/s |" in page
