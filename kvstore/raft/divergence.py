@@ -120,8 +120,10 @@ class DivergenceDetector:
         self._reports[peer] = report
         self._has_new_report = True
 
-    def peer_up(self, peer: str) -> None:
+    def peer_up(self, peer: str, now: float, members: Configuration) -> None:
         """Forget the peer's report, because its state may have been replaced."""
+        if self._has_new_report:  # an outvoted peer can reconnect before the next step has compared its last report
+            self.step(now, members)
         self._reports.pop(peer, None)
         self._send_at = -math.inf
 

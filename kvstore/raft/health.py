@@ -124,8 +124,8 @@ class StateHealth:
 
     # --- peers --------------------------------------------------------------------------------------------------------
 
-    def peer_up(self, peer: str) -> None:
-        self.divergence.peer_up(peer)
+    def peer_up(self, peer: str, now: float, members: Configuration) -> None:
+        self.divergence.peer_up(peer, now, members)
         self._requests.reset_backoff()
 
     def receive(self, peer: str, message: SnapshotRequest | StateDigest, now: float, replicas: Replicas) -> None:

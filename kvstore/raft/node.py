@@ -501,7 +501,7 @@ class RaftNode:
     def peer_up(self, name: str) -> None:
         self._guard.peer_up(name)
         self.clocks.peer_up(name)
-        self.health.peer_up(name)
+        self.health.peer_up(name, self._env.clock.monotonic(), self._members)
         self._replicas.peer_up(name)
         self._wake()
 

@@ -11,6 +11,7 @@ from kvstore.protocol.errors import StartupError
 from kvstore.protocol.versions import CHECKSUM_VERSION
 from kvstore.raft import divergence
 from kvstore.raft.snapshot.state_directory import DIVERGED_NOTE, StateDirectory
+from kvstore.raft.wire import messages
 from tests.kvstore.raft.cluster import Cluster
 from tests.kvstore.raft.fixtures import configuration
 
@@ -80,6 +81,16 @@ def test_only_a_majority_of_voters_outvotes(
     cluster = start_cluster(voters, learners)
     diverge(cluster, **errors)
     assert (suspects(cluster), stopped(cluster)) == (named, outvoted)
+
+
+def test_last_report_is_compared_even_if_its_sender_reconnects_immediately() -> None:
+    """An outvoted node reconnects to be repaired, and peers that missed its report would blame its files."""
+    cluster = start_cluster()
+    node, machine = cluster.nodes["b"], cluster.machine("b")
+    report = messages.StateReport(0, 0, b"", {machine.applied_index: machine.checksum ^ 1}, is_confirmed=True)
+    node.health.divergence.on_report("c", report)
+    node.peer_up("c")
+    assert "replicas_differ:c" in node.status().alarms
 
 
 def test_majority_of_the_running_voters_is_not_enough() -> None:
