@@ -60,6 +60,10 @@ def test_guide_leads_from_empty_shop_to_shipped_and_invoiced_order(tmp_path: Pat
         sign_in(owner, re.findall(r"with the password (\S+)", output)[0])
         set_up(owner, tmp_path / "products.csv")
         buy(customer, email_server)
+        # The owner's email omits orders that have been handled, so it must arrive first.
+        block_until(
+            lambda: any(to == [OWNER] and "order" in message["Subject"].lower() for to, message in email_server.mails)
+        )
         ship(owner)
         owner.page.goto("/staff")
         owner.wait_for_text("#backups", "Time since last backup")
@@ -72,9 +76,6 @@ def test_guide_leads_from_empty_shop_to_shipped_and_invoiced_order(tmp_path: Pat
             expect(invoice).to_contain_text(text)
         expect(customer.page.locator(".brand img")).not_to_have_js_property("naturalWidth", 0)
         block_until(lambda: any("DHL" in str(message) for _, message in email_server.mails))
-        block_until(
-            lambda: any(to == [OWNER] and "order" in message["Subject"].lower() for to, message in email_server.mails)
-        )
         assert "Test email from Tea & Linen" in [message["Subject"] for _, message in email_server.mails]
         assert list(accessibility_violations(open_page(browser, url), snapshots)) == []
 

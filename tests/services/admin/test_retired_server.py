@@ -117,7 +117,7 @@ def test_printed_commands_pass_every_option_on(machine: Machine, monkeypatch: py
     (python := machine.path / "python").write_text('#!/bin/sh\nprintf "%s\\n" "$@"')
     python.chmod(0o700)
     command = [*make[: make.index("&&")], "-s", "-f", str(ROOT / "Makefile"), "-o", ".venv/installed-to-run", "BIN=."]
-    arguments = subprocess.check_output(command, text=True).splitlines()
+    arguments = subprocess.check_output([*command, "--no-print-directory"], text=True).splitlines()
     assert restore.main.make_context("", arguments[2:]).params == expected
 
     monkeypatch.setattr(rollback, "SERVER_DIR", machine.shop_dir)
