@@ -118,8 +118,8 @@ class Testbed:
         write_names(self._hosts_file, {f"{node.name}.test": node.client_address.split(":")[0] for node in nodes})
 
     async def hold_idle_connections(self, count: int, hold_s: float) -> None:
-        _, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
-        descriptor_count = count * len(self.cluster.nodes) + 256
+        soft_limit, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
+        descriptor_count = max(soft_limit, count * len(self.cluster.nodes) + 256)  # later tests inherit the limit
         resource.setrlimit(resource.RLIMIT_NOFILE, (min(descriptor_count, hard_limit), hard_limit))
         with ExitStack() as stack:
             for node in self.cluster.nodes.values():
