@@ -51,7 +51,7 @@ def test_published_ratio_needs_five_rounds_and_shows_its_range() -> None:
         ratios(4)
 
 
-def test_readme_shows_medians_the_best_etcd_and_replicated_postgresql() -> None:
+def test_readme_shows_medians_both_etcd_setups_and_replicated_postgresql() -> None:
     def rounds(system: str, middle: int, *points: tuple[str, int]) -> list[Measurement]:
         return [
             Measurement(

@@ -84,7 +84,7 @@ def test_only_a_majority_of_voters_outvotes(
 
 
 def test_last_report_is_compared_even_if_its_sender_reconnects_immediately() -> None:
-    """An outvoted node reconnects to be repaired, and peers that missed its report would blame its files."""
+    """An outvoted node reconnects to be repaired, and peers that missed its report would report `state_damaged`."""
     cluster = start_cluster()
     node, machine = cluster.nodes["b"], cluster.machine("b")
     report = messages.StateReport(0, 0, b"", {machine.applied_index: machine.checksum ^ 1}, is_confirmed=True)
