@@ -39,6 +39,7 @@ from services.orders.records.software_releases import (
     RELEASE_3_3,
     RELEASE_3_4,
     RELEASE_3_5,
+    RELEASE_3_6,
 )
 from services.orders.records.unpaid_counts import LONG_RESERVATION_LINES_MAX, reservation_counts
 from services.orders.rules import refund_rules
@@ -229,6 +230,7 @@ MIGRATIONS: Final = Migrations(
     Migration(17, "clear the flags of slow refunds", ATTENTION_INDEX, _has_pending_code, _clear_pending_flag),
     RELEASE_3_4,
     RELEASE_3_5,
+    RELEASE_3_6,
     *(migration.as_step() for migration in ORDER_MIGRATIONS),
     report=report_damage,
 )

@@ -27,6 +27,7 @@ RELEASE_3_2: Final = Release(Service.USERS, 2, "3.2.0")
 RELEASE_3_3: Final = Release(Service.USERS, 3, "3.3.0")
 RELEASE_3_4: Final = Release(Service.USERS, 4, "3.4.0")
 RELEASE_3_5: Final = Release(Service.USERS, 5, "3.5.0")
+RELEASE_3_6: Final = Release(Service.USERS, 6, "3.6.0")
 
 MIGRATIONS: Final = Migrations(
     Service.USERS,
@@ -35,4 +36,5 @@ MIGRATIONS: Final = Migrations(
     RELEASE_3_3,
     RELEASE_3_4,
     RELEASE_3_5,
+    RELEASE_3_6,
 )

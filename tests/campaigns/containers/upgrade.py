@@ -13,7 +13,7 @@ from tests.campaigns.drill.servers import code_blocks
 from tests.campaigns.one_machine.machine import shell
 from tests.support.imports import ROOT
 
-_PREVIOUS_RELEASE: Final = "248b1bb4b"  # 3.4.0
+_PREVIOUS_RELEASE: Final = "0515a5839"  # 3.5.0
 
 
 def _unpack_previous_release() -> None:
