@@ -186,11 +186,10 @@ verify: $(VENV)/installed-to-test
 	@exec $(BIN)/python -m tests.campaigns.verify $(NAME) $(if $(SIZE),--size $(SIZE)) $(if $(SEED),--seed $(SEED)) \
 	    --options='$(subst ','\'',$(OPTIONS))'
 
-# SEED=123 replays one run, and SEEDS=1000 runs a campaign. NODES=3 or 5 fixes the cluster size, which otherwise
-# alternates. SIM='--shrink 123' passes other options; see `python -m tests.campaigns.simulation --help`.
+# SEED=123 replays one run, and SEEDS=1000 runs a campaign. NODES=3 fixes the initial size, which the seed otherwise
+# chooses. SIM='--shrink 123' passes other options; see `python -m tests.campaigns.simulation --help`.
 SEEDS ?= 1000
-NODES ?= both
-SIM ?= $(if $(SEED),--seed $(SEED),--seeds $(SEEDS)) --nodes $(NODES)
+SIM ?= $(if $(SEED),--seed $(SEED),--seeds $(SEEDS)) $(if $(NODES),--nodes $(NODES))
 sim: $(VENV)/installed-to-test
 	@echo "python -m tests.campaigns.simulation $(SIM)"
 	@$(BIN)/python -m tests.campaigns.simulation $(SIM)

@@ -24,8 +24,9 @@ from tests.campaigns.simulation import __main__ as command
 from tests.campaigns.simulation.checks import alarms, conduct, progress
 from tests.campaigns.simulation.checks.rules import RULES
 from tests.campaigns.simulation.cluster.world import World, run
+from tests.campaigns.simulation.faults.aims import options_for_aim
 from tests.campaigns.simulation.faults.nemesis import FAULTS
-from tests.campaigns.simulation.report.campaign import Summary, campaign, nodes_for_seed
+from tests.campaigns.simulation.report.campaign import Summary, campaign
 from tests.campaigns.simulation.report.outcome import Counts, Options, Outcome
 from tests.campaigns.simulation.report.pool import RUN_RAISED, WORKER_DIED, WORKER_HUNG, run_in_pool
 from tests.support.patience import PATIENCE_S
@@ -66,7 +67,7 @@ def violating_run(options: Options) -> Outcome:
 
 
 def build_runs(seeds: int, **overrides: object) -> list[Options]:
-    defaults = [Options(seed=seed, nodes=nodes_for_seed(seed)) for seed in range(1, seeds + 1)]
+    defaults = [options_for_aim("", seed) for seed in range(1, seeds + 1)]
     return [msgspec.structs.replace(options, **overrides) for options in defaults]
 
 

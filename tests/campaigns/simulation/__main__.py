@@ -14,8 +14,9 @@ from typing import NoReturn
 from rich.console import Console
 
 from tests.campaigns.simulation.faults.aims import AIMS
+from tests.campaigns.simulation.faults.lifecycle import NODES_MAX
 from tests.campaigns.simulation.faults.nemesis import FAULTS
-from tests.campaigns.simulation.report.campaign import campaign, nodes_for_seed
+from tests.campaigns.simulation.report.campaign import campaign
 from tests.campaigns.simulation.report.outcome import Options, Outcome
 from tests.campaigns.simulation.report.shrink import shrink
 from tests.campaigns.simulation.report.terminal import Display, highlight_line, print_outcome, print_summary
@@ -41,8 +42,9 @@ def parse_args(arguments: list[str]) -> argparse.Namespace:
     parser.add_argument("--first", type=int, default=1, metavar="SEED", help="the campaign's first seed (default: 1)")
     parser.add_argument(
         "--nodes",
-        choices=["1", "3", "5", "both"],
-        help="cluster size; 'both' uses 3 for odd seeds and 5 for even ones (default: both, unless set by --aim)",
+        type=int,
+        choices=range(1, NODES_MAX + 1),
+        help="the initial size of the cluster (default: chosen by the seed)",
     )
     parser.add_argument(
         "--duration",
@@ -74,9 +76,7 @@ def parse_args(arguments: list[str]) -> argparse.Namespace:
     options.duration = aim.duration_s if options.duration is None else options.duration
     if options.jobs < 1 or options.duration <= 0 or (options.seeds is not None and options.seeds < 1):
         parser.error("--seeds, --jobs and --duration must be greater than 0")
-    sizes = aim.nodes_for
     without = aim.without
-    options.nodes_for = {None: sizes, "both": nodes_for_seed}.get(options.nodes, lambda _seed: int(options.nodes))
     if options.without is not None:
         without = tuple(kind.strip() for kind in options.without.split(",") if kind.strip())
     options.without = without
@@ -123,7 +123,7 @@ def _load_runner() -> Callable[[Options], Outcome]:
 def _run_options(options: argparse.Namespace, seed: int) -> Options:
     return Options(
         seed=seed,
-        nodes=options.nodes_for(seed),
+        nodes=options.nodes or AIMS[options.aim].nodes_for(seed),
         duration_s=options.duration,
         mutant=options.mutant,
         without=options.without,

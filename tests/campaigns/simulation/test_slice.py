@@ -12,8 +12,8 @@ from typing import Any
 
 import pytest
 
+from tests.campaigns.simulation.faults.aims import AIMS, options_for_aim
 from tests.campaigns.simulation.faults.nemesis import FAULTS, KINDS_MIN
-from tests.campaigns.simulation.report.campaign import nodes_for_seed
 from tests.campaigns.simulation.report.outcome import Options
 from tests.campaigns.simulation.report.terminal import ROWS
 from tests.campaigns.simulation.subprocesses import CAMPAIGN_SCRIPT, format_violations, read_result, start
@@ -50,7 +50,7 @@ def find_missing(reports: list[dict[str, Any]]) -> tuple[list[str], list[str]]:
 
 @cache
 def run_batch(seeds: range) -> dict[str, Any]:
-    runs = [Options(seed=seed, nodes=nodes_for_seed(seed)) for seed in seeds]
+    runs = [options_for_aim("", seed) for seed in seeds]
     return read_result(start(CAMPAIGN_SCRIPT, runs))
 
 
@@ -69,7 +69,7 @@ def reports() -> list[dict[str, Any]]:
             enabled = list(dict.fromkeys([*faults, *padding]))[: max(len(faults), KINDS_MIN)] if faults else FAULTS
             without = tuple(kind for kind in FAULTS if kind not in enabled)
             extra_runs.append(
-                Options(seed=seed, nodes=nodes_for_seed(seed), duration_s=EXTRA_RUN_DURATION_S, without=without)
+                Options(seed=seed, nodes=AIMS[""].nodes_for(seed), duration_s=EXTRA_RUN_DURATION_S, without=without)
             )
         print(f"running seeds {first} and {first + 1} to cover {faults + others}")
         all_reports.append(read_result(start(CAMPAIGN_SCRIPT, extra_runs)))

@@ -36,6 +36,8 @@ T = TypeVar("T")
 ErrorCallback = Callable[[OSError], None]
 Factory = Callable[[], asyncio.Protocol]
 Enter = Callable[..., None]
+# A link with limited bandwidth delivers each write in pieces of this size, the payload of an Ethernet packet.
+PACKET_BYTES: Final = 1460
 
 
 class _Rng(Protocol):
@@ -132,7 +134,12 @@ class _Stream(asyncio.Transport):
         if self._is_closing or not data:
             return
         self._outbox_bytes += len(data)
-        self._send(data if type(data) is bytes else bytes(data), len(data))
+        if self._link.bytes_per_s is None:
+            self._send(data if type(data) is bytes else bytes(data), len(data))
+        else:
+            for start in range(0, len(data), PACKET_BYTES):
+                packet = bytes(data[start : start + PACKET_BYTES])
+                self._send(packet, len(packet))
         if self._outbox_bytes > self._high_water and not self._is_writing_paused:
             self._is_writing_paused = True
             self.protocol.pause_writing()

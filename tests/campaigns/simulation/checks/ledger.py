@@ -127,6 +127,7 @@ class Ledger:
         # Updates to node ids and addresses also produce configurations, but are not membership changes.
         if before is not None and _roles(before) != _roles(configuration):
             self.counts.membership_changes += 1
+            self.counts.shrinks_to_one += len(before.voters) > len(configuration.voters) == 1
             self.removed |= {member.node_id for member in before.members} - {
                 member.node_id for member in configuration.members
             }

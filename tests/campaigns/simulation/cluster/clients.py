@@ -38,7 +38,7 @@ class SimulatedConnector:
         self._is_closed = False
 
     def endpoints(self) -> list[str]:
-        return [machine.client_address for machine in self._world.machines.values()]
+        return self._world.client_addresses()
 
     def connect(self, address: str, events: ConnectionEvents) -> None:
         if self._is_closed:
@@ -88,7 +88,7 @@ class BalancedConnector(SimulatedConnector):
             self._world.loop.call_soon(events.on_failed, f"{address} is unreachable")
             return
         self._connection_count += 1
-        addresses = super().endpoints()
+        addresses = [machine.client_address for machine in self._world.machines.values()]
         super().connect(addresses[self._connection_count % len(addresses)], events)
 
 

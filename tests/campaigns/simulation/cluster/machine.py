@@ -54,6 +54,10 @@ DISK_FAILURE_CODES = frozenset({"storage_failed", "startup_failed"})
 AUTO_FLUSH_PROBABILITY = 0.005
 
 
+def client_address(number: int) -> str:
+    return f"127.0.0.{number}:7420"
+
+
 class Stall(NamedTuple):
     """Until `until_s`, each sync under `path` takes `sync_s`. If that is infinite, syncs hang until `until_s`."""
 
@@ -408,10 +412,11 @@ class Machine:
     def __init__(self, world: World, name: str, number: int) -> None:
         self.world = world
         self.name = name
+        self.number = number  # the last part of its IP address
         self.rng = Random(world.rng.getrandbits(64))
         self.files = self._new_disk(Random(world.rng.getrandbits(64)))
         self.peer_address = f"127.0.0.{number}:7410"
-        self.client_address = f"127.0.0.{number}:7420"
+        self.client_address = client_address(number)
         self.ready_at_s = 0.0
         self.in_thread = False
         self.thread_lag_s = 0.0
@@ -586,6 +591,9 @@ class Machine:
         world.network.revive(self.name)
         self.ready_at_s = world.time.now_s
         self.process = Process(self, files)
+        members = self.members
+        if world.lifecycle is not None and not self.is_initial_member and files.exists(f"{DATA_DIR}/META"):
+            members = world.lifecycle.members_for_restart(self)
         return self.process, ServerOptions(
             name=self.name,
             data_dir=DATA_DIR,
@@ -593,7 +601,7 @@ class Machine:
             if self.is_initial_member
             else "",
             cluster_id="" if self.is_initial_member else world.cluster_id,
-            members=self.members,
+            members=members,
             peer_listen=self.peer_address,
             client_listen=self.client_address,
             scrub_interval_s=world.scrub_interval_s,
@@ -686,6 +694,7 @@ class Machine:
         self.broken_reason = "wiped"
         self.has_damaged_state = False
         self.is_initial_member = False  # it starts with the cluster id, so only its node id differs
+        self.members = tuple(member for member in self.members if member.name != self.name)  # as `join` passes them
 
     def _new_disk(self, rng: Random) -> _Disk:
         disk = _Disk(rng)

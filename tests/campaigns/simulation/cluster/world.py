@@ -9,8 +9,8 @@ The entry point is `run(options)`, which
 4. checks the clients' histories, and that all replicas are identical.
 
 A run is single-threaded, uses virtual time and is determined by its seed. Each component has its own random generator,
-and these are seeded in a fixed order. The product's limits are lowered so that segment rotations, flushes, compactions
-and snapshots occur within seconds.
+and these are seeded in a fixed order. Most runs lower the product's limits, so that segment rotations, flushes,
+compactions and snapshots occur within seconds.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ import asyncio
 import time as real_time
 import traceback
 from collections.abc import Callable, Coroutine, Iterator, Mapping
-from contextlib import contextmanager, nullcontext
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from random import Random
 from types import ModuleType
 from typing import Any, NoReturn
@@ -50,8 +50,9 @@ from tests.campaigns.simulation.checks.progress import ProgressCheck
 from tests.campaigns.simulation.checks.rules import Checks
 from tests.campaigns.simulation.cluster.clients import CALL_TIMEOUT_S, Operator, SimulatedConnector, Worker
 from tests.campaigns.simulation.cluster.loop import VirtualLoop
-from tests.campaigns.simulation.cluster.machine import Machine
+from tests.campaigns.simulation.cluster.machine import Machine, client_address
 from tests.campaigns.simulation.faults.aims import AIMS
+from tests.campaigns.simulation.faults.lifecycle import NUMBERS, Lifecycle
 from tests.campaigns.simulation.faults.nemesis import Nemesis
 from tests.campaigns.simulation.report.outcome import Counts, Options, Outcome, Violation
 from tests.campaigns.simulation.report.story import Story
@@ -88,6 +89,9 @@ SCRUB_INTERVALS_S = (3.0, 10.0)
 SAMPLE_INTERVAL_S = 0.1
 # Enough for setup, load, repair and the final reads. Exceeding it indicates a bug in the simulation.
 RUN_TIMEOUT_S = 600.0
+# Every this many seeds, a run with all faults and workloads keeps every production limit. It is coprime to the periods
+# of the cluster's size, the Redis clients and the lifecycle, so all combinations occur.
+PRODUCTION_LIMITS_EVERY = 7
 
 
 def has_redis(seed: int) -> bool:
@@ -105,7 +109,7 @@ def run(options: Options, print_line: Callable[[str], None] | None = None) -> Ou
     else:
         mutation = nullcontext()
     rng = Random(f"{options.seed}/{options.nodes}")
-    with mutation, _small_limits(Random(rng.getrandbits(64)), AIMS[options.aim].limits):
+    with mutation, _limits(options, Random(rng.getrandbits(64))):
         world = World(options, rng, print_line)
         outer_loop = asyncio._get_running_loop()
         asyncio._set_running_loop(world.loop)
@@ -119,6 +123,17 @@ def run(options: Options, print_line: Callable[[str], None] | None = None) -> Ou
         outcome.rule, outcome.violation = violation.rule, violation.message
         outcome.story = violation_report(world, violation)
     return outcome
+
+
+def _limits(options: Options, rng: Random) -> AbstractContextManager[None]:
+    """Return a context in which the product has this run's limits."""
+    aim = AIMS[options.aim]
+    if options.aim in ("", "lifecycle") and options.seed % PRODUCTION_LIMITS_EVERY == 0:
+        return nullcontext()
+    if aim.has_lifecycle(options.seed) and rng.random() < 0.6:
+        # With the production tail, joining nodes replay the whole log instead of receiving a snapshot.
+        return _small_limits(rng, {"LOG_TAIL_BYTES": flush.LOG_TAIL_BYTES, **aim.limits})
+    return _small_limits(rng, aim.limits)
 
 
 @contextmanager
@@ -214,8 +229,11 @@ class World:
         self.history = History(lambda: self.time.now_s)
         self.workloads: list[Workload] = []
         self.workers: list[Worker] = []
-        for _ in range(options.nodes):
-            self.add_machine()
+        self.lifecycle: Lifecycle | None = None
+        self.initial_members = tuple(self.add_machine().endpoint for _ in range(options.nodes))
+        if self.aim.has_lifecycle(options.seed):
+            self.lifecycle = Lifecycle(self, Random(rng.getrandbits(64)))
+            self.counts.lifecycles = 1
         self.nemesis = Nemesis(self)
         self.operator: Operator
 
@@ -251,10 +269,9 @@ class World:
             main.exception()
 
     async def _main(self) -> None:
-        initial_members = tuple(machine.endpoint for machine in self.machines.values())
         for machine in self.machines.values():
             machine.is_initial_member = True
-            machine.boot(initial_members)
+            machine.boot(self.initial_members)
         await asyncio.sleep(0.0)  # let each initial member create its log
         self.nemesis.disrupt_bootstrap()
         await self.wait(
@@ -286,6 +303,8 @@ class World:
         min_operations = len(self.history.entries) + self.options.duration_s * OPERATIONS_PER_S
         self._elections_at_start = self.counts.elections
         self.nemesis.start()
+        if self.lifecycle is not None:
+            self.spawn(self.lifecycle.run())
         self._progress.start()
         self._sample()
         await asyncio.sleep(self.options.duration_s)
@@ -469,9 +488,17 @@ class World:
             chance=Random(self.rng.getrandbits(64)),
         )
 
+    def client_addresses(self) -> list[str]:
+        """Return the addresses for a client's URL. If all current machines may leave, it lists future ones too."""
+        numbers = [machine.number for machine in self.machines.values()] if self.lifecycle is None else NUMBERS
+        return [client_address(number) for number in numbers]
+
     def add_machine(self, name: str = "") -> Machine:
         self._machine_count += 1
-        machine = Machine(self, name or f"n{self._machine_count}", self._machine_count)
+        default_name, number = f"n{self._machine_count}", self._machine_count
+        if self.lifecycle is not None:
+            default_name, number = self.lifecycle.free_name_and_number()
+        machine = Machine(self, name or default_name, number)
         assert machine.name not in self.machines
         self.machines[machine.name] = machine
         return machine

@@ -13,12 +13,13 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 
+from tests.campaigns.simulation.faults.lifecycle import NODES_MAX
 from tests.campaigns.simulation.faults.nemesis import FAULTS
 from tests.campaigns.simulation.report.outcome import Options
 
 
 class Aim(NamedTuple):
-    """Settings for a run. The defaults are those of an ordinary campaign."""
+    """Settings for a run."""
 
     faults: tuple[str, ...] = tuple(FAULTS)
     nodes: tuple[int, ...] = (3, 5)  # the seed chooses one of these sizes
@@ -29,12 +30,19 @@ class Aim(NamedTuple):
     limits: Mapping[str, int] = {}  # overrides for the random limits in `cluster/world.py`
     flips_headers: bool = False  # whether `flipped byte` targets only log record headers
     delay_grows: bool = False  # whether `delay` makes one follower fall further behind until the faults end
+    lifecycle_every: int = 0  # seeds that are multiples of this grow and shrink the cluster (`lifecycle.py`)
 
     @property
     def without(self) -> tuple[str, ...]:
         return tuple(kind for kind in FAULTS if kind not in self.faults)
 
+    def has_lifecycle(self, seed: int) -> bool:
+        return self.lifecycle_every > 0 and seed % self.lifecycle_every == 0
+
     def nodes_for(self, seed: int) -> int:
+        """Return the initial size of the cluster."""
+        if self.has_lifecycle(seed):
+            return 1 + seed % NODES_MAX
         return self.nodes[(seed + 1) % len(self.nodes)]
 
 
@@ -51,7 +59,7 @@ _SHORT_SEGMENTS = _SHORT_LOG | {"SEGMENT_BYTES": 1024}
 _NO_FLUSH = {"FLUSH_REQUESTS": 100_000}
 
 AIMS: dict[str, Aim] = {
-    "": Aim(),
+    "": Aim(lifecycle_every=3),
     # --- consensus
     "one node": Aim(nodes=(1,)),
     "deposed leaders": _aim(
@@ -69,6 +77,8 @@ AIMS: dict[str, Aim] = {
     "last transfer": _aim("graceful transfer", 1, 1.0, limits=_SHORT_LOG),
     "last replacement": _aim("graceful transfer", 1, 1.0, nodes=(5,)),
     # --- members
+    "lifecycle": Aim(lifecycle_every=1),
+    "short lives": _aim("reset", 30, 5.0, lifecycle_every=1, limits={"APPEND_BYTES_MAX": 4096}),
     "bootstraps": _aim("kill", 1, 1.0),
     "empty disks": Aim(("empty disks", "kill", "delay", "reset")),
     "intruders": Aim(("intruder", "join and leave", "graceful transfer")),

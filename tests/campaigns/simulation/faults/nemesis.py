@@ -139,6 +139,8 @@ LEADER_PARTITION_S = 1.3
 # A sync slow enough to be moved to a thread, and how long disks stay slow after the partition heals.
 SLOW_SYNC_S = 0.2
 SLOW_AFTER_HEAL_S = 2.0
+# A sync that outlasts several round trips, but does not cost a leader its leadership.
+CHANGE_SYNC_S = 0.03
 # Interval and limit for attempts to transfer leadership back to a deposed leader.
 REINSTATE_INTERVAL_S = 0.03
 REINSTATE_ATTEMPTS_MAX = 120
@@ -261,7 +263,11 @@ class Nemesis:
     def __init__(self, world: World) -> None:
         self.world = world
         self.rng = rng = Random(world.rng.getrandbits(64))
-        excluded = {*world.options.without, *(MULTI_NODE_FAULTS if world.options.nodes == 1 else ())}
+        excluded = set(world.options.without)
+        if world.lifecycle is not None:
+            excluded.add("join and leave")  # the lifecycle does that instead
+        elif world.options.nodes == 1:
+            excluded |= MULTI_NODE_FAULTS
         kinds = [kind for kind in FAULTS if kind not in excluded]
         self.kinds = sorted(rng.sample(kinds, rng.randint(min(KINDS_MIN, len(kinds)), len(kinds))))
         self._mean_interval_s = world.aim.interval_s or rng.choice([0.5, 1.0, 2.0])
@@ -327,6 +333,8 @@ class Nemesis:
             if world.time.now_s < self._quiet_until_s:
                 continue
             kind = rng.choices(self.kinds, self._weights)[0]
+            if kind in MULTI_NODE_FAULTS and len(world.machines) == 1:
+                continue
             if self._methods[kind]() is not False and kind not in DEFERRED_COUNT_FAULTS:
                 self._count_fault(kind)
 
@@ -1083,16 +1091,38 @@ class Nemesis:
             return False
         members = [machine for machine in world.machines.values() if not machine.is_removed]
         if len(members) > world.options.nodes:
-            member = self.rng.choice(members)
-            if not self._can_remove(member):
+            if not self.remove_member(self.rng.choice(members)):
                 return False
-            world.operator.start("leave", member.name)
         else:
             world.operator.start("join", world.add_machine().name)
         for machine in list(world.machines.values()):
             if machine.is_removed and machine not in members:
                 world.retire(machine.name)
         return True
+
+    def remove_member(self, member: Machine) -> bool:
+        """Have the operator, who must be idle, remove a member. Return False if that would be unsafe."""
+        if not self._can_remove(member):
+            return False
+        self.world.operator.start("leave", member.name)
+        return True
+
+    async def slow_down_leader(self) -> None:
+        """Slow the leader's syncs until they run in a thread, and cut its power if it changes the members soon."""
+        world = self.world
+        leader = world.leader()
+        if leader is None or world.time.now_s < self._quiet_until_s:
+            return
+        self._log("slow syncs before a membership change", name=leader.name)
+        leader.files.sync_duration_s = lambda: CHANGE_SYNC_S
+        world.call_later(2 * ONSET_DURATION_S, setattr, leader.files, "sync_duration_s", None)
+        await asyncio.sleep(ONSET_DURATION_S)
+
+        def on_change(machine: Machine) -> None:
+            if machine.files.sync_duration_s is not None:
+                world.call_later(CHANGE_SYNC_S * self.rng.random(), self._lose_power, machine)
+
+        world.ambush("membership change", on_change)
 
     def _replace(self) -> bool:
         """Wipe a disk. The node may restart empty under its old name before the operator replaces it."""
@@ -1599,10 +1629,8 @@ class Nemesis:
         if not live or operator.is_busy or world.is_over:
             return
         removed = [machine for machine in machines if machine.is_removed]
-        member = self.rng.choice(live)
-        if not self._can_remove(member):
+        if not self.remove_member(self.rng.choice(live)):
             return
-        operator.start("leave", member.name)
 
         def poll() -> None:
             if operator.is_busy:

@@ -1,7 +1,8 @@
 """Runs many seeds and aggregates their results.
 
 A campaign is *full* if it runs at least a thousand seeds of the unmodified product, with both cluster sizes and the
-full duration. A full campaign also fails if it exercised too little (see `Summary.floors`).
+full duration. A full campaign also fails if it exercised too little (see `Summary.floors`). The floors for
+runs that grow and shrink the cluster also apply to smaller campaigns.
 """
 
 from __future__ import annotations
@@ -33,10 +34,14 @@ SPEED_MIN = 10.0
 # minute, and occasionally the quorum.
 LEADER_PERCENT_MIN = 60.0
 ACKNOWLEDGED_PERCENT_MIN = 90.0
-
-
-def nodes_for_seed(seed: int) -> int:
-    return 3 if seed % 2 else 5
+# Field of `Counts` -> (what it shows, the minimum percentage of the runs with a lifecycle in which it is not 0). Each is
+# about half of the usual percentage, so that chance does not fail a campaign with `LIFECYCLES_MIN` such runs.
+LIFECYCLE_PERCENT_MIN = {
+    "shrinks_to_one": ("shrink to a sole voter", 40.0),
+    "old_configurations": ("have a joiner in an old configuration", 25.0),
+    "reused_names": ("have one under a former voter's name", 20.0),
+}
+LIFECYCLES_MIN = 50
 
 
 class Minimum(Struct):
@@ -69,10 +74,12 @@ class Summary(Struct, kw_only=True):
     duration_s: float = FULL_DURATION_S
     jobs: int = 1
     is_standard: bool = True  # no mutant, aim or excluded fault, and both cluster sizes
+    has_all_faults: bool = True  # no mutant or excluded fault
     counts: dict[int, Counts] = field(default_factory=dict)  # nodes -> sum of the counts
     real_s: dict[int, float] = field(default_factory=dict)  # nodes -> real seconds, summed over the processes
     cpu_s: dict[int, float] = field(default_factory=dict)  # nodes -> CPU seconds
     runs_with_fault: Counter[str] = field(default_factory=Counter)  # kind of fault -> runs in which it happened
+    lifecycles_with: Counter[str] = field(default_factory=Counter)  # key of `LIFECYCLE_PERCENT_MIN` -> runs
     virtual_s: Minimum = field(default_factory=Minimum)
     operations: Minimum = field(default_factory=Minimum)
     kinds: Minimum = field(default_factory=Minimum)
@@ -89,6 +96,8 @@ class Summary(Struct, kw_only=True):
         self.cpu_s[nodes] = self.cpu_s.get(nodes, 0.0) + outcome.cpu_s
         kinds = [kind for kind, count in counts.faults.items() if count]
         self.runs_with_fault.update(kinds)
+        if counts.lifecycles:
+            self.lifecycles_with.update(name for name in LIFECYCLE_PERCENT_MIN if getattr(counts, name))
         if outcome.rule:
             self.violations.append(outcome)
             return  # an aborted run would distort the minimums
@@ -117,7 +126,7 @@ class Summary(Struct, kw_only=True):
 
     @property
     def is_full(self) -> bool:
-        """Whether the floors are enforced for this campaign."""
+        """Whether all floors are enforced for this campaign."""
         return self.is_standard and self.seeds >= FULL_SEEDS and self.duration_s >= FULL_DURATION_S
 
     def floors(self) -> list[Floor]:
@@ -138,14 +147,28 @@ class Summary(Struct, kw_only=True):
         floors.append(Floor("percent of operations acknowledged", acknowledged_percent, ACKNOWLEDGED_PERCENT_MIN))
         if 3 in self.counts:
             floors.append(Floor("cluster-seconds per core-second, 3 nodes", self.speed(3), SPEED_MIN))
-        return floors
+        return floors + self._lifecycle_floors()
+
+    def _lifecycle_floors(self) -> list[Floor]:
+        lifecycles = self.total.lifecycles
+        return [
+            Floor(f"percent of lifecycles that {what}", 100.0 * self.lifecycles_with[name] / lifecycles, minimum)
+            for name, (what, minimum) in LIFECYCLE_PERCENT_MIN.items()
+            if lifecycles
+        ]
+
+    def enforced_floors(self) -> list[Floor]:
+        if self.is_interrupted:
+            return []
+        if self.is_full:
+            return self.floors()
+        is_large = self.total.lifecycles >= LIFECYCLES_MIN and self.duration_s >= FULL_DURATION_S
+        return self._lifecycle_floors() if is_large and self.has_all_faults else []
 
     @property
     def exit_code(self) -> int:
         """1 after a violation or a missed floor, 130 if interrupted, and 0 otherwise."""
-        if self.violations or (
-            not self.is_interrupted and self.is_full and not all(floor.is_met for floor in self.floors())
-        ):
+        if self.violations or not all(floor.is_met for floor in self.enforced_floors()):
             return 1
         return 130 if self.is_interrupted else 0
 
@@ -186,6 +209,7 @@ def campaign(
         jobs=jobs,
         is_standard=not (first.mutant or first.without or first.aim)
         and {options.nodes for options in runs} >= set(CLUSTER_SIZES),
+        has_all_faults=not (first.mutant or first.without),
     )
     started_at = time.monotonic()
 

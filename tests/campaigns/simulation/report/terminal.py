@@ -11,7 +11,7 @@ from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, T
 from rich.table import Table
 from rich.text import Text
 
-from tests.campaigns.simulation.report.campaign import CLUSTER_SIZES, Floor, Summary
+from tests.campaigns.simulation.report.campaign import Floor, Summary
 from tests.campaigns.simulation.report.outcome import Counts, Outcome
 from tests.campaigns.simulation.report.violations import replay_command
 
@@ -22,6 +22,7 @@ PROGRESS_INTERVAL_S = 30.0
 # (field of Counts, row label)
 ROWS = (
     ("runs", "runs"),
+    ("lifecycles", "  that grow and shrink"),
     ("virtual_s", "virtual seconds"),
     ("faulty_s", "  with faults"),
     ("led_s", "    with faults and a leader"),
@@ -36,6 +37,9 @@ ROWS = (
     ("resends", "resends of lost entries"),
     ("scrubs", "scrubs"),
     ("membership_changes", "membership changes"),
+    ("shrinks_to_one", "  that left a sole voter"),
+    ("old_configurations", "old configurations in which a joiner paused"),
+    ("reused_names", "  under the name of a former voter"),
     ("transfers", "leadership transfers"),
     ("entries", "committed entries"),
     ("client_operations", "client operations"),
@@ -113,14 +117,14 @@ def print_violation(console: Console, outcome: Outcome, *, with_story: bool) -> 
 
 
 def print_summary(console: Console, summary: Summary) -> None:
-    sizes = [nodes for nodes in CLUSTER_SIZES if nodes in summary.counts]
+    sizes = sorted(summary.counts)
     total = summary.total
     console.print(
         f"{summary.runs:,} of {summary.seeds:,} seeds in {_format_duration(summary.elapsed_s)}, "
         f"{summary.jobs} at a time" + (", then interrupted" if summary.is_interrupted else ""),
         highlight=False,
     )
-    table = _table("statistic", *(f"{nodes} nodes" for nodes in sizes), "total")
+    table = _table("statistic", *(_pluralise(nodes, "node") for nodes in sizes), "total")
     for name, label in ROWS:
         values = [getattr(summary.counts[nodes], name) for nodes in sizes] + [getattr(total, name)]
         table.add_row(label, *(f"{value:,.0f}" for value in values))
@@ -145,12 +149,11 @@ def print_faults(console: Console, counts: Counts, summary: Summary | None = Non
 
 
 def _print_floors(console: Console, summary: Summary) -> None:
-    title = "coverage requirements" if summary.is_full else "coverage requirements (enforced only in a full campaign)"
-    table = _table(title, "actual", "minimum", "")
+    table = _table("coverage requirements", "actual", "minimum", "")
+    enforced = summary.enforced_floors()
     for floor in summary.floors():
-        table.add_row(
-            floor.what, _format_floor_value(floor), f"{floor.least:,.0f}", _floor_status(floor, summary.is_full)
-        )
+        status = _floor_status(floor, is_enforced=floor in enforced)
+        table.add_row(floor.what, _format_floor_value(floor), f"{floor.least:,.0f}", status)
     console.print(table)
 
 
@@ -160,9 +163,9 @@ def _format_floor_value(floor: Floor) -> str:
     return f"{floor.value:,.1f}" + (f" (seed {floor.seed})" if floor.seed else "")
 
 
-def _floor_status(floor: Floor, is_enforced: bool) -> str:
+def _floor_status(floor: Floor, *, is_enforced: bool) -> str:
     if not is_enforced:
-        return ""
+        return "not enforced"
     return "[green]met[/green]" if floor.is_met else "[bold red]MISSED[/bold red]"
 
 
