@@ -737,12 +737,11 @@ def recover(
     def report_entry(index: int, is_skipped: bool) -> None:
         echo(f"{'skipping' if is_skipped else 'applying'} entry {index}", err=True)
 
-    last_revision = "to see the last revision, run `kvstore recover --replay` on a copy from before this recovery"
+    last_revision = "to see the last revision, repeat this command with --replay before you start the node"
     if replay or skipped:
         with _handle_os_errors(f"replay the log of {data_dir}"):
             revision = offline.replay(SystemFiles(), RocksStorage, data_dir, skipped, report_entry)
-        if recovered.lost_members:  # otherwise this may be a repeated recovery, which has skipped ahead twice
-            last_revision = f"the data of {name} ends at revision {revision}"
+        last_revision = f"the data of {name} ends at revision {revision}"
     advice = "If `kvstore backup --check` shows a later one, restore that backup instead of starting this node"
     echo(f"{last_revision}. {advice}", err=True)
     if output == "json":

@@ -88,7 +88,8 @@ def health(output: str, connection: Connection) -> int:
 
     It commits a write that changes no record. If that succeeds, the exit code is 0, even if a node is down, behind,
     stalled or damaged: the output lists such nodes and all replica alarms. The exit code is 3 if the store is over its
-    quota, if the write does not commit within --timeout seconds, or if the endpoints belong to different clusters.
+    quota, if the write does not commit within --timeout seconds, if the endpoints belong to different clusters, or if
+    a node leads a cluster of its own.
     """
 
     async def check(client: Client) -> tuple[str, Responses]:
@@ -197,11 +198,27 @@ async def _unavailable_reason(client: Client, nodes: Responses) -> str:
         return f"{error}; {_summarize_members(nodes)}"
     responses = [response for _, response in nodes if not isinstance(response, KvError)]
     voters = {member.name for member, _ in nodes if member.voter}
+    if reason := _split_reason(nodes):
+        return f'{reason}. Stop that node, and see "Logs conflict" in docs/operate/operations.md'
     failed_voters = sorted(voters & {response.name for response in responses if response.storage_error})
     if failed_voters and 2 * len(failed_voters) >= len(voters):  # the quorum probe is a read, so it misses failed disks
         return f"writes are rejected: the disk has failed on {', '.join(failed_voters)}"
     # The cluster keeps serving under other alarms. Failing a health check for them would turn a risk into an outage.
     return "the store is full, so writes that add data are rejected (alarm: quota)" if "quota" in _alarms(nodes) else ""
+
+
+def _split_reason(nodes: Responses) -> str:
+    """Return the evidence that a node is leading a cluster of its own, or an empty string. Requires a working quorum."""
+    voter_responses = [response for member, response in nodes if member.voter]
+    errors = [response for response in voter_responses if isinstance(response, KvError)]
+    wrong_nodes = [error.message for error in errors if error.code == "wrong_node"]
+    if 2 * len(wrong_nodes) > len(voter_responses):
+        return f"the leader is not a member of its own cluster: {'; '.join(wrong_nodes)}"
+    leaders = [response for _, response in nodes if not isinstance(response, KvError) and response.role == "leader"]
+    for leader in leaders:
+        if len(leaders) > 1 and sum(member.voter for member in leader.members) == 1:
+            return f"there are {len(leaders)} leaders, and {leader.name} acts as the only voter"
+    return ""
 
 
 def _summarize_members(nodes: Responses) -> str:

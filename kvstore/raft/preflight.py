@@ -19,7 +19,7 @@ from kvstore.system.env import Files
 M = TypeVar("M", bound=StateMachine)
 
 CONFLICT_FILE = "CONFLICT"
-"""Keeps a node from starting once a leader has contradicted its committed entries. `kvstore recover` removes it."""
+"""Keeps a node from starting once a peer has contradicted its committed entries. `kvstore recover` removes it."""
 
 
 def record_conflict(files: Files, data_dir: str, reason: str) -> StartupError:
@@ -38,9 +38,9 @@ def check_no_conflict(files: Files, data_dir: str) -> None:
 
 def _conflict_error(data_dir: str, reason: str) -> StartupError:
     return StartupError(
-        f"{reason}. Most likely, a majority of the nodes was rolled back or copied, and this directory may hold the "
-        f'only copy of acknowledged writes. Keep it with `cp -a {data_dir} {data_dir}.conflict`, then see "Logs '
-        'conflict" in docs/operate/operations.md',
+        f"{reason}. Most likely, disks were rolled back or copied, and this directory may hold the only copy of "
+        f'acknowledged writes. Keep it with `cp -a {data_dir} {data_dir}.conflict`, then see "Logs conflict" in '
+        "docs/operate/operations.md",
         code="log_conflict",
     )
 

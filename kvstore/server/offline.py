@@ -333,8 +333,11 @@ def recover(
             new_configuration = Configuration(
                 (Member(name, survivor.peer_address, survivor.client_address, wal.node_id, True),)
             )
-            wal.set_term(wal.term + 1, None)  # makes messages from the old leader stale
-            wal.append(bytes([EntryKind.DATA]) + _skip_revisions_payload(), wal.last_index + 1, wal.term)
+            # A sole member votes for itself when it starts. If it has not, an earlier recovery has skipped ahead.
+            is_alone = [member.node_id for member in configuration.members] == [wal.node_id]
+            if not (is_alone and wal.voted_for is None and wal.last_term == wal.term):
+                wal.set_term(wal.term + 1, None)  # makes messages from the old leader stale
+                wal.append(bytes([EntryKind.DATA]) + _skip_revisions_payload(), wal.last_index + 1, wal.term)
             wal.append(bytes([EntryKind.MEMBERS]) + new_configuration.encode(), wal.last_index + 1, wal.term)
             wal.sync()
             wal.close()

@@ -148,7 +148,7 @@ class MembershipChanges:
 
         The recorded node id later reveals whether a node has lost its disk.
         """
-        updated = self._certify(self.members.record_identities(reported))
+        updated = self._certify(self.members.record_identities(reported, self._name))
         if updated != self.members:
             if not self._leader.accepting or self._is_change_blocked():
                 return False

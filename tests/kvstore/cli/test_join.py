@@ -28,6 +28,7 @@ class FakeJoiningNode:
         self.last_index = self.applied_index = 0
         self.receiving_bytes = (0, 0)
         self.raft = self
+        self.node_id = LEARNER.node_id
         self.allows_promotion = False
 
     def status(self) -> Any:
@@ -35,8 +36,8 @@ class FakeJoiningNode:
         return self
 
     def as_client(self) -> Client:
-        async def status() -> Any:
-            return SimpleNamespace(commit_index=9)
+        async def status(_address: str = "", **_options: Any) -> Any:
+            return SimpleNamespace(commit_index=9, leader_client_address="", members=(LEARNER,))
 
         async def member_promote(_name: str) -> Any:
             if not self.allows_promotion:

@@ -50,6 +50,7 @@ class CheckedCluster(Cluster):
             nodes = super().start(*names, **kwargs)
         for name, node in zip(names, nodes, strict=True):
             machine = self.machines.setdefault(name, SimpleNamespace(name=name, expected_failures=set()))
+            machine.is_initial_member = bool(node.config.founders)
             machine.files, machine.node = self.disk(name), SimpleNamespace(raft=node)
             self.checks.on_boot(machine)
         return nodes

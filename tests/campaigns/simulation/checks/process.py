@@ -10,6 +10,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
 from greenlet import greenlet
+from msgspec.structs import replace
 
 from kvstore.protocol.errors import KvError, OutcomeUnknown
 from kvstore.protocol.model import Checkpoint
@@ -51,6 +52,7 @@ class ProcessMonitor:
         self.disk = disk
         self.name = raft.config.name
         self.node_id = raft.node_id
+        self.has_joined = not machine.is_initial_member  # the simulation's own record, not the node's
         self.alive = True
         self.wal = raft._wal
         self.entries = raft._wal.entries  # the log mutates this list in place
@@ -260,7 +262,7 @@ class ProcessMonitor:
             raise InvariantViolation("log matching", message, index)
         if payload[0] == _MEMBERS:
             # A joining node starts with the cluster's current configuration, and then replays older ones from the log.
-            has_joined = bool(self.membership_changes or self.raft.machine.members)
+            has_configuration = bool(self.membership_changes or self.raft.machine.members)
             before = self.configuration()
             after = Configuration.decode(payload[1:])
             if self.core._SyncObj__raftState == _LEADER and not after.is_voter(self.name):
@@ -268,7 +270,7 @@ class ProcessMonitor:
                 raise InvariantViolation("configuration", message, index)
             self.membership_changes.append((index, after))
             self.checked_members = None
-            if has_joined or self.core._SyncObj__raftState == _LEADER:
+            if has_configuration or self.core._SyncObj__raftState == _LEADER:
                 check_membership_change(self.name, before, after, index)
 
     def before_truncate(self, index: int) -> None:
@@ -385,7 +387,7 @@ class ProcessMonitor:
         if self.raft._elections.transfer_term == term:
             ledger.counts.transfers += 1
         configuration = self.configuration()
-        votes = [self.name] if configuration.is_voter(self.name) else []
+        votes = [self.name] if configuration.is_voter(self.name) and self._may_vote(configuration) else []
         for member in configuration.members:
             if member.voter and member.name != self.name:
                 node_id = member.node_id or self.checks.newest_id(member.name)
@@ -678,12 +680,32 @@ class ProcessMonitor:
         members = self.raft.machine.members
         return Configuration.decode(members) if members else Configuration.of(self.raft.config.members)
 
+    def _may_vote(self, configuration: Configuration) -> bool:
+        """Return False if this node joined, and the configuration lacks its id."""
+        return not self.has_joined or any(member.node_id == self.node_id for member in configuration.members)
+
+    def _count_old_configuration(self) -> None:
+        if not self.membership_changes or self.node_id in self.ledger.removed:
+            return
+        index, configuration = self.membership_changes[-1]
+        if index < self.ledger.configuration_index and not configuration.has_member(self.name, self.node_id):
+            self.ledger.counts.old_configurations += 1
+            self.ledger.counts.reused_names += configuration.is_voter(self.name)
+
     def check_members(self) -> None:
         raft = self.raft
         core = self.core
         self.checked_members, self.checked_voters = raft._members, core._SyncObj__otherNodes
         expected = self.configuration()
-        if raft._members.members != expected.members:
+        self._count_old_configuration()
+        if raft._members.is_voter(self.name) and not self._may_vote(expected):
+            message = f"{self.name} has joined, but votes in {describe_members(expected)}, which lacks its id"
+            raise InvariantViolation("configuration", message)
+        expected_members = tuple(
+            replace(member, voter=False) if member.name == self.name and not self._may_vote(expected) else member
+            for member in expected.members
+        )
+        if raft._members.members != expected_members:
             message = (
                 f"{self.name} uses {describe_members(raft._members)}, but its log says {describe_members(expected)}"
             )

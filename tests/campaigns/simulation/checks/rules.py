@@ -73,7 +73,7 @@ RULES = {
     "linearizable reads": "a read sees everything that was acknowledged before it started",
     "configuration": (
         "a node and its engine use the latest configuration in its log; changes happen one at a time, and add or "
-        "remove at most one voter"
+        "remove at most one voter; a node that joined has no vote in a configuration that lacks its id"
     ),
     "one identity": (
         "all initial members get the same cluster id; a node with an empty disk never gets it, and bootstraps a new "
