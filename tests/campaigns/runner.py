@@ -146,7 +146,10 @@ class Campaign(ABC, Generic[OptionsT]):
         for field in msgspec.structs.fields(options):
             for meta in getattr(field.type, "__metadata__", ()):
                 flag = f"--{field.name.replace('_', '-')}"
-                parser.add_argument(flag, type=type(field.default), default=field.default, help=meta.description)
+                if field.default is False:
+                    parser.add_argument(flag, action="store_true", help=meta.description)
+                else:
+                    parser.add_argument(flag, type=type(field.default), default=field.default, help=meta.description)
         out = Path("build", package.removeprefix("tests.campaigns.").replace("_", "-"))
         parser.add_argument("--out", type=Path, default=out, help="directory for the report")
         arguments = sys.argv[1:] if arguments is None else arguments
