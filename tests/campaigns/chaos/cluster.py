@@ -14,7 +14,7 @@ import re
 import shutil
 import signal
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from pathlib import Path
 from types import TracebackType
 
@@ -65,7 +65,10 @@ class ProxiedCluster(Cluster):
 
     @property
     def peers(self) -> str:
-        return ",".join(f"{name}={'/'.join(self._listener_addresses(name))}" for name in self._initial)
+        return self.peers_of(self._initial)
+
+    def peers_of(self, names: Iterable[str]) -> str:
+        return ",".join(f"{name}={'/'.join(self._listener_addresses(name))}" for name in names)
 
     def serve_arguments(self, name: str) -> list[str]:
         return [*super().serve_arguments(name), *self._address_options(name)]
@@ -88,10 +91,12 @@ class ProxiedCluster(Cluster):
         self._listeners[name] = (peer, client)
 
     async def _open_listeners(self, name: str) -> None:
-        node = self.nodes[name]
-        peer, client = self._listeners[name]
-        await self.network.open(Listener(name, peer, port_of(node.peer_address), for_peers=True))
-        await self.network.open(Listener(name, client, port_of(node.client_address), for_peers=False))
+        await self._open_ports(name, self._listeners[name], ports_of(self.nodes[name]))
+
+    async def _open_ports(self, name: str, listeners: tuple[int, int], targets: tuple[int, int]) -> None:
+        """Forward a peer port and a client port to those of the node `name`."""
+        await self.network.open(Listener(name, listeners[0], targets[0], for_peers=True))
+        await self.network.open(Listener(name, listeners[1], targets[1], for_peers=False))
 
     async def join_via_proxy(self, name: str, *options: str) -> NodeProcess:
         endpoints = self.endpoints
@@ -197,6 +202,10 @@ class ProxiedCluster(Cluster):
 # lag.
 _LAG_ENTRIES_MAX = 200
 _SCRUB_LOG_LINE = re.compile(r'"index": (\d+),.*"scrub has hashed all records"')
+
+
+def ports_of(node: NodeProcess) -> tuple[int, int]:
+    return port_of(node.peer_address), port_of(node.client_address)
 
 
 def port_of(address: str) -> int:

@@ -524,18 +524,29 @@ class LogBitFlip(DiskFault):
 # --- membership -------------------------------------------------------------------------------------------------------
 
 
-class _MembershipFault(Fault):
+class MembershipFault(Fault):
     async def command(self, *arguments: str) -> None:
-        code, _, err = await run_command(
+        await self.offline_command(
             *arguments, "--endpoints", self.cluster.endpoints, "--timeout", str(COMMAND_TIMEOUT_S)
         )
-        assert code == 0, f"kvstore {' '.join(arguments)} failed: {err}"
+
+    async def offline_command(self, *arguments: str) -> str:
+        """Run a `kvstore` command, which must succeed, and return its output."""
+        code, out, err = await run_command(*arguments)
+        assert code == 0, f"kvstore {' '.join(arguments)} failed: {err[-3000:]}"
+        return out
+
+    async def remove_running_node(self, name: str) -> None:
+        self.expected_exits = {name}
+        await self.command("leave", name)
+        assert await self.cluster.wait_for_exit(name) == 0, f"{name} did not exit cleanly after leaving"
+        self.expected_exits = set()
 
     async def heal(self) -> None:
         """Do nothing, because the membership change is permanent."""
 
 
-class JoinAndLeave(_MembershipFault):
+class JoinAndLeave(MembershipFault):
     kind = "a node joins, another leaves"
 
     async def inject(self) -> None:
@@ -544,14 +555,11 @@ class JoinAndLeave(_MembershipFault):
         self.record_start(f"{new_node} joins, {old_node} leaves")
         await self.cluster.join_via_proxy(new_node)
         await self.cluster.wait_until_healthy(JOIN_TIMEOUT_S)
-        self.expected_exits = {old_node}
-        await self.command("leave", old_node)
-        assert await self.cluster.wait_for_exit(old_node) == 0, f"{old_node} did not exit cleanly after leaving"
+        await self.remove_running_node(old_node)
         self.cluster.forget(old_node)
-        self.expected_exits = set()
 
 
-class ReplaceNode(_MembershipFault):
+class ReplaceNode(MembershipFault):
     kind = "a dead node is replaced"
 
     async def inject(self) -> None:

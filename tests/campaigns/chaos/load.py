@@ -215,14 +215,18 @@ class Load:
         async with kvstore.connect(self._endpoints(), timeout_s=REQUEST_TIMEOUT_S) as kv:
             await asyncio.gather(*self._check_tasks)
             await run_concurrently(self._check_epoch(self._epoch, kv), *(feature.finish() for feature in self.features))
-            await self._ledger.finish(kv)
-            self._ledger.check()
-            self.checked_histories[self._ledger.name] += 1
+            await self.check_ledger(kv)
             if self._backups is not None:
                 await self._backups.take_final(kv)
                 self.checked_histories["backups"] = self._backups.success_count
         while self._clients:
             await self._clients.pop().close()
+
+    async def check_ledger(self, kv: Client) -> None:
+        """Raise `AssertionError` unless the store holds every write that was acknowledged to the ledger's workers."""
+        await self._ledger.finish(kv)
+        self._ledger.check()
+        self.checked_histories[self._ledger.name] += 1
 
     async def close(self) -> None:
         self._stopping.set()
