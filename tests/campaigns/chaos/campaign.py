@@ -9,7 +9,7 @@ import asyncio
 import time
 from bisect import bisect_left
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from random import Random
 from typing import Annotated, Literal
@@ -62,6 +62,8 @@ _POLL_INTERVAL_S = 0.05
 _ALARM_POLL_INTERVAL_S = 0.5
 # Small limits make nodes compact their logs, flush and send snapshots constantly.
 NODE_MODULES = {"small": "tests.cluster.programs.small_limits", "product": CLI_MODULE}
+_WITHOUT_MODULE = "tests.campaigns.chaos.without"
+NODE_ARGUMENTS = ("--scrub-interval", f"{SCRUB_INTERVAL_S:g}")
 EVENTS = [event for feature in (Rights, Restores, Jobs, Gateway) for event in feature.events]
 SCRUB_EVENT = "a scrub compares the replicas"
 KINDS = [*(entry.fault.kind for entry in ROUND), *EVENTS]
@@ -79,6 +81,9 @@ class Options(msgspec.Struct, frozen=True, kw_only=True):
         Literal["", "proof", "waiting", "removals", "owners"],
         option("disable a safeguard to check that the campaign fails: proof, waiting, removals or owners"),
     ] = ""
+    lifecycle: Annotated[
+        bool, option("instead of faults, join, leave, move, restore and recover 1 to 5 nodes with the product's limits")
+    ] = False
     plan: Annotated[int, option("print this many scheduled faults and exit")] = 0
     workers: int = 2
     """The number of workers for each workload in tests/support/workloads. 0 also disables the one-off backups."""
@@ -90,9 +95,15 @@ class Options(msgspec.Struct, frozen=True, kw_only=True):
     """The module that nodes run. Overrides `limits`."""
 
     def __post_init__(self) -> None:
+        if self.lifecycle and (self.only or self.without):
+            raise ValueError("--lifecycle cannot be combined with --only or --without")
         for pattern in self.only.split(","):
             if not filter_names(KINDS, pattern):
                 raise ValueError(f"no fault or event matches {pattern!r}. Choose from: {'; '.join(KINDS)}")
+
+    @property
+    def leader_kills_min(self) -> int:
+        return 0 if self.only or self.lifecycle else int(LEADER_KILLS_PER_MINUTE * self.minutes)
 
 
 class Chaos(Campaign[Options]):
@@ -121,19 +132,14 @@ class Chaos(Campaign[Options]):
         """The longest gap between acknowledged writes while no fault was active."""
         self._fault: Fault | None = None
 
+    def schedule(self) -> Iterator[PlannedFault]:
+        return schedule(self.options.seed, self.options.only)
+
     async def execute(self) -> None:
         options = self.options
-        main = options.main or NODE_MODULES[options.limits]
-        command = CLI_MODULE
-        environment = {}
-        if options.without:
-            main = command = "tests.campaigns.chaos.without"
-            environment = {"WITHOUT": options.without}
-        cluster = ProxiedCluster(
-            self.path, options.nodes, seed=options.seed, main=hanging_disk.MAIN,
-            arguments=("--scrub-interval", f"{SCRUB_INTERVAL_S:g}"),
-            environment={**environment, "KVSTORE_TEST_MAIN": main},
-        )  # fmt: skip
+        command = _WITHOUT_MODULE if options.without else CLI_MODULE
+        environment = {"WITHOUT": options.without} if options.without else {}
+        cluster = self._build_cluster(environment)
         context = FeatureContext(
             self.path, lambda: cluster.endpoints, command, environment, options.seed, options.pace, self.counts
         )
@@ -159,6 +165,14 @@ class Chaos(Campaign[Options]):
                 self.checked_histories = dict(load.checked_histories)
                 self.counts[SCRUB_EVENT] = cluster.count_compared_scrubs()
                 await load.close()
+
+    def _build_cluster(self, environment: Mapping[str, str]) -> ProxiedCluster:
+        options = self.options
+        main = _WITHOUT_MODULE if options.without else options.main or NODE_MODULES[options.limits]
+        return ProxiedCluster(
+            self.path, options.nodes, seed=options.seed, main=hanging_disk.MAIN, arguments=NODE_ARGUMENTS,
+            environment={**environment, "KVSTORE_TEST_MAIN": main},
+        )  # fmt: skip
 
     def _build_features(self, context: FeatureContext) -> dict[Feature, Iterator[str]]:
         rights = Rights(context)
@@ -199,15 +213,14 @@ class Chaos(Campaign[Options]):
             return
         options = self.options
         duration_s = 60 * options.minutes
-        kills_min = 0 if options.only else int(LEADER_KILLS_PER_MINUTE * options.minutes)
-        faults = schedule(options.seed, options.only)
+        faults = self.schedule()
         # Run for up to twice as long if a slow machine has not yet covered every kind.
         while self.now() < duration_s * (2 if options.minutes >= FULL_COVERAGE_MINUTES and self._missing_kinds else 1):
             planned = next(faults, None)
             await (self._run_fault(cluster, load, planned) if planned else asyncio.sleep(_POLL_INTERVAL_S))
         deadline = self.now() + duration_s * OVERTIME_FRACTION_MAX
         extra_kills = only_leader_kills(options.seed, len(self.spans))
-        while self.leader_kills < kills_min and self.now() < deadline:
+        while self.leader_kills < options.leader_kills_min and self.now() < deadline:
             await self._run_fault(cluster, load, next(extra_kills))
 
     @property
@@ -336,7 +349,8 @@ class Chaos(Campaign[Options]):
         from tests.campaigns.chaos.plot import draw  # matplotlib is slow to import, and short tests do not plot
 
         super().write_report()
-        draw(self.statistics(), f"{self.options.nodes} nodes, seed {self.options.seed}", self.out / PLOT_FILENAME)
+        nodes = "1 to 5" if self.options.lifecycle else self.options.nodes
+        draw(self.statistics(), f"{nodes} nodes, seed {self.options.seed}", self.out / PLOT_FILENAME)
 
 
 async def _watch_load(load: Load) -> None:
@@ -353,9 +367,8 @@ DISK_FAULT_OUTAGE_MAX_S = 5.0
 
 def evaluate_availability(spans: Sequence[FaultSpan], options: Options) -> list[Criterion]:
     kill_gaps = sorted(span.unavailable_s for span in spans if span.kind == KillLeader.kind)
-    kills_min = int(LEADER_KILLS_PER_MINUTE * options.minutes)
     results = []
-    if not options.only:
+    if kills_min := options.leader_kills_min:
         results.append(
             Criterion(f"at least {kills_min} leader kills", str(len(kill_gaps)), len(kill_gaps) >= kills_min)
         )

@@ -38,7 +38,7 @@ def fault_category(kind: str) -> str:
         return "killed or paused"
     if "disk" in kind:
         return "disk"
-    if kind.startswith(("rolling", "transfer", "a node joins", "a dead node")):
+    if kind.startswith(("rolling", "transfer", "a node", "a dead node", "several nodes", "the cluster")):
         return "members, restarts, leadership transfer"
     return "network"
 
