@@ -90,6 +90,7 @@ GROUPS: Final = {
         Campaign("damage", f"{_RUN}.damage --cases {{size}} --seed {{seed}}", 18, 500, "cases", ("cc",)),
         Campaign("sim", f"{_RUN}.simulation --seeds {{size}} --first {{seed}}", 28, 200, "seeds"),
         _timed_campaign("chaos", "chaos", 22, 20),
+        _timed_campaign("chaos-lifecycle", "chaos --lifecycle --out build/chaos-lifecycle", 32, 30),
         _TEST_LONG,
     ),
     "shop": (
