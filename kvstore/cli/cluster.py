@@ -208,7 +208,7 @@ async def _unavailable_reason(client: Client, nodes: Responses) -> str:
 
 
 def _split_reason(nodes: Responses) -> str:
-    """Return the evidence that a node is leading a cluster of its own, or an empty string. Requires a working quorum."""
+    """Return the evidence that a node leads a cluster of its own, or an empty string. Requires a working quorum."""
     voter_responses = [response for member, response in nodes if member.voter]
     errors = [response for response in voter_responses if isinstance(response, KvError)]
     wrong_nodes = [error.message for error in errors if error.code == "wrong_node"]

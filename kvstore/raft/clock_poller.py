@@ -31,8 +31,12 @@ class ClockPoller:
         self._other_voters: list[str] = []
 
     def set_members(self, members: Configuration) -> None:
+        if members.voters == self._readings.voters:
+            return
         self._readings.voters = members.voters
         self._other_voters = [member.name for member in members.members if member.voter and member.name != self._name]
+        self._readings.discard_estimate()  # it may rest on the clock of a former sole voter alone
+        self.poll()
 
     def real_time(self) -> Bounds | None:
         """Return bounds on the real time as confirmed by a majority, or None if unknown."""

@@ -22,7 +22,7 @@ _ROUND_TRIP_MAX_MS = 200
 DRIFT_RATE_MAX = 0.01
 # How long an estimate is preferred to newer, less precise ones. A round's first reply may come from a faulty clock.
 _PRECISE_ESTIMATE_TTL_MS = 2_500
-# Estimates expire at this age, because the clocks or the voters may have changed.
+# Estimates expire at this age, because the clocks may have changed.
 _ESTIMATE_TTL_MS = 5_000
 # Maximum number of rounds awaiting replies. A round starts every second, and on every new connection.
 _ROUNDS_MAX = 16
@@ -55,6 +55,9 @@ class Clocks:
         self.voters: Set[str] = frozenset()
         self._rounds: dict[int, dict[str, tuple[float, float]]] = {}
         self._estimate: _Estimate | None = None
+
+    def discard_estimate(self) -> None:
+        self._estimate = None
 
     def start_round(self, now: float, wall_ms: int) -> int:
         """Start a round and return its id: the monotonic time in microseconds, so that restarts do not reuse ids."""

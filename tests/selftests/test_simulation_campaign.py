@@ -24,9 +24,9 @@ from tests.campaigns.simulation import __main__ as command
 from tests.campaigns.simulation.checks import alarms, conduct, progress
 from tests.campaigns.simulation.checks.rules import RULES
 from tests.campaigns.simulation.cluster.world import World, run
-from tests.campaigns.simulation.faults.aims import options_for_aim
+from tests.campaigns.simulation.faults.aims import AIMS, options_for_aim
 from tests.campaigns.simulation.faults.nemesis import FAULTS
-from tests.campaigns.simulation.report.campaign import Summary, campaign
+from tests.campaigns.simulation.report.campaign import LIFECYCLE_PERCENT_MIN, Summary, campaign
 from tests.campaigns.simulation.report.outcome import Counts, Options, Outcome
 from tests.campaigns.simulation.report.pool import RUN_RAISED, WORKER_DIED, WORKER_HUNG, run_in_pool
 from tests.support.patience import PATIENCE_S
@@ -175,6 +175,19 @@ def test_full_campaign_that_misses_a_floor_fails(overrides: dict[str, object], l
     summary = full_summary(**overrides)
     assert [floor.what for floor in summary.floors() if not floor.is_met] == [label]
     assert summary.exit_code == 1
+
+
+@pytest.mark.parametrize("missing", ["", *LIFECYCLE_PERCENT_MIN])
+def test_campaign_of_200_seeds_fails_if_lifecycles_never_reach_a_situation(missing: str) -> None:
+    summary = Summary(seeds=200)
+    for options in build_runs(200):
+        outcome = passing_run(options)
+        if AIMS[""].has_lifecycle(options.seed):
+            for name in {"lifecycles", *LIFECYCLE_PERCENT_MIN} - {missing}:
+                setattr(outcome.counts, name, 1)
+        summary.record(outcome)
+    assert summary.total.lifecycles >= 200 / 4
+    assert summary.exit_code == (1 if missing else 0)
 
 
 def test_one_seed_below_minimum_misses_the_floor() -> None:

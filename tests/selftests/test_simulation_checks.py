@@ -20,6 +20,7 @@ from kvstore.raft.guard import DeliverAck, Guard
 from kvstore.raft.log.sync import LogSync
 from kvstore.raft.log.wal import Wal
 from kvstore.raft.membership.changes import MembershipChanges
+from kvstore.raft.membership.roster import Roster
 from kvstore.raft.model.fsm import EntryKind
 from kvstore.raft.model.members import Configuration
 from kvstore.raft.node import RaftNode
@@ -797,6 +798,14 @@ def test_detects_configuration_that_differs_from_log() -> None:
     cluster = start_cluster()
     cluster.nodes["b"]._members = Configuration(cluster.nodes["b"].members[:2])
     with expect_violation("configuration", "its log says a b c"):
+        cluster.run_checks()
+
+
+def test_detects_joined_node_that_votes_under_a_name_without_its_id(monkeypatch: pytest.MonkeyPatch) -> None:
+    cluster = start_cluster()
+    monkeypatch.setattr(Roster, "own_view", lambda _self, config: config)
+    with expect_violation("configuration", "d has joined, but votes in a? d?"):
+        cluster.start("d", members=configuration("ad"))
         cluster.run_checks()
 
 

@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from kvstore.protocol.model import RESTORED_AHEAD
 from tests.cluster.operations import startup_error
 from tests.support.fakes.pki import Pki
 from tests.support.patience import PATIENCE_S
@@ -76,6 +77,22 @@ async def test_copy_of_running_node_does_not_start_even_for_a_repair(new_cluster
         assert "[duplicate_node]" in await startup_error(*serve)
         (copy / "state" / "CURRENT").write_bytes(b"damaged")
         assert "[duplicate_node]" in await startup_error(*serve)
+
+
+async def test_recover_of_single_node_reports_the_same_revision_each_time(tmp_path: Path) -> None:
+    async with Cluster(tmp_path, 1) as cluster:
+        recover = ("recover", str(cluster.nodes["n1"].data_dir), "--name", "n1", "--yes")
+        revisions = []
+        for first_options in (("--replay",), ()):
+            async with cluster.client() as kv:
+                revisions.append((await kv.put(b"order", b"1")).revision)
+            cluster.kill("n1")
+            for options in (first_options, ("--replay",)):
+                code, _, err = await run_command(*recover, *options)
+                assert (code, f"ends at revision {revisions[-1]}. " in err) == (0, bool(options)), err
+            cluster.initialised.add("n1")
+            cluster.start("n1")
+        assert revisions[1] == revisions[0] + RESTORED_AHEAD + 1
 
 
 async def test_recover_reports_last_revision_and_clears_conflict(tmp_path: Path) -> None:

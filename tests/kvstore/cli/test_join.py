@@ -1,4 +1,4 @@
-"""Tests for what `kvstore join` logs while it catches up."""
+"""Tests for `kvstore join` while it catches up."""
 
 from __future__ import annotations
 
@@ -18,6 +18,7 @@ from tests.kvstore.server.fakes import RecordingLog
 # One entry arrives per status poll, until this many have arrived.
 ENTRY_COUNT = 40
 LEARNER = Member("n4", "h:1", "h:2", "id", False)
+PREDECESSOR = Member("n4", "h:1", "h:2", "an earlier id", True)
 
 
 class FakeJoiningNode:
@@ -63,3 +64,32 @@ async def test_stalled_join_logs_its_advertised_address(monkeypatch: pytest.Monk
     node.applied_index = 9
     node.allows_promotion = True
     await task
+
+
+@pytest.mark.parametrize("stay_learner", [False, True])
+@pytest.mark.parametrize("members_at_start", [(LEARNER,), (PREDECESSOR,), ()])
+async def test_resumed_join_ignores_its_own_replay(
+    members_at_start: tuple[Member, ...], stay_learner: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The URL contains the node's own address, and the node answers with its predecessor's configuration."""
+    monkeypatch.setattr(join, "_POLL_INTERVAL_S", 0.001)
+    node = FakeJoiningNode()
+    promotions = []
+
+    def has_replayed() -> bool:
+        return node.last_index == ENTRY_COUNT
+
+    async def status(_address: str = "", **_options: Any) -> Any:
+        members = (LEARNER,) if has_replayed() else (PREDECESSOR,)
+        return SimpleNamespace(commit_index=0, leader_client_address="", members=members)
+
+    async def member_add(*_arguments: str) -> None:
+        raise Refused("n4 already exists", code="member_exists")
+
+    async def member_promote(name: str) -> None:
+        promotions.append(name)
+
+    client = cast(Client, SimpleNamespace(status=status, member_add=member_add, member_promote=member_promote))
+    log = RecordingLog()
+    await join._become_member(client, cast(ServerNode, node), members_at_start, log, stay_learner)
+    assert (has_replayed(), log.names()[-1], promotions) == (True, "joined", [] if stay_learner else ["n4"])

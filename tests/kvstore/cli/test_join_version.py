@@ -36,15 +36,16 @@ def test_joining_a_newer_cluster_fails_before_creating_files(tmp_path: Path, mon
 
 
 async def test_promotion_is_not_retried_if_the_node_is_too_old() -> None:
-    async def status() -> Any:
-        return SimpleNamespace(commit_index=1, members=(LEARNER,))
+    async def status(_address: str = "", **_options: Any) -> Any:
+        return SimpleNamespace(commit_index=1, leader_client_address="", members=(LEARNER,))
 
     async def member_promote(_name: str) -> Any:
         raise StartupError("n2 knows versions up to 1", code="data_format_newer")
 
     client = SimpleNamespace(status=status, member_promote=member_promote)
     progress = SimpleNamespace(applied_index=1, last_index=1, receiving_bytes=(0, 0))
-    node = SimpleNamespace(options=OPTIONS, status=lambda: progress, raft=SimpleNamespace(status=lambda: progress))
+    raft = SimpleNamespace(status=lambda: progress, node_id=LEARNER.node_id)
+    node = SimpleNamespace(options=OPTIONS, status=lambda: progress, raft=raft)
     with pytest.raises(StartupError) as caught:
         async with asyncio.timeout(PATIENCE_S):
             await join._catch_up(

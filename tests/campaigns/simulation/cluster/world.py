@@ -83,7 +83,8 @@ FIRST_ELECTION_TIMEOUT_S = 5.0
 BOOTSTRAP_TIMEOUT_S = 12.0
 PROGRESS_TIMEOUT_S = 10.0
 REPAIR_TIMEOUT_S = 30.0
-# Several scrubs in each run, and at least two within `REPAIR_TIMEOUT_S`.
+# Several scrubs in each run, and at least two within `REPAIR_TIMEOUT_S`. No run can use the production interval of a
+# day, because latent damage must be found and repaired before the run ends.
 SCRUB_INTERVALS_S = (3.0, 10.0)
 # Frequent enough to sample even the shortest election a few times.
 SAMPLE_INTERVAL_S = 0.1

@@ -34,8 +34,8 @@ SPEED_MIN = 10.0
 # minute, and occasionally the quorum.
 LEADER_PERCENT_MIN = 60.0
 ACKNOWLEDGED_PERCENT_MIN = 90.0
-# Field of `Counts` -> (what it shows, the minimum percentage of the runs with a lifecycle in which it is not 0). Each is
-# about half of the usual percentage, so that chance does not fail a campaign with `LIFECYCLES_MIN` such runs.
+# Field of `Counts` -> (what it shows, the minimum percentage of the runs with a lifecycle in which it is not 0). Each
+# is about half of the usual percentage, so that chance does not fail a campaign with `LIFECYCLES_MIN` such runs.
 LIFECYCLE_PERCENT_MIN = {
     "shrinks_to_one": ("shrink to a sole voter", 40.0),
     "old_configurations": ("have a joiner in an old configuration", 25.0),

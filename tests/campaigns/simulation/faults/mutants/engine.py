@@ -9,6 +9,7 @@ from kvstore.raft import node as node_module
 from kvstore.raft import node as raft_node
 from kvstore.raft.engine import Engine, _WalJournal
 from kvstore.raft.guard import Guard
+from kvstore.raft.membership.roster import Roster
 from kvstore.raft.model.members import Configuration
 from kvstore.raft.proposals import Proposals
 from tests.campaigns.simulation.faults.mutants.mutant import Catalogue, OutdatedMutant, Patches
@@ -73,6 +74,12 @@ def activate_configuration_on_apply(patches: Patches) -> None:
             (Configuration.decode(applied), at) if applied else (Configuration.of(initial), (0, 0))
         ),
     )
+
+
+@mutant("S7e", aim="short lives")
+def joined_node_votes_by_name(patches: Patches) -> None:
+    """A node that joined takes the vote of an earlier node with its name."""
+    patches.replace(Roster, "own_view", lambda _self, config: config)
 
 
 @mutant("S7b", aim="deposed leaders")

@@ -1,0 +1,56 @@
+"""Real nodes in a cluster that began with one."""
+
+from __future__ import annotations
+
+import shutil
+from pathlib import Path
+
+import pytest
+
+from tests.cluster.operations import join_as_voter, run_cli, wait_for_exit
+from tests.support import patience
+from tests.support.rig.cluster import Cluster
+
+# Several appends' worth, so that a joining node pauses in the configuration of that time.
+MEGABYTES_WHILE_ALONE = 12
+
+
+async def test_first_node_is_replaced_under_its_own_name(tmp_path: Path) -> None:
+    async with Cluster(tmp_path, nodes=1) as cluster:
+        async with cluster.client() as kv:
+            for number in range(MEGABYTES_WHILE_ALONE):
+                await kv.put(b"%d" % number, bytes(1_000_000))
+        await join_as_voter(cluster, "n2")
+        await run_cli(cluster, "leave", "n1")
+        removed = cluster.nodes["n1"]
+        await wait_for_exit(cluster, "n1")
+        assert "Unless you removed it yourself, keep its data directory" in removed.log()
+        shutil.rmtree(removed.data_dir)
+
+        node = cluster.join("n1")
+        await patience.until(lambda: '"joined"' in node.log() or not node.running)
+        assert "became leader" not in node.log().rpartition("raft started")[2]
+        await run_cli(cluster, "health")
+        await cluster.converged()
+
+
+@pytest.mark.slow
+async def test_rolled_back_first_node_stops_and_the_others_keep_serving(tmp_path: Path) -> None:
+    async with Cluster(tmp_path, nodes=1) as cluster:
+        first = cluster.nodes["n1"]
+        await run_cli(cluster, "health")
+        cluster.stop("n1")
+        old_disk = shutil.copytree(first.data_dir, tmp_path / "old")
+        cluster.start("n1")
+        for name in ("n2", "n3"):
+            await join_as_voter(cluster, name)
+        await run_cli(cluster, "put", "order", "1")
+        cluster.kill("n1")
+        shutil.rmtree(first.data_dir)
+        old_disk.rename(first.data_dir)
+
+        cluster.start("n1")
+        await patience.until(lambda: not first.running)
+        assert (first.reap(), "n1 was rolled back" in first.log()) == (5, True)
+        assert "1" in await run_cli(cluster, "get", "order")
+        assert "healthy: 2 of 3 voters" in await run_cli(cluster, "health")
