@@ -11,7 +11,7 @@ import msgspec
 from kvstore.cli.shared.dev_cluster import read_dev_cluster
 from kvstore.cli.shared.options import Connection, NodeName, connection_options, dev_directory, output_option
 from kvstore.cli.shared.text import UNAVAILABLE, as_json, echo, print_json, print_result, print_table, progress
-from kvstore.client.admin.members import foreign_endpoints, member_status, newest_status, probe_commit, probe_quorum
+from kvstore.client.admin.members import member_status, newest_status, probe_commit, probe_endpoints, probe_quorum
 from kvstore.client.client import Client
 from kvstore.protocol import alarms
 from kvstore.protocol.errors import KvError, OutcomeUnknown, Refused
@@ -38,14 +38,12 @@ def status(digest: bool, output: str, connection: Connection) -> int:
       kvstore status --output json
 
     If the cluster is available, the exit code is 0, even if a node is down. Otherwise it is 3, and standard error
-    says why. It also warns if the endpoints belong to different clusters.
+    says why. It also warns if the endpoints belong to different clusters, or a node leads a cluster of its own.
     """
     timeout_s = connection.timeout_s if digest else min(_STATUS_TIMEOUT_S, connection.timeout_s)
 
     async def check(client: Client) -> tuple[Responses, str]:
-        nodes, mismatch = await asyncio.gather(
-            _fetch_statuses(client, timeout_s, digest=digest), _cluster_mismatch(client, connection.timeout_s)
-        )
+        nodes, mismatch = await _survey(client, timeout_s, digest=digest)
         if mismatch:
             echo(f"warning: {mismatch}", err=True)
         if any(not isinstance(response, KvError) and response.leader for _, response in nodes):
@@ -99,10 +97,7 @@ def health(output: str, connection: Connection) -> int:
         except KvError as error:
             reason = f"cannot commit a write: {error}"
         try:
-            nodes, mismatch = await asyncio.gather(
-                _fetch_statuses(client, min(_STATUS_TIMEOUT_S, connection.timeout_s)),
-                _cluster_mismatch(client, connection.timeout_s),
-            )
+            nodes, mismatch = await _survey(client, min(_STATUS_TIMEOUT_S, connection.timeout_s))
         except KvError as error:
             return reason or str(error), []
         if mismatch:
@@ -118,15 +113,38 @@ def health(output: str, connection: Connection) -> int:
     return UNAVAILABLE if reason else 0
 
 
-async def _cluster_mismatch(client: Client, timeout_s: float) -> str:
-    """Return a description of the problem if the endpoints belong to different clusters, or an empty string."""
-    foreign = await foreign_endpoints(client, min(_STATUS_TIMEOUT_S, timeout_s))
-    if not foreign:
-        return ""
-    return (
-        f"the endpoints belong to different clusters ({'; '.join(foreign)}). Stop the programs that write, and see "
-        '"Endpoints belong to different clusters" in docs/operate/operations.md'
+async def _survey(client: Client, timeout_s: float, *, digest: bool = False) -> tuple[Responses, str]:
+    """Return each member's status, and a description of the problem if the nodes are not one cluster, or "".
+
+    Raises `KvError` if no node responds.
+    """
+    nodes, (endpoints, foreign) = await asyncio.gather(
+        _fetch_statuses(client, timeout_s, digest=digest), probe_endpoints(client, min(_STATUS_TIMEOUT_S, timeout_s))
     )
+    if foreign:
+        return nodes, (
+            f"the endpoints belong to different clusters ({'; '.join(foreign)}). Stop the programs that write, and see "
+            '"Endpoints belong to different clusters" in docs/operate/operations.md'
+        )
+    statuses = [*endpoints, *(response for _, response in nodes if not isinstance(response, KvError))]
+    if leader := _false_leader(statuses):
+        return nodes, (
+            f"{leader.name} at {leader.leader_client_address} leads a cluster of its own, so writes to it may be lost. "
+            'See "Logs conflict" in docs/operate/operations.md'
+        )
+    return nodes, ""
+
+
+def _false_leader(statuses: list[NodeStatus]) -> NodeStatus | None:
+    """Return a leader that acts as the only voter, although that voter is another node or there is a second leader."""
+    leaders = [status for status in statuses if status.role == "leader"]
+    has_rival = len({leader.leader_client_address for leader in leaders}) > 1
+    has_rival |= len({status.leader for status in statuses if status.leader}) > 1
+    for leader in leaders:
+        voter_ids = [member.node_id for member in leader.members if member.voter]
+        if len(voter_ids) == 1 and (has_rival or voter_ids[0] not in ("", leader.node_id)):
+            return leader
+    return None
 
 
 def _alarms(nodes: Responses) -> list[str]:
@@ -198,27 +216,11 @@ async def _unavailable_reason(client: Client, nodes: Responses) -> str:
         return f"{error}; {_summarize_members(nodes)}"
     responses = [response for _, response in nodes if not isinstance(response, KvError)]
     voters = {member.name for member, _ in nodes if member.voter}
-    if reason := _split_reason(nodes):
-        return f'{reason}. Stop that node, and see "Logs conflict" in docs/operate/operations.md'
     failed_voters = sorted(voters & {response.name for response in responses if response.storage_error})
     if failed_voters and 2 * len(failed_voters) >= len(voters):  # the quorum probe is a read, so it misses failed disks
         return f"writes are rejected: the disk has failed on {', '.join(failed_voters)}"
     # The cluster keeps serving under other alarms. Failing a health check for them would turn a risk into an outage.
     return "the store is full, so writes that add data are rejected (alarm: quota)" if "quota" in _alarms(nodes) else ""
-
-
-def _split_reason(nodes: Responses) -> str:
-    """Return the evidence that a node leads a cluster of its own, or an empty string. Requires a working quorum."""
-    voter_responses = [response for member, response in nodes if member.voter]
-    errors = [response for response in voter_responses if isinstance(response, KvError)]
-    wrong_nodes = [error.message for error in errors if error.code == "wrong_node"]
-    if 2 * len(wrong_nodes) > len(voter_responses):
-        return f"the leader is not a member of its own cluster: {'; '.join(wrong_nodes)}"
-    leaders = [response for _, response in nodes if not isinstance(response, KvError) and response.role == "leader"]
-    for leader in leaders:
-        if len(leaders) > 1 and sum(member.voter for member in leader.members) == 1:
-            return f"there are {len(leaders)} leaders, and {leader.name} acts as the only voter"
-    return ""
 
 
 def _summarize_members(nodes: Responses) -> str:

@@ -51,6 +51,8 @@ def passing_run(options: Options) -> Outcome:
         acknowledged=450,
         faults=Counter(kill=3, partition=2, delay=1, reset=1),
     )
+    if AIMS[""].has_lifecycle(options.seed):
+        counts.lifecycles = counts.shrinks_to_one = counts.old_configurations = counts.reused_names = 1
     return Outcome(options=options, counts=counts, real_s=3.0)
 
 
@@ -177,16 +179,14 @@ def test_full_campaign_that_misses_a_floor_fails(overrides: dict[str, object], l
     assert summary.exit_code == 1
 
 
-@pytest.mark.parametrize("missing", ["", *LIFECYCLE_PERCENT_MIN])
+@pytest.mark.parametrize("missing", ["", "lifecycles", *LIFECYCLE_PERCENT_MIN])
 def test_campaign_of_200_seeds_fails_if_lifecycles_never_reach_a_situation(missing: str) -> None:
     summary = Summary(seeds=200)
     for options in build_runs(200):
         outcome = passing_run(options)
-        if AIMS[""].has_lifecycle(options.seed):
-            for name in {"lifecycles", *LIFECYCLE_PERCENT_MIN} - {missing}:
-                setattr(outcome.counts, name, 1)
+        if missing:
+            setattr(outcome.counts, missing, 0)
         summary.record(outcome)
-    assert summary.total.lifecycles >= 200 / 4
     assert summary.exit_code == (1 if missing else 0)
 
 

@@ -27,11 +27,13 @@ async def probe_commit(client: Client) -> None:
     await client._write(KeepSession(), None)
 
 
-async def foreign_endpoints(client: Client, timeout: float) -> list[str]:
-    """Describe each configured endpoint that belongs to another cluster than the client's. Dead ones are omitted."""
+async def probe_endpoints(client: Client, timeout: float) -> tuple[list[NodeStatus], list[str]]:
+    """Return the statuses of the configured endpoints, and a description of each that belongs to another cluster."""
     links = client._loop_state().pool.configured_links()
-    await asyncio.gather(*(client.status(link.address, timeout=timeout) for link in links), return_exceptions=True)
-    return [link.rejection.message for link in links if link.rejection and link.rejection.code == "wrong_cluster"]
+    requests = (client.status(link.address, timeout=timeout) for link in links)
+    responses = await asyncio.gather(*requests, return_exceptions=True)
+    foreign = [link.rejection.message for link in links if link.rejection and link.rejection.code == "wrong_cluster"]
+    return [response for response in responses if isinstance(response, NodeStatus)], foreign
 
 
 async def newest_status(client: Client, *, leader_timeout: float | None = None) -> NodeStatus:

@@ -82,7 +82,7 @@ def test_only_listed_rules_have_no_mutant() -> None:
     assert {rule_number(rule_id) for rule_id in RULES} - with_mutant == {
         "G16",  # no simulated sole voter is rolled back, because it would lose acknowledged writes
         *("S1", "S2", "S4", "S6", "S9"),  # these replace parts of the engine, and are not safeguards
-        *("D7", "D16", "D20"),  # covered by other rules (D1, S5c), an assertion or a unit test
+        *("D7", "D12", "D16", "D20"),  # covered by other rules (D1, S5c, G4d), an assertion or a unit test
         "D14",  # the fake disk cannot lose a directory
         *("D23", "D24", "D25"),  # covered by rules like D1, repaired by S5c, or never acknowledged
         "D26",  # no simulated run restores a backup, recovers or upgrades

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -12,40 +13,43 @@ from kvstore.protocol.errors import Unavailable
 from kvstore.protocol.model import Member, NodeStatus
 
 N1, N2, N3 = MEMBERS = tuple(Member(f"n{n}", f"h:1{n}", f"h:2{n}", f"id{n}", True) for n in (1, 2, 3))
-LEADER = NodeStatus("n2", "c", "leader", "n2", N2.client_address, 2, 9, 9, 9, 9, 5, MEMBERS, (), node_id=N2.node_id)
-FOLLOWER = replace(LEADER, name="n3", role="follower", node_id=N3.node_id)
-DEPOSED = replace(LEADER, name="n1", leader="n1", leader_client_address=N1.client_address, node_id=N1.node_id)
-ROLLED_BACK = replace(DEPOSED, members=(N1,))
-SELF_ELECTED = replace(ROLLED_BACK, node_id="the replacement's")
+LEADER = NodeStatus("n2", "c", "leader", "n2", "h:22", 2, 9, 9, 9, 9, 5, MEMBERS, (), node_id="id2")
+FOLLOWER = replace(LEADER, name="n3", role="follower", node_id="id3")
+DEPOSED = replace(LEADER, name="n1", leader="n1", leader_client_address="h:21", node_id="id1")
+ALONE = replace(DEPOSED, members=(N1,))
+SELF_ELECTED = replace(ALONE, node_id="the replacement's")
+REPLACED_N2 = replace(LEADER, leader_client_address="old:22", members=(replace(N2, client_address="old:22"),))
+REPLAYING = replace(FOLLOWER, role="learner", leader="n1", leader_client_address="old:21")
 
 
-class FakeClient:
-    """Connects to `first`, and can also reach the `others` at their addresses."""
+def client_with(endpoints: dict[str, NodeStatus]) -> Any:
+    """Return a client that can reach only these addresses, and prefers the first."""
 
-    def __init__(self, first: NodeStatus, *others: NodeStatus) -> None:
-        self._statuses = {"": first} | {f"h:2{status.name[1]}": status for status in others}
-
-    async def status(self, address: str = "", **_options: Any) -> NodeStatus:
-        if address not in self._statuses:
+    async def status(address: str = next(iter(endpoints)), **_options: Any) -> NodeStatus:
+        if address not in endpoints:
             raise Unavailable(f"cannot reach {address}")
-        return self._statuses[address]
+        return endpoints[address]
 
-    async def get(self, _key: bytes, **_options: Any) -> None:
-        return None
+    links = [SimpleNamespace(address=address, rejection=None) for address in endpoints]
+    state = SimpleNamespace(pool=SimpleNamespace(configured_links=lambda: links))
+    return SimpleNamespace(status=status, _loop_state=lambda: state)
 
 
 @pytest.mark.parametrize(
-    ("client", "reason"),
+    ("endpoints", "false_leader"),
     [
-        (FakeClient(SELF_ELECTED, SELF_ELECTED), "the leader is not a member of its own cluster: n1 responds with"),
-        (FakeClient(LEADER, SELF_ELECTED, LEADER, FOLLOWER), ""),  # the other two are a majority
-        (FakeClient(LEADER, ROLLED_BACK, LEADER, FOLLOWER), "there are 2 leaders, and n1 acts as the only voter"),
-        (FakeClient(LEADER, DEPOSED, LEADER, FOLLOWER), ""),  # it steps down within an election timeout
-        (FakeClient(ROLLED_BACK, ROLLED_BACK), ""),  # like any single node
-        (FakeClient(LEADER), ""),  # through a tunnel, no member's own address is reachable
+        ({"h:21": SELF_ELECTED}, "n1 at h:21"),
+        ({"h:22": LEADER, "h:21": SELF_ELECTED}, "n1 at h:21"),
+        ({"h:22": LEADER, "h:21": ALONE}, "n1 at h:21"),
+        ({"h:21": ALONE, "h:23": FOLLOWER}, "n1 at h:21"),
+        ({"h:22": LEADER, "old:22": REPLACED_N2}, "n2 at old:22"),
+        ({"h:22": LEADER, "h:21": DEPOSED}, ""),  # it steps down within an election timeout
+        ({"h:21": ALONE, "h:23": REPLAYING}, ""),
+        ({"tunnel:1": ALONE}, ""),
     ],
 )
-async def test_health_fails_only_for_a_split_cluster(client: Any, reason: str) -> None:
-    nodes = await cluster._fetch_statuses(client, 0.01)
-    actual = await cluster._unavailable_reason(client, nodes)
-    assert (actual.startswith(reason), bool(actual)) == (True, bool(reason)), actual
+async def test_only_a_leader_of_its_own_cluster_is_reported(
+    endpoints: dict[str, NodeStatus], false_leader: str
+) -> None:
+    _, problem = await cluster._survey(client_with(endpoints), 0.01)
+    assert problem.partition(" leads a cluster of its own")[0] == false_leader

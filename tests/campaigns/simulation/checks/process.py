@@ -685,12 +685,12 @@ class ProcessMonitor:
         return not self.has_joined or any(member.node_id == self.node_id for member in configuration.members)
 
     def _count_old_configuration(self) -> None:
-        if not self.membership_changes or self.node_id in self.ledger.removed:
+        if not self.has_joined or not self.membership_changes or self.node_id in self.ledger.removed:
             return
         index, configuration = self.membership_changes[-1]
         if index < self.ledger.configuration_index and not configuration.has_member(self.name, self.node_id):
             self.ledger.counts.old_configurations += 1
-            self.ledger.counts.reused_names += configuration.is_voter(self.name)
+            self.ledger.counts.reused_names += configuration.voters == {self.name}
 
     def check_members(self) -> None:
         raft = self.raft

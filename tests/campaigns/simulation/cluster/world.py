@@ -90,7 +90,7 @@ SCRUB_INTERVALS_S = (3.0, 10.0)
 SAMPLE_INTERVAL_S = 0.1
 # Enough for setup, load, repair and the final reads. Exceeding it indicates a bug in the simulation.
 RUN_TIMEOUT_S = 600.0
-# Every this many seeds, a run with all faults and workloads keeps every production limit. It is coprime to the periods
+# Ordinary and lifecycle seeds that are multiples of this keep every production limit. It is coprime to the periods
 # of the cluster's size, the Redis clients and the lifecycle, so all combinations occur.
 PRODUCTION_LIMITS_EVERY = 7
 

@@ -78,7 +78,7 @@ AIMS: dict[str, Aim] = {
     "last replacement": _aim("graceful transfer", 1, 1.0, nodes=(5,)),
     # --- members
     "lifecycle": Aim(lifecycle_every=1),
-    "short lives": _aim("reset", 30, 5.0, lifecycle_every=1, limits={"APPEND_BYTES_MAX": 4096}),
+    "short lives": _aim("loss in a membership change", 30, 5.0, lifecycle_every=1, limits={"APPEND_BYTES_MAX": 4096}),
     "bootstraps": _aim("kill", 1, 1.0),
     "empty disks": Aim(("empty disks", "kill", "delay", "reset")),
     "intruders": Aim(("intruder", "join and leave", "graceful transfer")),

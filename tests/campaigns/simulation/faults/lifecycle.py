@@ -37,14 +37,15 @@ class Lifecycle:
     async def run(self) -> None:
         world = self._world
         while not world.is_over:
-            if self._rng.random() < 0.25:
-                await world.nemesis.slow_down_leader()
+            await world.nemesis.before_membership_change()
             if not world.is_over and not world.operator.is_busy:
                 self._step()
             await asyncio.sleep(self._rng.expovariate(1.0 / self._mean_pause_s))
 
     def _next_target(self, size: int) -> int:
-        return 1 if size > 1 else self._rng.randint(2, NODES_MAX)
+        if size > 1 and self._rng.random() < 0.8:
+            return 1
+        return self._rng.choice([other for other in range(2, NODES_MAX + 1) if other != size])
 
     def _step(self) -> None:
         world = self._world
@@ -55,7 +56,8 @@ class Lifecycle:
             world.nemesis.remove_member(self._rng.choice(members))
             return
         for name in [name for name, machine in world.machines.items() if machine.is_removed]:
-            world.retire(name)
+            if self._rng.random() < 0.8 or len(world.machines) > NODES_MAX:  # otherwise it is forgotten for a while
+                world.retire(name)
         joiner = world.add_machine()
         for member in members:
             world.network.set_link(member.name, joiner.name, bytes_per_s=JOIN_BYTES_PER_S)

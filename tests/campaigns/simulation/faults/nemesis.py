@@ -14,7 +14,7 @@ import math
 from collections import deque
 from collections.abc import Callable, Collection
 from random import Random
-from typing import TYPE_CHECKING, Any, cast
+from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
 import msgspec
 from msgspec import Raw
@@ -82,6 +82,7 @@ FAULTS: dict[str, float] = {
     "stop in an install": 1,
     "stop behind a rename": 1,
     "loss behind a removal": 1,
+    "loss in a membership change": 1,
     "flip in a snapshot": 1,
     "hasty removal": 1,
     "rivals": 1,
@@ -223,6 +224,14 @@ def _rejection_term(body: bytes) -> int:
     return message.term if isinstance(message, messages.AppendReply) and not message.success else 0
 
 
+class _Message(NamedTuple):
+    """A peer's message, saved for a later redelivery."""
+
+    sender: str
+    node_id: str
+    body: bytes
+
+
 class _StubConnection:
     """A stub connection for a replayed request. A `Write` that turns out to be read-only needs one."""
 
@@ -277,7 +286,7 @@ class Nemesis:
         self._weights = [world.aim.weights.get(kind, FAULTS[kind]) for kind in self.kinds]
         self._intruders = Intruders(world, rng)
         self._task: asyncio.Task[None] | None = None
-        self._saved_messages: dict[tuple[str, str], list[bytes]] = {}
+        self._saved_messages: dict[tuple[str, str], list[_Message]] = {}
         self._crash_causes: dict[str, str] = {}  # machine -> fault that will crash it in a file operation
         self._armed_faults: set[tuple[Machine, str]] = set()  # faults waiting for a machine to trigger them
         self._echo_until_s = 0.0
@@ -287,7 +296,7 @@ class Nemesis:
         self._startup_crashes: dict[str, int] = {}  # machine -> file operations before its next startup crashes
         self._fake_learner_count = 0
         self._highest_read_revision = 0  # among burst reads
-        self._recent_messages: dict[str, deque[tuple[str, bytes]]] = {}
+        self._recent_messages: dict[str, deque[_Message]] = {}
         self._quiet_until_s = 0.0  # no new fault starts before this time
         self._unbootable_machines: set[Machine] = set()
         self._pending_cuts = 0  # streams still to be cut partway through a revision
@@ -538,11 +547,17 @@ class Nemesis:
         self._log("connection reset with redelivery", source=source, target=target)
         self.world.network.break_streams(source, target)
         for sender, receiver in ((source, target), (target, source)):
-            for body in self._saved_messages.get((sender, receiver), []):
+            for message in self._saved_messages.get((sender, receiver), []):
                 if self.rng.random() < 0.5:
-                    self.world.call_later(2.0 * self.rng.random() ** 3, self._redeliver, sender, receiver, body)
+                    self.world.call_later(2.0 * self.rng.random() ** 3, self._redeliver, message, receiver)
 
-    def _redeliver(self, sender: str, receiver: str, body: bytes) -> None:
+    def _message(self, sender: str, body: bytes) -> _Message:
+        return _Message(sender, self.world.checks.newest_id(sender), body)
+
+    def _redeliver(self, message: _Message, receiver: str) -> None:
+        sender, node_id, body = message
+        if node_id != self.world.checks.newest_id(sender):
+            return  # a connection belongs to one node id, so it cannot deliver the messages of a predecessor
         machine = self.world.machines.get(receiver)
         if machine is not None and machine.process is not None and machine.node is not None:
             if sender in self.world.machines and (term := _rejection_term(body)):
@@ -566,7 +581,7 @@ class Nemesis:
 
         def received_hook(sender: str, body: bytes) -> None:
             saved = self._saved_messages.setdefault((sender, receiver), [])
-            saved.append(body)
+            saved.append(self._message(sender, body))
             if len(saved) > SAVED_MESSAGES_MAX:
                 # Evict at random, so that some very old messages survive.
                 del saved[self.rng.randrange(SAVED_MESSAGES_MAX)]
@@ -1107,22 +1122,38 @@ class Nemesis:
         self.world.operator.start("leave", member.name)
         return True
 
-    async def slow_down_leader(self) -> None:
-        """Slow the leader's syncs until they run in a thread, and cut its power if it changes the members soon."""
+    def _loss_in_a_membership_change(self) -> bool:
+        """Slow the leader's syncs, so that they run in a thread, and cut its power if it changes the members then."""
         world = self.world
         leader = world.leader()
-        if leader is None or world.time.now_s < self._quiet_until_s:
-            return
+        if leader is None or leader.files.sync_duration_s is not None:
+            return False
         self._log("slow syncs before a membership change", name=leader.name)
-        leader.files.sync_duration_s = lambda: CHANGE_SYNC_S
-        world.call_later(2 * ONSET_DURATION_S, setattr, leader.files, "sync_duration_s", None)
-        await asyncio.sleep(ONSET_DURATION_S)
+        files = leader.files
+
+        def sync_duration_s() -> float:
+            return CHANGE_SYNC_S
+
+        def heal() -> None:
+            if files.sync_duration_s is sync_duration_s:
+                files.sync_duration_s = None
 
         def on_change(machine: Machine) -> None:
-            if machine.files.sync_duration_s is not None:
+            if machine.files.sync_duration_s is sync_duration_s:
+                self._count_fault("loss in a membership change")
                 world.call_later(CHANGE_SYNC_S * self.rng.random(), self._lose_power, machine)
 
+        files.sync_duration_s = sync_duration_s
+        world.call_later(2 * ONSET_DURATION_S, heal)
         world.ambush("membership change", on_change)
+        return False
+
+    async def before_membership_change(self) -> None:
+        """Sometimes prepare a fault for a change that follows immediately, which a random time would rarely hit."""
+        is_enabled = "loss in a membership change" not in self.world.options.without
+        if is_enabled and self.world.time.now_s >= self._quiet_until_s and self.rng.random() < 0.25:
+            self._loss_in_a_membership_change()
+            await asyncio.sleep(ONSET_DURATION_S)
 
     def _replace(self) -> bool:
         """Wipe a disk. The node may restart empty under its old name before the operator replaces it."""
@@ -1190,9 +1221,10 @@ class Nemesis:
 
         def received_hook(sender: str, body: bytes) -> None:
             received(sender, body)
-            recent.append((sender, body))
+            message = self._message(sender, body)
+            recent.append(message)
             if world.time.now_s < self._echo_until_s and self.rng.random() < 0.5:
-                world.call_later(0.003 * self.rng.random(), self._redeliver, sender, name, body)
+                world.call_later(0.003 * self.rng.random(), self._redeliver, message, name)
 
         raft.received = received_hook
 
@@ -1329,10 +1361,10 @@ class Nemesis:
         companions = self._partition_leader(leader, LEADER_PARTITION_S, 1)
         self._propose_many(leader, 4)
         name = leader.name
-        old_messages = []
+        old_messages: list[_Message] = []
 
         def collect() -> None:
-            old_messages.extend((sender, body) for sender, body in self._recent_messages.get(name, ()))
+            old_messages.extend(self._recent_messages.get(name, ()))
 
         def reinstate(attempts_left: int) -> None:
             successor = world.leader()
@@ -1348,8 +1380,8 @@ class Nemesis:
                 for companion in companions:
                     if companion in world.machines:
                         world.machines[companion].block(COMPANION_PAUSE_S)
-                for sender, body in old_messages:
-                    world.call_later(COMPANION_PAUSE_S * self.rng.random(), self._redeliver, sender, name, body)
+                for message in old_messages:
+                    world.call_later(COMPANION_PAUSE_S * self.rng.random(), self._redeliver, message, name)
 
         world.call_later(LEADER_PARTITION_S * 0.9, collect)
         world.call_later(LEADER_PARTITION_S + REINSTATE_INTERVAL_S, reinstate, REINSTATE_ATTEMPTS_MAX)

@@ -2,7 +2,7 @@
 
 A campaign is *full* if it runs at least a thousand seeds of the unmodified product, with both cluster sizes and the
 full duration. A full campaign also fails if it exercised too little (see `Summary.floors`). The floors for
-runs that grow and shrink the cluster also apply to smaller campaigns.
+runs that grow and shrink the cluster apply from `LIFECYCLE_SEEDS_MIN` seeds on.
 """
 
 from __future__ import annotations
@@ -35,13 +35,15 @@ SPEED_MIN = 10.0
 LEADER_PERCENT_MIN = 60.0
 ACKNOWLEDGED_PERCENT_MIN = 90.0
 # Field of `Counts` -> (what it shows, the minimum percentage of the runs with a lifecycle in which it is not 0). Each
-# is about half of the usual percentage, so that chance does not fail a campaign with `LIFECYCLES_MIN` such runs.
+# is about half of the usual percentage, so that chance does not fail a campaign of `LIFECYCLE_SEEDS_MIN` seeds.
 LIFECYCLE_PERCENT_MIN = {
     "shrinks_to_one": ("shrink to a sole voter", 40.0),
     "old_configurations": ("have a joiner in an old configuration", 25.0),
-    "reused_names": ("have one under a former voter's name", 20.0),
+    "reused_names": ("have a joiner under a former sole voter's name", 8.0),
 }
-LIFECYCLES_MIN = 50
+LIFECYCLE_SEEDS_MIN = 200
+# The share of an ordinary campaign's runs that must have a lifecycle.
+LIFECYCLE_RUNS_PERCENT_MIN = 25.0
 
 
 class Minimum(Struct):
@@ -74,7 +76,7 @@ class Summary(Struct, kw_only=True):
     duration_s: float = FULL_DURATION_S
     jobs: int = 1
     is_standard: bool = True  # no mutant, aim or excluded fault, and both cluster sizes
-    has_all_faults: bool = True  # no mutant or excluded fault
+    expects_lifecycles: bool = True  # ordinary or lifecycle seeds, with no mutant or excluded fault
     counts: dict[int, Counts] = field(default_factory=dict)  # nodes -> sum of the counts
     real_s: dict[int, float] = field(default_factory=dict)  # nodes -> real seconds, summed over the processes
     cpu_s: dict[int, float] = field(default_factory=dict)  # nodes -> CPU seconds
@@ -151,19 +153,20 @@ class Summary(Struct, kw_only=True):
 
     def _lifecycle_floors(self) -> list[Floor]:
         lifecycles = self.total.lifecycles
-        return [
-            Floor(f"percent of lifecycles that {what}", 100.0 * self.lifecycles_with[name] / lifecycles, minimum)
-            for name, (what, minimum) in LIFECYCLE_PERCENT_MIN.items()
-            if lifecycles
-        ]
+        run_percent = 100.0 * lifecycles / max(1, self.runs)
+        floors = [Floor("percent of runs with a lifecycle", run_percent, LIFECYCLE_RUNS_PERCENT_MIN)]
+        for name, (what, minimum) in LIFECYCLE_PERCENT_MIN.items():
+            percent = 100.0 * self.lifecycles_with[name] / max(1, lifecycles)
+            floors.append(Floor(f"percent of lifecycles that {what}", percent, minimum))
+        return floors
 
     def enforced_floors(self) -> list[Floor]:
         if self.is_interrupted:
             return []
         if self.is_full:
             return self.floors()
-        is_large = self.total.lifecycles >= LIFECYCLES_MIN and self.duration_s >= FULL_DURATION_S
-        return self._lifecycle_floors() if is_large and self.has_all_faults else []
+        is_large = self.seeds >= LIFECYCLE_SEEDS_MIN and self.duration_s >= FULL_DURATION_S
+        return self._lifecycle_floors() if is_large and self.expects_lifecycles else []
 
     @property
     def exit_code(self) -> int:
@@ -209,7 +212,7 @@ def campaign(
         jobs=jobs,
         is_standard=not (first.mutant or first.without or first.aim)
         and {options.nodes for options in runs} >= set(CLUSTER_SIZES),
-        has_all_faults=not (first.mutant or first.without),
+        expects_lifecycles=first.aim in ("", "lifecycle") and not (first.mutant or first.without),
     )
     started_at = time.monotonic()
 

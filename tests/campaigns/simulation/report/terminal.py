@@ -39,7 +39,7 @@ ROWS = (
     ("membership_changes", "membership changes"),
     ("shrinks_to_one", "  that left a sole voter"),
     ("old_configurations", "old configurations in which a joiner paused"),
-    ("reused_names", "  under the name of a former voter"),
+    ("reused_names", "  under the name of their only voter"),
     ("transfers", "leadership transfers"),
     ("entries", "committed entries"),
     ("client_operations", "client operations"),

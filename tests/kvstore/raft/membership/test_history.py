@@ -205,6 +205,21 @@ def test_two_voters_elect_a_leader_after_it_lost_a_removal() -> None:
     cluster.commit("after")
 
 
+def test_three_of_four_voters_elect_a_leader_after_it_lost_a_removal() -> None:
+    cluster = single_node()
+    for name in "bcd":
+        join(cluster, name)
+    cluster.crash("d")
+    leader = cluster.make_leader("a")
+    cluster.network.cut("a", "c", one_way=True)
+    slow_down_syncs(cluster, "a")
+    leader.remove("b", Outcome())
+    cluster.time.call_later(0.2, cluster.network.break_streams, "a", "c")  # the removal never reaches c
+    crash_during_sync(cluster, "a")
+    cluster.network.heal()
+    cluster.commit("after")
+
+
 def test_sole_voter_that_lost_a_promotion_is_not_mistaken_for_rolled_back() -> None:
     cluster = single_node()
     join_as_learner(cluster, "b")

@@ -140,6 +140,12 @@ def leader_removes_itself(patches: Patches) -> None:
     patches.rewrite(MembershipChanges, "remove", ("if name == self._name:", "if False:"))
 
 
+@mutant("G9h", aim="short lives")
+def node_receives_its_own_removal(patches: Patches) -> None:
+    """The leader sends a removal to the removed node too, and may then lose it."""
+    patches.replace(RaftNode, "_is_being_removed", lambda _self, _peer: False)
+
+
 @mutant("G9e", aim="absent members")
 def no_removal_notification(patches: Patches) -> None:
     """A removed node never learns that it was removed."""

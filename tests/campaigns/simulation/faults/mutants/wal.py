@@ -177,12 +177,6 @@ def header_checksum_is_ignored(patches: Patches) -> None:
     )
 
 
-@mutant("D12b", aim="short lives")
-def send_configuration_before_sync(patches: Patches) -> None:
-    """The leader of two voters sends the other's removal before it has synced it."""
-    patches.rewrite(RaftNode, "_append_position", ("len(self._members.voters) == 2", "False"))
-
-
 @mutant("D11a", aim="failing syncs")
 def retry_failed_sync(patches: Patches) -> None:
     """A failed sync is retried. The retry succeeds, so the lost data counts as durable."""
