@@ -31,7 +31,7 @@ jobs:
         campaign: >-
           ${{ fromJSON(github.event_name == 'push' && github.ref == 'refs/heads/main' && '["", "test-long"]'
           || (github.event_name == 'push' || github.event_name == 'pull_request') && '[""]'
-          || '["sim", "chaos", "costs", "security", "quotes", "chaos-shop", "fuzz", "damage", "audit", "test-long"]') }}
+          || '["sim", "chaos", "chaos-lifecycle", "costs", "security", "quotes", "chaos-shop", "fuzz", "damage", "audit", "test-long"]') }}
         # The tests run on every supported version, and the campaigns only on the oldest.
         python: >-
           ${{ fromJSON((github.event_name == 'push' || github.event_name == 'pull_request')

@@ -36,7 +36,7 @@ from kvstore.client.client import Client
 from kvstore.protocol.alarms import ADVICE, REPLICAS_DIFFER
 from kvstore.protocol.errors import Refused, StartupError
 from kvstore.protocol.limits import EMBEDDED_NODE
-from kvstore.protocol.model import BackupResult, Member
+from kvstore.protocol.model import RESTORED_AHEAD, BackupResult, Member
 from kvstore.system.files.private import check_private
 
 if TYPE_CHECKING:
@@ -742,6 +742,8 @@ def recover(
         with _handle_os_errors(f"replay the log of {data_dir}"):
             revision = offline.replay(SystemFiles(), RocksStorage, data_dir, skipped, report_entry)
         last_revision = f"the data of {name} ends at revision {revision}"
+        if revision >= RESTORED_AHEAD:
+            last_revision += f" (subtract {RESTORED_AHEAD} for each earlier recovery or restore since the backup)"
     advice = "If `kvstore backup --check` shows a later one, restore that backup instead of starting this node"
     echo(f"{last_revision}. {advice}", err=True)
     if output == "json":

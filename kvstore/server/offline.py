@@ -333,11 +333,8 @@ def recover(
             new_configuration = Configuration(
                 (Member(name, survivor.peer_address, survivor.client_address, wal.node_id, True),)
             )
-            # A sole member votes for itself when it starts. If it has not, an earlier recovery has skipped ahead.
-            is_alone = [member.node_id for member in configuration.members] == [wal.node_id]
-            if not (is_alone and wal.voted_for is None and wal.last_term == wal.term):
-                wal.set_term(wal.term + 1, None)  # makes messages from the old leader stale
-                wal.append(bytes([EntryKind.DATA]) + _skip_revisions_payload(), wal.last_index + 1, wal.term)
+            wal.set_term(wal.term + 1, None)  # makes messages from the old leader stale
+            wal.append(bytes([EntryKind.DATA]) + _skip_revisions_payload(), wal.last_index + 1, wal.term)
             wal.append(bytes([EntryKind.MEMBERS]) + new_configuration.encode(), wal.last_index + 1, wal.term)
             wal.sync()
             wal.close()
@@ -364,8 +361,8 @@ def replay(
     """Apply the whole log except for the `skipped` entries, then clear it so that joining nodes never receive them.
 
     Call this only after `recover`, because the state will diverge from that of the other nodes. If the process dies,
-    both can be repeated. `progress(index, is_skipped)` is called before each entry. Returns the revision from which
-    the last recovery skipped ahead.
+    both can be repeated. `progress(index, is_skipped)` is called before each entry. Returns the revision of the
+    last write, without the skips of any recoveries that are replayed after it.
 
     Raises `StartupError` as when starting a node, and `Refused` if an entry fails or a skipped one is not a data entry.
     """
@@ -381,18 +378,22 @@ def replay(
                 f"entry {invalid[0]} is not in the log, or is not a data entry; run the command again with a "
                 "different index"
             )
+        last_revision = machine.revision
         for payload, index, term in wal.entries[machine.applied_index + 1 - wal.first_index :]:
             progress(index, index in skipped)
+            revision_before = machine.revision
             try:
                 machine.apply(index, term, EntryKind.NOOP if index in skipped else payload[0], payload[1:])
             except (OSError, StartupError):
                 raise
             except Exception as error:
                 raise Refused(f"entry {index} failed with {error!r}; run again with --skip-entry {index}") from error
+            if 0 < machine.revision - revision_before < RESTORED_AHEAD:
+                last_revision = machine.revision
         machine.flush()
         wal.reset(machine.applied_index, machine.applied_term)
         wal.sync()
-        return machine.revision - RESTORED_AHEAD
+        return last_revision
 
 
 def inspect(files: Files, open_storage: OpenStorage, data_dir: str, *, digest: bool = False) -> dict[str, Any]:

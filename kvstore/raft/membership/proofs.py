@@ -137,6 +137,15 @@ def is_admitted(identity: Identity, trusted: Configuration) -> bool:
     return False
 
 
+def was_promoted(credential: Credential | None, cluster_id: str) -> bool:
+    """Return whether this cluster, rather than an earlier one with the same state, made the node a voter."""
+    if credential is None or not credential.admissions:
+        return False
+    admission = credential.admissions[-1]
+    payload = _admission_payload(cluster_id, credential.key, admission.number)
+    return _verify(admission.signer, admission.signature, payload)
+
+
 def certify(
     before: Configuration, after: Configuration, reported_keys: Mapping[str, bytes], leader: Identity, key: NodeKey
 ) -> Configuration:

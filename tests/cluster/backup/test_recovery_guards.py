@@ -79,20 +79,16 @@ async def test_copy_of_running_node_does_not_start_even_for_a_repair(new_cluster
         assert "[duplicate_node]" in await startup_error(*serve)
 
 
-async def test_recover_of_single_node_reports_the_same_revision_each_time(tmp_path: Path) -> None:
-    async with Cluster(tmp_path, 1) as cluster:
+@pytest.mark.parametrize("is_repeated", [False, True])
+async def test_recover_reports_last_revision_of_single_node(tmp_path: Path, is_repeated: bool) -> None:
+    async with Cluster(tmp_path, 1) as cluster, cluster.client() as kv:
+        revision = (await kv.put(b"order", b"1")).revision
+        cluster.kill("n1")
         recover = ("recover", str(cluster.nodes["n1"].data_dir), "--name", "n1", "--yes")
-        revisions = []
-        for first_options in (("--replay",), ()):
-            async with cluster.client() as kv:
-                revisions.append((await kv.put(b"order", b"1")).revision)
-            cluster.kill("n1")
-            for options in (first_options, ("--replay",)):
-                code, _, err = await run_command(*recover, *options)
-                assert (code, f"ends at revision {revisions[-1]}. " in err) == (0, bool(options)), err
-            cluster.initialised.add("n1")
-            cluster.start("n1")
-        assert revisions[1] == revisions[0] + RESTORED_AHEAD + 1
+        if is_repeated:
+            assert "repeat this command with --replay" in (await run_command(*recover))[2]
+        assert f"ends at revision {revision}. " in (await run_command(*recover, "--replay"))[2]
+        assert f"(subtract {RESTORED_AHEAD} for each earlier" in (await run_command(*recover, "--replay"))[2]
 
 
 async def test_recover_reports_last_revision_and_clears_conflict(tmp_path: Path) -> None:

@@ -78,7 +78,7 @@ class FakeEngine:
 
 
 class FakeLog:
-    """`terms[i]` is the term of entry `first_index + i`."""
+    """`terms[i]` is the term of entry `first_index + i`. All entries are no-ops."""
 
     def __init__(self, terms: Sequence[int] = (0,), first_index: int = 1) -> None:
         self.terms = list(terms)
@@ -96,6 +96,13 @@ class FakeLog:
     @property
     def durable_index(self) -> int:
         return self.last_index if self.durable is None else self.durable
+
+    @property
+    def entries(self) -> list[tuple[bytes, int, int]]:
+        return [(NOOP, index, term) for index, term in enumerate(self.terms, self.first_index)]
+
+    def load_payloads(self, entries: list[tuple[bytes, int, int]]) -> list[tuple[bytes, int, int]]:
+        return entries
 
     def term_at(self, index: int) -> int | None:
         offset = index - self.first_index

@@ -435,9 +435,10 @@ def is_valid_entry(payload: bytes) -> bool:
 
 
 def contradicts(message: AppendEntries, committed: tuple[bytes, int, int]) -> bool:
-    _, index, term = committed
+    payload, index, term = committed
+    entries = dict(enumerate(message.entries, message.prev_index + 1))
     terms = dict(enumerate([message.prev_term, *(entry_term for entry_term, _ in message.entries)], message.prev_index))
-    return terms.get(index, term) != term
+    return terms.get(index, term) != term or entries.get(index, (term, payload)) != (term, payload)
 
 
 @given(body=st.binary(max_size=60))

@@ -593,7 +593,10 @@ class ProcessMonitor:
             raise InvariantViolation("state machine safety", message, index)
 
     def after_apply(self, machine: Any, index: int, kind: EntryKind, payload: Any, result: Any, is_store: bool) -> None:
-        if not self.ledger.record_result(self.name, index, result) and is_store and kind == _DATA:
+        # A sole voter may flush an entry and crash before its result is recorded, so that a joining node reports it
+        # only after later ones. These checks depend on the order.
+        is_first = not self.ledger.record_result(self.name, index, result) and index + 1 not in self.ledger.applied
+        if is_first and is_store and kind == _DATA:
             self.checks.responses.on_applied(index, payload, result)
             self.ledger.record_log_time(self.name, index, machine.log_time_ms, self.checks.world.time.now_s)
             self.checks.redis_time.on_applied(self.name, index, bytes(payload), machine.command_time)

@@ -599,10 +599,14 @@ def _is_unaware_of_removal(machine: Machine) -> bool:
     """Return whether a removed node is still running and considers itself a member.
 
     It does if it is a member in its applied state, or a voter in its log. A learner that has not applied its own
-    addition is exempt, because it may still be joining.
+    addition is exempt, because it may still be joining. So is a node whose voters have all left, because nobody remains
+    to notify it.
     """
     node = machine.node
     if node is None or node.raft.failure is not None:
+        return False
+    is_member = machine.world.checks.ledger.is_member
+    if not any(member.voter and is_member(member.name, member.node_id) for member in node.raft.members):
         return False
     applied = node.machine.members
     if machine.name not in member_names(node.raft.members):  # the removal is in its log, but may be unapplied

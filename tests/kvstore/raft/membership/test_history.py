@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+from unittest import mock
 
 import pytest
 
@@ -149,13 +150,20 @@ def test_joiner_follows_a_leader_whose_admissions_do_not_reach_its_old_configura
     cluster.until(lambda: has_caught_up(node, leader))
 
 
-def test_single_node_that_lost_its_log_leads_and_grows() -> None:
+@pytest.mark.parametrize("has_run_on_3_5_0", [False, True])
+def test_single_node_that_lost_its_log_leads_and_grows(has_run_on_3_5_0: bool) -> None:
     cluster = single_node()
     old_id = cluster.nodes["a"].node_id
     cluster.machine("a").flush()
     cluster.crash("a")
     cluster.files["a"].remove_tree("/data/wal")
     cluster.cluster_id = "bootstrapped again"
+    if has_run_on_3_5_0:  # which recorded the new cluster's id, but kept the old node id
+        with mock.patch.object(Configuration, "record_identities", lambda config, *_: Configuration(config.members)):
+            cluster.start("a")
+            cluster.commit("again")
+            cluster.until(lambda: Configuration.decode(cluster.machine("a").members).cluster_id == cluster.cluster_id)
+        cluster.crash("a")
     (node,) = cluster.start("a")
     cluster.commit("again")
     assert node.node_id != old_id
@@ -281,23 +289,81 @@ def test_rolled_back_sole_voter_stops_at_first_contact(had_learners: bool, elect
     assert caught.value.code == "log_conflict"
 
 
-@pytest.mark.parametrize("had_learners", [False, True])
-@pytest.mark.parametrize(("election_count", "restart_count"), [(1, 0), (3, 0), (1, 4)])
-def test_others_survive_a_rolled_back_sole_voter_that_does_not_stop(
-    had_learners: bool, election_count: int, restart_count: int, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Up to 3.5.0, it does not notice. The counts make its term equal to the cluster's, lower or higher."""
+@pytest.fixture
+def earlier_release(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Keep the rolled-back node running, as releases up to 3.5.0 do."""
     monkeypatch.setattr(Roster, "proves_rollback", lambda _self, _identity: False)
-    cluster = grow_and_roll_back(had_learners=had_learners, election_count=election_count)
+
+
+def start_apart(cluster: Cluster, *, restart_count: int = 0) -> RaftNode:
+    """Start node a, and let it elect itself before the others can reach it."""
     for name in "bcd":
         cluster.network.cut("a", name)
     for _ in range(restart_count):
         cluster.start("a")
         cluster.time.advance(0.1)
         cluster.crash("a")
-    cluster.start("a")
+    (node,) = cluster.start("a")
     cluster.time.advance(0.1)
+    return node
+
+
+@pytest.mark.usefixtures("earlier_release")
+@pytest.mark.parametrize("had_learners", [False, True])
+@pytest.mark.parametrize(("election_count", "restart_count"), [(1, 0), (3, 0), (1, 4)])
+def test_others_survive_a_rolled_back_sole_voter_that_does_not_stop(
+    had_learners: bool, election_count: int, restart_count: int
+) -> None:
+    """The counts make its term equal to the cluster's, lower or higher."""
+    cluster = grow_and_roll_back(had_learners=had_learners, election_count=election_count)
+    start_apart(cluster, restart_count=restart_count)
     cluster.network.heal()
+    assert_others_survive(cluster)
+
+
+@pytest.mark.usefixtures("earlier_release")
+def test_others_reject_the_snapshot_of_a_rolled_back_sole_voter() -> None:
+    cluster = grow_and_roll_back(had_learners=True, election_count=1)
+    node = start_apart(cluster, restart_count=2)
+    cluster.wait(*[cluster.propose(node, number) for number in range(50)])
+    node.machine.flush()
+    cluster.wal("a").drop_before(node.machine.applied_index, 0)
+    cluster.network.heal()
+    assert_others_survive(cluster)
+
+
+@pytest.mark.usefixtures("earlier_release")
+@pytest.mark.parametrize("absent", ["c", "d"])
+def test_others_survive_if_one_is_down_when_the_rolled_back_sole_voter_returns(absent: str) -> None:
+    cluster = grow_and_roll_back(had_learners=absent == "c", election_count=1)
+    cluster.crash(absent)
+    start_apart(cluster, restart_count=4)
+    cluster.network.heal()
+    cluster.time.advance(SETTLE_S)
+    cluster.start(absent, members=Configuration())
+    assert_others_survive(cluster)
+
+
+@pytest.mark.usefixtures("earlier_release")
+def test_others_survive_if_the_rolled_back_sole_voter_leads_the_same_term_again() -> None:
+    cluster = single_node()
+    for name in "bcd":
+        join_as_learner(cluster, name)
+    cluster.crash("a")
+    old_disk = copy.deepcopy(cluster.files["a"])
+    cluster.start("a")
+    cluster.time.advance(SETTLE_S)
+    for name in "bc":
+        promote(cluster, cluster.elect(), name)
+    cluster.commit("order")
+    for name in "abcd":
+        cluster.machine(name).flush()
+        cluster.crash(name)
+    cluster.files["a"] = old_disk
+    (node,) = cluster.start("a")
+    cluster.start(*"bcd", members=Configuration())
+    cluster.until(lambda: node.is_leader)
+    cluster.wait(cluster.propose(node, "stale"))
     assert_others_survive(cluster)
 
 
