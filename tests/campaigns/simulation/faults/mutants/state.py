@@ -167,5 +167,5 @@ def accept_wiped_node(patches: Patches) -> None:
 def reject_replacement_member(patches: Patches) -> None:
     """A node that was down while a member was replaced under the same name rejects the replacement forever."""
     patches.rewrite(
-        Roster, "check_peer", ("if self._is_admitted(identity):", "if member is None and self._is_admitted(identity):")
+        Roster, "check_peer", ("self._is_admitted(identity)", "member is None and self._is_admitted(identity)")
     )
