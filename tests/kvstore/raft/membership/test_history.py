@@ -11,6 +11,7 @@ from kvstore.protocol.errors import StartupError
 from kvstore.raft import engine
 from kvstore.raft.membership import proofs
 from kvstore.raft.membership.roster import Roster
+from kvstore.raft.model.fsm import Checkpoint
 from kvstore.raft.model.members import Configuration
 from kvstore.raft.node import CONFLICT_TIMEOUTS, RaftNode
 from tests.kvstore.raft.cluster import Cluster
@@ -365,6 +366,29 @@ def test_others_survive_if_the_rolled_back_sole_voter_leads_the_same_term_again(
     cluster.until(lambda: node.is_leader)
     cluster.wait(cluster.propose(node, "stale"))
     assert_others_survive(cluster)
+
+
+def test_snapshot_with_an_earlier_configuration_is_no_conflict_if_a_learner_sends_it_or_the_log_has_it() -> None:
+    cluster = single_node()
+    join(cluster, "b")
+    machine = cluster.machine("a")
+    machine.flush()
+    old = Checkpoint(machine.applied_index, machine.applied_term, machine.members)
+    cluster.commit("later")
+    later = old._replace(index=machine.applied_index)
+    machine.flush = lambda: old.index  # so that the node restarts before the next configurations
+    join(cluster, "c")
+    join_as_learner(cluster, "d")
+    cluster.crash("a")
+    cluster.isolate("a")
+    (node,) = cluster.start("a")
+    assert node.committed < later.index
+    assert node.snapshot_offered("b", later) is None
+    rejection = node.snapshot_offered("d", old._replace(index=1000))
+    assert rejection is not None
+    assert rejection.code == "not_voter"
+    cluster.time.advance(SETTLE_S)
+    assert node.failure is None
 
 
 def test_node_that_joined_stops_if_the_majority_was_rolled_back() -> None:
