@@ -303,6 +303,7 @@ def start_apart(cluster: Cluster, *, restart_count: int = 0) -> RaftNode:
     for _ in range(restart_count):
         cluster.start("a")
         cluster.time.advance(0.1)
+        cluster.machine("a").flush()
         cluster.crash("a")
     (node,) = cluster.start("a")
     cluster.time.advance(0.1)
