@@ -127,24 +127,27 @@ async def _survey(client: Client, timeout_s: float, *, digest: bool = False) -> 
             '"Endpoints belong to different clusters" in docs/operate/operations.md'
         )
     statuses = [*endpoints, *(response for _, response in nodes if not isinstance(response, KvError))]
-    if leader := _false_leader(statuses):
+    if leaders := _false_leaders(statuses):
         return nodes, (
-            f"{leader.name} at {leader.leader_client_address} leads a cluster of its own, so writes to it may be lost. "
+            f"{' or '.join(leaders)} leads a cluster of its own, so writes to it may be lost. "
             'See "Logs conflict" in docs/operate/operations.md'
         )
     return nodes, ""
 
 
-def _false_leader(statuses: list[NodeStatus]) -> NodeStatus | None:
-    """Return a leader that acts as the only voter, although that voter is another node or there is a second leader."""
-    leaders = [status for status in statuses if status.role == "leader"]
-    has_rival = len({leader.leader_client_address for leader in leaders}) > 1
-    has_rival |= len({status.leader for status in statuses if status.leader}) > 1
-    for leader in leaders:
+def _false_leaders(statuses: list[NodeStatus]) -> list[str]:
+    """Describe each leader that acts as the only voter, although that voter is another node or it has a rival."""
+    leaders = {status.leader_client_address: status for status in statuses if status.role == "leader"}
+    sole_leaders = []
+    for address, leader in leaders.items():
         voter_ids = [member.node_id for member in leader.members if member.voter]
-        if len(voter_ids) == 1 and (has_rival or voter_ids[0] not in ("", leader.node_id)):
-            return leader
-    return None
+        if len(voter_ids) != 1:
+            continue
+        if voter_ids[0] not in ("", leader.node_id):
+            return [f"{leader.name} at {address}"]
+        sole_leaders.append(f"{leader.name} at {address}")
+    has_rival = len(leaders) > 1 or len({status.leader for status in statuses if status.leader}) > 1
+    return sole_leaders if has_rival else []
 
 
 def _alarms(nodes: Responses) -> list[str]:

@@ -43,6 +43,8 @@ def client_with(endpoints: dict[str, NodeStatus]) -> Any:
         ({"h:22": LEADER, "h:21": ALONE}, "n1 at h:21"),
         ({"h:21": ALONE, "h:23": FOLLOWER}, "n1 at h:21"),
         ({"h:22": LEADER, "old:22": REPLACED_N2}, "n2 at old:22"),
+        ({"h:22": replace(LEADER, members=(N2,)), "h:21": SELF_ELECTED}, "n1 at h:21"),
+        ({"h:22": replace(LEADER, members=(N2,)), "h:21": ALONE}, "n2 at h:22 or n1 at h:21"),
         ({"h:22": LEADER, "h:21": DEPOSED}, ""),  # it steps down within an election timeout
         ({"h:21": ALONE, "h:23": REPLAYING}, ""),
         ({"tunnel:1": ALONE}, ""),
