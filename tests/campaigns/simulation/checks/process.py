@@ -484,6 +484,8 @@ class ProcessMonitor:
 
         def send_hook(peer: str, body: bytes) -> bool:
             nonlocal last_promise
+            if self.raft._is_sole_voter:  # it commits by syncing, and may tell a learner before it applies the entry
+                self._run_check(self.check_commit)
             if body[1] in _PROMISE_TAGS and last_promise != (promise := (peer, body, self.disk.removals_in_memory)):
                 last_promise = promise  # heartbeat replies are identical, so check only the first
                 self._run_check(self.check_promise, peer, messages.decode(body))
