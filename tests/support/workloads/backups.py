@@ -120,7 +120,10 @@ class BackupWorkload:
         start = b""
         address = ""
         try:
-            address = rng.choice([member.client_address for member in (await kv.status()).members])
+            members = (await kv.status()).members
+            if not members:
+                return  # a node that was restarted at the start of its join knows none yet
+            address = rng.choice(members).client_address
             while backup.revision:
                 page = await kv.digest(start, revision=backup.revision, address=address, timeout=self._timeout_s)
                 hasher.add_page(page.digest, page.count)
