@@ -34,6 +34,9 @@ class RedisTimeCheck:
         self._proposals[hash(payload)] = (world.time.wall_ms(), clocks_ok)
         if not clocks_ok:
             self._may_be_ahead = True  # permanently, because Redis time never decreases
+        # Until real time has caught up with such a leap, the clocks cannot correct a script's estimate of Redis time.
+        is_ahead = self._last_time is not None and self._last_time.now_ms - world.time.wall_ms() > _SLACK_MS
+        if not clocks_ok or is_ahead:
             world.history.skewed_times_s.append(world.time.now_s)
 
     def on_applied(self, node_name: str, index: int, payload: bytes, time: RedisTime | None) -> None:

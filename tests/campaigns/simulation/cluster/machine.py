@@ -500,8 +500,7 @@ class Machine:
         remaining_s = stall.until_s - max(self.world.time.now_s, self.ready_at_s) - self.thread_lag_s
         if remaining_s > 0.0 and path.startswith(stall.path):
             self.block(min(stall.sync_s, remaining_s))
-            if self.in_thread:
-                self.expected_failures.add(DiskUnresponsive.__name__)
+            self.expected_failures.add(DiskUnresponsive.__name__)  # a blocked loop also delays the end of a log sync
             self.world.nemesis.on_triggered(self, stall.kind)
 
     def mark_state_damaged(self) -> None:

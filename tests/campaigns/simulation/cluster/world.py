@@ -148,11 +148,13 @@ def _small_limits(rng: Random, overrides: Mapping[str, int]) -> Iterator[None]:
             return super().open(*args, segment_bytes=segment_bytes, **kwargs)
 
     ttl_ms = rng.choice([1_500, 5_000, 60_000])
+    append_bytes = overrides.get("APPEND_BYTES_MAX", rng.choice([4, 4, 64, 2048]) * 1024)
     values: list[tuple[ModuleType, str, object]] = [
         (sessions, "TTL_MS", ttl_ms),
         (state_machine, "TTL_MS", ttl_ms),
-        # Larger than any workload's entry, which the engine would otherwise split.
-        (engine, "APPEND_BYTES_MAX", rng.choice([4, 4, 64, 2048]) * 1024),
+        (engine, "APPEND_BYTES_MAX", append_bytes),
+        # An entry and its header must fit in an append, or the engine would split it.
+        (batcher, "ENTRY_BYTES_MAX", min(batcher.ENTRY_BYTES_MAX, append_bytes - 64)),
         (raft_node, "Wal", SmallWal),
         (preflight, "Wal", SmallWal),
         (repair, "Wal", SmallWal),
