@@ -34,12 +34,13 @@ SPEED_MIN = 10.0
 # minute, and occasionally the quorum.
 LEADER_PERCENT_MIN = 60.0
 ACKNOWLEDGED_PERCENT_MIN = 90.0
-# Field of `Counts` -> (what it shows, the minimum percentage of the runs with a lifecycle in which it is not 0). Each
-# is about half of the usual percentage, so that chance does not fail a campaign of `LIFECYCLE_SEEDS_MIN` seeds.
+# Field of `Counts` -> (what it shows, the minimum percentage of the runs with a lifecycle in which it is not 0). In
+# 1,000 such runs they were 99, 37 and 12 %. With these floors, chance fails fewer than one in a thousand
+# campaigns of `LIFECYCLE_SEEDS_MIN` seeds.
 LIFECYCLE_PERCENT_MIN = {
-    "shrinks_to_one": ("shrink to a sole voter", 40.0),
-    "old_configurations": ("have a joiner in an old configuration", 25.0),
-    "reused_names": ("have a joiner under a former sole voter's name", 8.0),
+    "shrinks_to_one": ("shrink to a sole voter", 80.0),
+    "old_configurations": ("have a joiner in an old configuration", 18.0),
+    "reused_names": ("have a joiner under a former sole voter's name", 1.0),
 }
 LIFECYCLE_SEEDS_MIN = 200
 # The share of an ordinary campaign's runs that must have a lifecycle.

@@ -127,10 +127,10 @@ def snapshot_acknowledged_when_offered(patches: Patches) -> None:
         RaftNode,
         "snapshot_offered",
         (
-            "    return self._validate_snapshot(",
+            "    return None",
             "    reply = AppendReply(self._engine.term, checkpoint.index + 1, True)\n"
             "    self._outbox.add(peer, reply, self._wal.position)\n"
-            "    return self._validate_snapshot(",
+            "    return None",
         ),
     )
 
