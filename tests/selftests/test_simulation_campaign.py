@@ -110,8 +110,8 @@ def raising_run(options: Options) -> Outcome:
 @pytest.mark.parametrize(
     ("run", "rule", "message"),
     [
-        (killed_run, WORKER_DIED, "while running seed 3, 3 nodes: killed by SIGKILL"),
-        (exiting_run, WORKER_DIED, "while running seed 3, 3 nodes: exit code 3"),
+        (killed_run, WORKER_DIED, "while running seed 3, 4 nodes: killed by SIGKILL"),
+        (exiting_run, WORKER_DIED, "while running seed 3, 4 nodes: exit code 3"),
         (raising_run, RUN_RAISED, "KeyError: 'the simulation has a bug'"),
     ],
 )
