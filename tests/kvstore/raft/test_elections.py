@@ -74,7 +74,7 @@ def test_pre_vote_for_another_term_does_not_count(elections: Elections) -> None:
     assert elections.count_pre_vote(0, "a") == set()
     elections.start_pre_vote(7, "b", 100.0)
     assert elections.count_pre_vote(6, "a") == set()
-    elections.end_pre_vote()
+    elections.on_pre_vote_won(100.0)
     assert elections.count_pre_vote(7, "a") == set()
 
 
@@ -95,3 +95,20 @@ def test_each_vote_counts_once_per_term(elections: Elections) -> None:
     assert not elections.record_vote(3, "a")
     assert elections.record_vote(3, "c")
     assert elections.record_vote(4, "a")
+
+
+def test_early_attempt_follows_the_end_of_stickiness(elections: Elections) -> None:
+    elections.on_leader_contact(110.0)
+    elections.schedule_early_attempt()
+    assert elections.due == pytest.approx(110.515)
+    elections.on_leader_contact(110.1)
+    assert elections.due == pytest.approx(110.85)
+
+
+def test_early_attempt_keeps_the_random_timeout_unless_it_wins(elections: Elections) -> None:
+    elections.on_leader_contact(110.0)
+    elections.schedule_early_attempt()
+    elections.start_pre_vote(7, "b", 110.515)
+    assert elections.due == pytest.approx(110.75)
+    elections.on_pre_vote_won(110.6)
+    assert elections.due == pytest.approx(111.35)

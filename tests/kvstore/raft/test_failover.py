@@ -1,0 +1,183 @@
+"""How soon a silent leader is replaced, in virtual time. The leader is `a`, so its successor is `b`."""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Callable
+from typing import NamedTuple
+
+import pytest
+
+from kvstore.raft.wire.messages import PreVote
+from tests.kvstore.raft.fixtures import ELECTION_MIN_S, FixedRandom
+from tests.kvstore.raft.slow_disks import SlowDiskCluster
+
+EARLY_PAUSE_MAX_S = ELECTION_MIN_S + 0.03
+
+Condition = Callable[[SlowDiskCluster], None]
+
+
+class Failover(NamedTuple):
+    pause_s: float
+    elections: int
+    leader: str
+
+
+def lose_leader(cluster: SlowDiskCluster) -> Failover:
+    """Silence the leader without closing its connections, and write to the next one."""
+    leader = cluster.leader
+    cluster.isolate(leader.config.name)
+    cluster.nodes.pop(leader.config.name)
+    pause_s = cluster.write(within_s=10.0)
+    return Failover(pause_s, cluster.leader.term - leader.term, cluster.leader.config.name)
+
+
+def failovers(voters: str, condition: Condition, *, random_only: str = "") -> list[Failover]:
+    """Lose the leader several times, so that each follower has the shortest random timeout once.
+
+    The nodes in `random_only` make no early attempt, as in 3.5.0.
+    """
+    followers = voters[1:]
+    results = []
+    for shift in range(len(followers)):
+        cluster = SlowDiskCluster(voters)
+        for position, name in enumerate(followers):
+            cluster.nodes[name]._elections._rng = FixedRandom(0.4 + 0.15 * ((position + shift) % len(followers)))
+        for name in random_only:
+            cluster.nodes[name]._guard._predecessor = ""
+        cluster.commit("to all")
+        condition(cluster)
+        results.append(lose_leader(cluster))
+    return results
+
+
+def write(cluster: SlowDiskCluster) -> None:
+    for _ in range(3):  # enough for a node to notice a slow disk
+        cluster.write(within_s=5.0)
+        cluster.time.advance(0.2)
+    cluster.write(within_s=5.0)
+
+
+def dead(cluster: SlowDiskCluster) -> None:
+    cluster.crash("b")
+
+
+def cut_off(cluster: SlowDiskCluster) -> None:
+    cluster.isolate("b")
+
+
+def behind(cluster: SlowDiskCluster) -> None:
+    cluster.network.cut("a", "b")
+    cluster.write(within_s=1.0)
+
+
+def slow_disk(cluster: SlowDiskCluster) -> None:
+    cluster.schedulers["b"].delay_s = 0.06
+    write(cluster)
+
+
+def hung_disk(cluster: SlowDiskCluster) -> None:
+    cluster.schedulers["b"].delay_s = 0.7
+    cluster.write(within_s=1.0)
+    cluster.time.advance(0.02)
+
+
+def recently_stalled_disk(cluster: SlowDiskCluster) -> None:
+    cluster.schedulers["b"].delay_s = 1.5
+    cluster.commit("stalled")
+    cluster.until(lambda: not cluster.nodes["b"].is_syncing)
+    cluster.schedulers["b"].delay_s = 0.0
+
+
+def unapplied_entries(cluster: SlowDiskCluster) -> None:
+    node = cluster.nodes["b"]
+    node._apply = lambda _now: None
+    write(cluster)
+    cluster.time.call_later(0.6, delattr, node, "_apply")
+
+
+def damaged(cluster: SlowDiskCluster) -> None:
+    cluster.machine("b").damage = "Corruption: block checksum mismatch"
+    health = cluster.nodes["b"].health
+    health.integrity.needs_replacement = True
+    health._requests.send = lambda *_arguments, **_options: None  # the repair has not arrived yet
+
+
+def failing_disk(cluster: SlowDiskCluster) -> None:
+    """The next sync fails, as on a full disk, so `b` finds out only when it campaigns."""
+    cluster.disk("b").fail_sync(times=100)
+
+
+def slow_disks(cluster: SlowDiskCluster) -> None:
+    for scheduler in cluster.schedulers.values():
+        scheduler.delay_s = 0.3
+    write(cluster)
+
+
+def long_round_trips(cluster: SlowDiskCluster) -> None:
+    for source, target in itertools.permutations(cluster.nodes, 2):
+        cluster.network.set_link(source, target, latency_s=0.04)
+    write(cluster)
+
+
+@pytest.mark.parametrize(("voters", "leader", "successor"), [("abc", "a", "b"), ("abc", "c", "a"), ("abcde", "c", "d")])
+def test_successor_replaces_silent_leader_after_minimum_timeout(voters: str, leader: str, successor: str) -> None:
+    cluster = SlowDiskCluster(voters)
+    cluster.make_leader(leader)
+    cluster.commit("last")
+    failover = lose_leader(cluster)
+    assert (failover.leader, failover.elections) == (successor, 1)
+    assert failover.pause_s < EARLY_PAUSE_MAX_S
+
+
+@pytest.mark.parametrize("voters", ["abc", "abcde"])
+def test_next_voter_stands_in_for_successor_that_is_behind(voters: str) -> None:
+    results = failovers(voters, behind)
+    assert max(failover.pause_s for failover in results) < EARLY_PAUSE_MAX_S
+    assert {failover.elections for failover in results} == {1}
+
+
+def test_next_voter_stands_in_if_it_heard_from_the_leader_later() -> None:
+    def lose_successor_first(cluster: SlowDiskCluster) -> None:
+        cluster.network.cut("a", "b")
+        cluster.time.advance(0.2)
+
+    assert max(failover.pause_s for failover in failovers("abc", lose_successor_first)) < EARLY_PAUSE_MAX_S
+
+
+def test_successor_that_alone_loses_the_leader_causes_no_election(monkeypatch: pytest.MonkeyPatch) -> None:
+    cluster = SlowDiskCluster()
+    term = cluster.leader.term
+    requests = []
+    handlers = cluster.nodes["c"]._guard._handlers
+    handle = handlers[PreVote]
+    monkeypatch.setitem(handlers, PreVote, lambda *arguments: requests.append(arguments) or handle(*arguments))
+    cluster.network.cut("a", "b")
+    cluster.time.advance(10.0)
+    assert {node.term for node in cluster.nodes.values()} == {term}
+    assert 10 <= len(requests) <= 1 + 10.0 / ELECTION_MIN_S
+
+
+def assert_no_slower(results: list[Failover], baselines: list[Failover]) -> None:
+    for result, baseline in zip(results, baselines, strict=True):
+        assert result.pause_s <= baseline.pause_s + 0.001
+        assert result.elections <= baseline.elections
+
+
+@pytest.mark.parametrize(
+    "condition", [dead, cut_off, failing_disk, slow_disk, hung_disk, recently_stalled_disk, unapplied_entries, damaged]
+)
+def test_unfit_successor_leaves_the_election_to_the_random_timeouts(condition: Condition) -> None:
+    results = failovers("abcde", condition)
+    baselines = failovers("abcde", condition, random_only="abcde")
+    assert [result.leader for result in results] == [baseline.leader for baseline in baselines]
+    assert_no_slower(results, baselines)
+
+
+@pytest.mark.parametrize("voters", ["abc", "abcde"])
+@pytest.mark.parametrize(
+    ("condition", "random_only"), [(slow_disks, ""), (long_round_trips, ""), (write, "b"), (behind, "c")]
+)
+def test_failover_is_no_slower_than_with_random_timeouts(voters: str, condition: Condition, random_only: str) -> None:
+    results = failovers(voters, condition, random_only=random_only)
+    assert_no_slower(results, failovers(voters, condition, random_only=voters))
