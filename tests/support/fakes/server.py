@@ -325,6 +325,7 @@ class FakeNode:
         self.script: deque[Action] = deque()
         self.always: Action | None = None
         self.silent = False
+        self.status_delay_s = 0.0
         self.frames: list[ClientFrame] = []
         self.connections: set[_Connection] = set()
         self._server: asyncio.Server | None = None
@@ -386,6 +387,8 @@ class FakeNode:
             connection.reply(
                 Welcome(frame.id, codec.PROTOCOL_VERSION, cluster.cluster_id, self.name, cluster.leader_address)
             )
+        elif isinstance(frame, StatusRequest) and self.status_delay_s:
+            self.loop.call_later(self.status_delay_s, connection.reply, StatusAnswer(frame.id, self.status()))
         elif isinstance(frame, StatusRequest):
             connection.reply(StatusAnswer(frame.id, self.status()))
         elif isinstance(frame, codec.Intent):  # granted immediately, and never blocks writes
