@@ -22,19 +22,19 @@ from bench.common.results import ROUNDS_MIN, BenchError, Machine, write_json
 from bench.failover.ours import Shop, Store
 from bench.failover.peers import EtcdPeer, PatroniPeer
 from bench.failover.trial import SLOW_S, Fault, Outcome, System, Timing, measure
-from kvstore.protocol import defaults
 
 SYSTEMS: dict[str, System] = {
     "kvstore": Store(),
+    "kvstore-400": Store("--election-ms=400"),  # the same minimum timeout as etcd-tuned
     "shop": Shop(),
     "etcd": EtcdPeer(),
-    "etcd-tuned": EtcdPeer(f"--election-timeout={defaults.ELECTION_MIN_MS}"),
+    "etcd-tuned": EtcdPeer("--election-timeout=500"),  # etcd counts ticks of 100 ms, so this means 400 to 900 ms
     "patroni": PatroniPeer(),
 }
 # The default, and the minimum to publish. Random election timeouts make a pause vary twofold, so it takes 20 trials to
 # compare ours with a tuned etcd's. A trial of Patroni takes a minute.
-ROUNDS = {"kvstore": 20, "shop": ROUNDS_MIN, "etcd": ROUNDS_MIN, "etcd-tuned": 20, "patroni": 3}
-_OURS = ("kvstore", "shop")
+ROUNDS = {"kvstore": 20, "kvstore-400": 20, "shop": ROUNDS_MIN, "etcd": ROUNDS_MIN, "etcd-tuned": 20, "patroni": 3}
+_OURS = ("kvstore", "kvstore-400", "shop")
 
 
 class FailoverReport(Struct, frozen=True, kw_only=True):

@@ -1,4 +1,4 @@
-"""Our store and our shop, with default settings."""
+"""Our store and our shop."""
 
 from __future__ import annotations
 
@@ -43,8 +43,11 @@ class _OurSystem:
 class Store(_OurSystem):
     """Each write increments its own counter, so only the client's session keeps a retry from counting twice."""
 
+    def __init__(self, *arguments: str) -> None:
+        self._arguments = arguments
+
     def start(self, directory: Path, cleanup: ExitStack) -> None:
-        self._cluster = cleanup.enter_context(MeasuredCluster(directory))
+        self._cluster = cleanup.enter_context(MeasuredCluster(directory, arguments=self._arguments))
 
     @asynccontextmanager
     async def connect(self) -> AsyncIterator[Client]:
