@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import itertools
 import logging
+import sys
 from collections.abc import Sequence
 from random import Random
 from typing import Any, cast
@@ -209,9 +210,11 @@ class LockWorkload:
                 # Add a margin, because the remaining time may be below the clock's resolution.
                 await asyncio.sleep(lock.valid_for_s + 0.001)
         finally:
-            release = self.history.begin(worker, Release(name, token, lock.valid_for_s))
-            if await try_call(release, _release(lock)):
-                release.ok()
+            # A simulation that stops early leaves this coroutine to the garbage collector, without an event loop.
+            if not isinstance(sys.exception(), GeneratorExit):
+                release = self.history.begin(worker, Release(name, token, lock.valid_for_s))
+                if await try_call(release, _release(lock)):
+                    release.ok()
         if rng.random() < 0.3:
             await self._write(kv, worker, name, fence, key, token, lock)  # a stale write, which must be fenced
         return True
