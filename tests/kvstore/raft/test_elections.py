@@ -99,7 +99,7 @@ def test_each_vote_counts_once_per_term(elections: Elections) -> None:
 
 def test_early_attempt_follows_the_end_of_stickiness(elections: Elections) -> None:
     elections.on_leader_contact(110.0)
-    elections.schedule_early_attempt()
+    elections.schedule_early_attempt(110.0)
     assert elections.due == pytest.approx(110.515)
     elections.on_leader_contact(110.1)
     assert elections.due == pytest.approx(110.85)
@@ -107,8 +107,33 @@ def test_early_attempt_follows_the_end_of_stickiness(elections: Elections) -> No
 
 def test_early_attempt_keeps_the_random_timeout_unless_it_wins(elections: Elections) -> None:
     elections.on_leader_contact(110.0)
-    elections.schedule_early_attempt()
+    elections.schedule_early_attempt(110.0)
     elections.start_pre_vote(7, "b", 110.515)
     assert elections.due == pytest.approx(110.75)
     elections.on_pre_vote_won(110.6)
     assert elections.due == pytest.approx(111.35)
+
+
+def test_early_attempt_waits_longer_on_a_slower_disk(elections: Elections) -> None:
+    elections.sync_s = 0.02
+    elections.on_leader_contact(110.0)
+    elections.schedule_early_attempt(110.0)
+    assert elections.due == pytest.approx(110.555)
+
+
+def test_no_early_attempt_after_the_leader_has_disconnected(elections: Elections) -> None:
+    elections.on_leader_contact(110.0)
+    elections.on_leader_disconnected(110.1)
+    elections.schedule_early_attempt(110.1)
+    assert elections.due == pytest.approx(110.25)
+
+
+def test_early_attempts_are_suspended_for_a_minute(elections: Elections) -> None:
+    elections.on_leader_contact(110.0)
+    elections.schedule_early_attempt(110.0)
+    elections.suspend_early_attempts(110.0)
+    assert elections.due == pytest.approx(110.75)
+    for now, wait_s in ((169.9, 0.75), (170.0, 0.515)):
+        elections.on_leader_contact(now)
+        elections.schedule_early_attempt(now)
+        assert elections.due == pytest.approx(now + wait_s)

@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import itertools
+import math
 from collections.abc import Callable
 from typing import NamedTuple
 
 import pytest
 
+from kvstore.raft.elections import EARLY_SUSPENSION_TIMEOUTS
+from kvstore.raft.log.storage_failure import HEADROOM_BYTES
 from kvstore.raft.wire.messages import PreVote
-from tests.kvstore.raft.fixtures import ELECTION_MIN_S, FixedRandom
+from tests.kvstore.raft.fixtures import ELECTION_MIN_S, FixedRandom, Outcome
 from tests.kvstore.raft.slow_disks import SlowDiskCluster
 
 EARLY_PAUSE_MAX_S = ELECTION_MIN_S + 0.03
@@ -21,6 +24,12 @@ class Failover(NamedTuple):
     pause_s: float
     elections: int
     leader: str
+
+
+def end_suspension(cluster: SlowDiskCluster) -> None:
+    """Act as if the leader had been elected long ago."""
+    for node in cluster.nodes.values():
+        node._elections._early_suspended_until = -math.inf
 
 
 def lose_leader(cluster: SlowDiskCluster) -> Failover:
@@ -41,6 +50,7 @@ def failovers(voters: str, condition: Condition, *, random_only: str = "") -> li
     results = []
     for shift in range(len(followers)):
         cluster = SlowDiskCluster(voters)
+        end_suspension(cluster)
         for position, name in enumerate(followers):
             cluster.nodes[name]._elections._rng = FixedRandom(0.4 + 0.15 * ((position + shift) % len(followers)))
         for name in random_only:
@@ -77,9 +87,12 @@ def slow_disk(cluster: SlowDiskCluster) -> None:
 
 
 def hung_disk(cluster: SlowDiskCluster) -> None:
-    cluster.schedulers["b"].delay_s = 0.7
+    """One sync outlasts the early attempt, but ends before it would raise an alarm."""
+    scheduler = cluster.schedulers["b"]
+    scheduler.delay_s = 0.6
     cluster.write(within_s=1.0)
-    cluster.time.advance(0.02)
+    cluster.until(lambda: cluster.nodes["b"].is_syncing)
+    scheduler.delay_s = 0.0
 
 
 def recently_stalled_disk(cluster: SlowDiskCluster) -> None:
@@ -104,8 +117,13 @@ def damaged(cluster: SlowDiskCluster) -> None:
 
 
 def failing_disk(cluster: SlowDiskCluster) -> None:
-    """The next sync fails, as on a full disk, so `b` finds out only when it campaigns."""
+    """The next sync fails, so `b` finds out only when it campaigns."""
     cluster.disk("b").fail_sync(times=100)
+
+
+def nearly_full_disk(cluster: SlowDiskCluster) -> None:
+    disk = cluster.disk("b")
+    disk.capacity_bytes = disk.used_bytes + HEADROOM_BYTES - 1
 
 
 def slow_disks(cluster: SlowDiskCluster) -> None:
@@ -124,6 +142,7 @@ def long_round_trips(cluster: SlowDiskCluster) -> None:
 def test_successor_replaces_silent_leader_after_minimum_timeout(voters: str, leader: str, successor: str) -> None:
     cluster = SlowDiskCluster(voters)
     cluster.make_leader(leader)
+    cluster.time.advance(EARLY_SUSPENSION_TIMEOUTS * ELECTION_MIN_S)
     cluster.commit("last")
     failover = lose_leader(cluster)
     assert (failover.leader, failover.elections) == (successor, 1)
@@ -147,6 +166,7 @@ def test_next_voter_stands_in_if_it_heard_from_the_leader_later() -> None:
 
 def test_successor_that_alone_loses_the_leader_causes_no_election(monkeypatch: pytest.MonkeyPatch) -> None:
     cluster = SlowDiskCluster()
+    end_suspension(cluster)
     term = cluster.leader.term
     requests = []
     handlers = cluster.nodes["c"]._guard._handlers
@@ -158,6 +178,37 @@ def test_successor_that_alone_loses_the_leader_causes_no_election(monkeypatch: p
     assert 10 <= len(requests) <= 1 + 10.0 / ELECTION_MIN_S
 
 
+def test_successor_also_goes_first_if_its_last_message_was_a_read_probe() -> None:
+    def read(cluster: SlowDiskCluster) -> None:
+        cluster.time.advance(0.03)  # between the commit notice and the next heartbeat
+        outcome = Outcome()
+        cluster.leader.read_index(outcome)
+        cluster.wait(outcome)
+
+    assert max(failover.pause_s for failover in failovers("abc", read)) < EARLY_PAUSE_MAX_S
+
+
+@pytest.mark.parametrize("voters", ["abc", "abcde"])
+def test_write_that_stalls_every_leader_does_not_depose_each_in_turn(voters: str) -> None:
+    """Heartbeats queue behind the write for slightly longer than an early attempt waits."""
+    cluster = SlowDiskCluster(voters)
+    end_suspension(cluster)
+    term = cluster.leader.term
+    payload = "x" * 100_000
+    for name in voters:
+        cluster.nodes[name]._elections._rng = FixedRandom(0.9)
+    for source, target in itertools.permutations(voters, 2):
+        cluster.network.set_link(source, target, bytes_per_s=len(payload) / 0.6)
+
+    first_attempt = cluster.propose(cluster.leader, payload)
+    cluster.wait(first_attempt)
+    assert not first_attempt.is_ok
+    retry = cluster.propose(cluster.elect(), payload)
+    cluster.wait(retry)
+    assert retry.is_ok
+    assert cluster.leader.term == term + 1
+
+
 def assert_no_slower(results: list[Failover], baselines: list[Failover]) -> None:
     for result, baseline in zip(results, baselines, strict=True):
         assert result.pause_s <= baseline.pause_s + 0.001
@@ -165,7 +216,18 @@ def assert_no_slower(results: list[Failover], baselines: list[Failover]) -> None
 
 
 @pytest.mark.parametrize(
-    "condition", [dead, cut_off, failing_disk, slow_disk, hung_disk, recently_stalled_disk, unapplied_entries, damaged]
+    "condition",
+    [
+        dead,
+        cut_off,
+        failing_disk,
+        nearly_full_disk,
+        slow_disk,
+        hung_disk,
+        recently_stalled_disk,
+        unapplied_entries,
+        damaged,
+    ],
 )
 def test_unfit_successor_leaves_the_election_to_the_random_timeouts(condition: Condition) -> None:
     results = failovers("abcde", condition)
