@@ -100,7 +100,7 @@ class ClientProtocol(asyncio.Protocol):
 
     @property
     def silent(self) -> bool:
-        return self._silent_polls > 0
+        return self._silent_polls > 0 and not self._received_data
 
     def close(self, reason: str) -> None:
         self._close_reason = self._close_reason or reason

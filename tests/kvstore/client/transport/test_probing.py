@@ -55,6 +55,19 @@ async def test_client_finds_successor_of_silent_leader_within_one_probe_interval
         assert await count_probes(cluster.nodes, for_s=1.0) == [0, 0, 0]
 
 
+async def test_followers_take_turns_while_leader_is_silent(cluster: FakeCluster) -> None:
+    first, second, third = cluster.nodes
+    async with kvstore.connect(cluster.endpoints) as kv:
+        await connect_to_all(kv)
+        write = await write_to_silent_leader(kv, first)
+        await asyncio.sleep(0.3)  # let the interval reach its maximum
+        counts = await count_probes([second, third], for_s=1.0)
+        # Each also gets four probes a second, whenever the connection reports the silence.
+        assert all(7 <= count <= 14 for count in counts), counts
+        cluster.elect(second)
+        await write
+
+
 async def test_probing_stops_when_silent_leader_responds(cluster: FakeCluster) -> None:
     first, *followers = cluster.nodes
     async with kvstore.connect(cluster.endpoints) as kv:
@@ -64,7 +77,7 @@ async def test_probing_stops_when_silent_leader_responds(cluster: FakeCluster) -
         (connection,) = first.connections
         first.received(connection, first.writes[-1])
         await write
-        await asyncio.sleep(0.3)
+        await asyncio.sleep(0.01)  # let the probes in flight arrive
         assert await count_probes(followers, for_s=1.0) == [0, 0]
 
 
@@ -74,6 +87,7 @@ async def test_busy_node_is_probed_less_often_but_distant_node_is_not(cluster: F
     async with kvstore.connect(cluster.endpoints) as kv:
         await connect_to_all(kv)
         busy.status_delay_s = 0.02
+        distant.status_delay_s += 0.004  # jitter
         cluster.elect(None)
         write = asyncio.ensure_future(kv.put(b"b", b"2"))
         await asyncio.sleep(0.3)
