@@ -45,6 +45,12 @@ def _holds(world: World, disk: DurableLog, index: int, term: int) -> bool:
     return disk.holds(index, term) and (index >= disk.first or world.checks.ledger.is_committed(index, term))
 
 
+def may_be_sole_voter(world: World, name: str) -> bool:
+    """Return whether a copy of this node's disk could elect itself, however much the cluster grows afterwards."""
+    configurations = (world.checks.ledger.configuration, *world.checks.uncommitted_configurations())
+    return any(configuration is None or configuration.voters == {name} for configuration in configurations)
+
+
 def has_same_vote(log: DurableLog, copy: FaultyFiles) -> bool:
     earlier = DurableLog(copy, log.directory, log.name, log.node_id, lambda _index, _term, _payload: None)
     earlier.refresh()

@@ -962,6 +962,7 @@ class Nemesis:
             return False
         process = victim.process
         copy = victim.files.copy()
+        was_sole_voter = lost_tails.may_be_sole_voter(self.world, victim.name)
 
         def roll_back() -> None:
             if (
@@ -970,7 +971,7 @@ class Nemesis:
                 or (log := self._crash_for_tail_loss(victim)) is None
             ):
                 return
-            if lost_tails.has_same_vote(log, copy):
+            if not was_sole_voter and lost_tails.has_same_vote(log, copy):
                 victim.files.roll_back(copy)
                 self._record_tail_loss(log, "disk rolled back")
                 self._count_fault("disk rollback")
