@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import errno
 import itertools
 import math
 from collections.abc import Callable
 from typing import NamedTuple
+from unittest.mock import Mock
 
 import pytest
 
@@ -207,6 +209,17 @@ def test_write_that_stalls_every_leader_does_not_depose_each_in_turn(voters: str
     cluster.wait(retry)
     assert retry.is_ok
     assert cluster.leader.term == term + 1
+
+
+def test_successor_that_cannot_read_its_free_space_warns_and_still_votes(monkeypatch: pytest.MonkeyPatch) -> None:
+    cluster = SlowDiskCluster()
+    end_suspension(cluster)
+    for name, draw in (("b", 0.9), ("c", 0.5)):
+        cluster.nodes[name]._elections._rng = FixedRandom(draw)
+    cluster.commit("last")
+    monkeypatch.setattr(cluster.disk("b"), "space", Mock(side_effect=OSError(errno.EIO, "Input/output error")))
+    assert lose_leader(cluster).leader == "c"
+    assert cluster.has_logged("b", "cannot read the free disk space")
 
 
 def assert_no_slower(results: list[Failover], baselines: list[Failover]) -> None:
