@@ -36,6 +36,11 @@ async def write_to_silent_leader(kv: Client, leader: FakeNode) -> asyncio.Future
     return write
 
 
+async def wait_for_probes_in_flight(kv: Client, nodes: list[FakeNode]) -> None:
+    links = kv._loop_state().pool._links
+    await until(lambda: not any(links[node.address].is_probing for node in nodes))
+
+
 async def count_probes(nodes: list[FakeNode], for_s: float) -> list[int]:
     for node in nodes:
         node.frames.clear()
@@ -48,10 +53,10 @@ async def test_client_finds_successor_of_silent_leader_within_one_probe_interval
     async with kvstore.connect(cluster.endpoints) as kv:
         await connect_to_all(kv)
         write = await write_to_silent_leader(kv, first)
-        await asyncio.sleep(0.05)
+        await asyncio.sleep(0.05)  # the election ends between two reports of the silence
         cluster.elect(second)
         await asyncio.wait_for(write, PROBE_INTERVAL_MAX_S + 0.02)
-        await asyncio.sleep(0.2)
+        await wait_for_probes_in_flight(kv, cluster.nodes)
         assert await count_probes(cluster.nodes, for_s=1.0) == [0, 0, 0]
 
 
@@ -77,7 +82,7 @@ async def test_probing_stops_when_silent_leader_responds(cluster: FakeCluster) -
         (connection,) = first.connections
         first.received(connection, first.writes[-1])
         await write
-        await asyncio.sleep(0.01)  # let the probes in flight arrive
+        await wait_for_probes_in_flight(kv, followers)
         assert await count_probes(followers, for_s=1.0) == [0, 0]
 
 
@@ -90,7 +95,7 @@ async def test_busy_node_is_probed_less_often_but_distant_node_is_not(cluster: F
         distant.status_delay_s += 0.004  # jitter
         cluster.elect(None)
         write = asyncio.ensure_future(kv.put(b"b", b"2"))
-        await asyncio.sleep(0.3)
+        await asyncio.sleep(0.3)  # let the interval reach its maximum
         busy_count, distant_count = await count_probes([busy, distant], for_s=1.0)
         assert 2 <= busy_count <= 1 + 1.0 / PROBE_BACKOFF_MAX_S
         assert distant_count >= 1.0 / PROBE_INTERVAL_MAX_S
