@@ -209,6 +209,26 @@ def rotate_master_key(endpoints: str) -> None:
     print_result(uvloop.run(rotate(endpoints, MIGRATIONS)))
 
 
+@main.command("replace-link-key")
+@endpoints_option("orders")
+def replace_link_key(endpoints: str) -> None:
+    """Replace the key that signs guests' order links and email confirmation codes, after a break-in.
+
+    All existing links and codes stop working immediately. A guest who opens an old link is emailed a new one, or has
+    to ask you if the shop has no mail server.
+    """
+    from services.orders.migrations import MIGRATIONS
+    from services.orders.order import contacts
+    from services.shared.store.connecting import connect_command
+
+    async def replace() -> None:
+        async with connect_command(endpoints, MIGRATIONS) as store:
+            await contacts.replace_link_key(store)
+
+    uvloop.run(replace())
+    print_result("Replaced the key. A guest who opens an old link is emailed a new one.")
+
+
 @main.command()
 @endpoints_option("orders")
 @subscription_options

@@ -45,7 +45,7 @@ from services.orders.fulfilment.blocked_customers import block_keys
 from services.orders.invoices.buyers import preserve_buyer
 from services.orders.invoices.issuing import read_summaries
 from services.orders.limited_releases.eligibility import ELIGIBILITY_PROBLEMS
-from services.orders.order.contacts import guest_id, guest_id_for_ip, read_ship_to, signed_token
+from services.orders.order.contacts import guest_id, guest_id_for_ip, read_ship_to, signed_token, token_version
 from services.orders.order.order_store import OrderStore, may_see, order_not_found
 from services.orders.payments.long_polling import PaymentResults
 from services.orders.prices.pricing import Shopper
@@ -72,7 +72,7 @@ from services.orders.records.orders import (
     unreported_key,
 )
 from services.orders.records.products import decode_item, item_key
-from services.orders.records.restores import Restore, read_restore
+from services.orders.records.restores import Restore, read_restore, read_seen_restore
 from services.orders.records.software_releases import RELEASE_3_2
 from services.orders.records.texts import decrypt_strings
 from services.orders.rules import cancellation_rules, contact_rules, fulfilment_rules, withdrawal_rules
@@ -240,7 +240,8 @@ class OrderEndpoints:
         if response.status not in (200, 201):
             return response
         order = _decode_body(response.body)  # use the stored user id, since a retry may come from another IP address
-        token = await signed_token(self._personal, order.id, order.user_id)
+        link_key = (await read_seen_restore(self._store)).link_key
+        token = await signed_token(self._personal, order.id, order.user_id, version=0, link_key=link_key)
         return replace(response, body=encode(GuestOrderBody(order, token)))
 
     def _guest_cart(self, call: Call) -> GuestCart | None:
@@ -295,7 +296,8 @@ class OrderEndpoints:
             if current_body is None and (record := await self._store.get(order_key(placed_order.id))) is not None:
                 order = decode_order(record.value)
                 # If the guest's link was revoked, a replayed request must not reveal the order's current state.
-                current_body = None if order.withdrawn_links else encode_order_body(order)
+                is_revoked = is_guest(order.user_id) and token_version(order, await read_seen_restore(self._store))
+                current_body = None if is_revoked else encode_order_body(order)
         except kvstore.KvError:  # an error would suggest that no order was placed, and the client might pay twice
             return response
         return replace(response, body=current_body or response.body)
@@ -581,7 +583,7 @@ class OrderEndpoints:
         access=Access.SIGNED_IN,
         idempotent=True,
         condition=Condition.OPTIONAL,
-        problems=("order_state", "country_fixed", "unusable_value"),
+        problems=("order_state", "country_fixed", "unusable_value", "order_in_doubt"),
     )
     async def change_ship_to(self, call: Call, id: Id, body: AddressInput) -> Response:
         """Set the delivery address of an order
@@ -590,6 +592,7 @@ class OrderEndpoints:
         only staff can change it. It must be in the country, if any, for which tax and shipping were quoted.
         """
         address = asdict(validate_address(body))
+        is_in_doubt = not call.caller.is_staff and (await read_restore(self._store)).is_in_doubt(id)
         await self._retain_buyer(call, id)
         old_value, before = await self._read_contact(id)
         ship_to = ShipTo(**address) if before is None else replace(before, **address)
@@ -600,6 +603,8 @@ class OrderEndpoints:
         ]
 
         def change(draft: Draft) -> Response:
+            if is_in_doubt:  # the restore may have lost a handover or a hold
+                raise Problem("order_in_doubt", "Ask the shop to change the address")
             draft.check_contact(old_value)
             fulfilment_rules.change_address(
                 draft, new_value, is_staff=call.caller.is_staff, is_unchanged=ship_to == before

@@ -48,6 +48,7 @@ from services.orders.providers.provider import AMOUNT_MAX, InvalidWebhook, News,
 from services.orders.records.orders import Grant, Payment, Refund, Reservation, part_key
 from services.orders.records.prices import coupon_key, decode_coupon
 from services.orders.records.products import Currency
+from services.orders.records.restores import read_restore
 from services.orders.records.software_releases import RELEASE_3_4
 from services.orders.records.unpaid_counts import ReservationLimitExceeded
 from services.orders.rules import payment_rules, refund_rules
@@ -298,12 +299,15 @@ class PaymentEndpoints:
         Until the address is confirmed, cash on delivery is unavailable and fewer emails are sent. The verified address
         of the customer's account needs no confirmation. Staff can omit `code`.
         """
-        code = await confirmation_code(self._personal, (await self._orders.read_for(call.caller, id)).order)
+        order = (await self._orders.read_for(call.caller, id)).order
+        code = await confirmation_code(self._personal, order, (await read_restore(self._store)).link_key)
         is_valid = hmac.compare_digest(body.code.encode(), code.encode())
         if not (
             is_valid or call.caller.is_staff or uses_verified_email(call.caller, await read_ship_to(self._store, id))
         ):
-            raise unusable_value("/code", "invalid_value", "Invalid code: use the link in the order email")
+            raise unusable_value(
+                "/code", "invalid_value", "Invalid code: use the link in the order email, or ask the shop"
+            )
         return await self._orders.change(call.command, call.caller, id, payment_rules.verify_email)
 
     @get("/v1/orders/{id}/payments", {200: list[PaymentBody]}, access=Access.SIGNED_IN)

@@ -22,7 +22,7 @@ from services.contracts.addresses import AddressInput, validate_address
 from services.contracts.carts import GUEST_CART_HEADER
 from services.contracts.email_addresses import mailbox_key
 from services.contracts.states import ABORTED_ORDER_STATES
-from services.orders.order.contacts import min_token_version, read_ship_to
+from services.orders.order.contacts import read_ship_to, token_version
 from services.orders.records.orders import Order, decode_order, order_key
 from services.orders.records.restores import read_restore
 from services.shared.problems import Problem
@@ -66,7 +66,7 @@ class GuestCart:
         ship_to = await read_ship_to(self._store, order.id)
         if ship_to is None or mailbox_key(ship_to.email) != mailbox_key(email) or ship_to.postal_code != postal_code:
             raise _cart_ordered()
-        if min_token_version(order, await read_restore(self._store)):
+        if token_version(order, await read_restore(self._store)):
             raise _cart_ordered()
         return order
 

@@ -34,11 +34,11 @@ from services.orders.emails.follower import BATCH_SIZE
 from services.orders.emails.owner import summary_values
 from services.orders.emails.seller import LegalInfoCache
 from services.orders.emails.template_values import OWNER_SUMMARY, email_values
-from services.orders.order.contacts import confirmation_code, min_token_version, signed_token
+from services.orders.order.contacts import confirmation_code, signed_token, token_version
 from services.orders.order.order_store import OrderStore
 from services.orders.records.orders import Order, ShipTo, address_key, decode_order, first_events, order_key
 from services.orders.records.public_events import DueEmail
-from services.orders.records.restores import RESTORE_RETRY_DELAY_MS, Restore, read_restore
+from services.orders.records.restores import RESTORE_RETRY_DELAY_MS, Restore, read_restore, read_seen_restore
 from services.orders.records.settings import read_owner
 from services.orders.records.software_releases import RELEASE_3_3
 from services.orders.records.texts import decrypt_text
@@ -154,7 +154,6 @@ class OrderEmails:
                     Service.ORDERS, job.kind, job.subject, due_ms=now_ms() + RESTORE_RETRY_DELAY_MS, **job.arguments
                 )
             ]
-        order = replace(order, withdrawn_links=min_token_version(order, restore))
         snapshot = None if kind in _ORDER_ONLY_EMAILS else await self._orders.read(order_id)
         snapshot = snapshot or build_full_order(order, record.mod_revision, {}, address.value)
         notice = Notice(kind, job.arguments["number"], job.arguments.get("detail", ""))
@@ -225,10 +224,12 @@ class OrderEmails:
 
     async def _link(self, order: Order) -> str:
         query = {}
+        restore = await read_seen_restore(self._store)
         if is_guest(order.user_id):
-            query["token"] = await signed_token(self._personal, order.id, order.user_id, order.withdrawn_links)
+            version = token_version(order, restore)
+            query["token"] = await signed_token(self._personal, order.id, order.user_id, version, restore.link_key)
         if order.is_unpaid and not order.is_proved:
-            query["confirm"] = await confirmation_code(self._personal, order)
+            query["confirm"] = await confirmation_code(self._personal, order, restore.link_key)
         return f"{self._templates.shop_url}/orders/{order.id}?{urlencode(query)}".removesuffix("?")
 
 

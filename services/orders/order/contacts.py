@@ -7,13 +7,17 @@ Guests have no account, and are identified in two ways:
 - **A signed token per order**, which contains the order id and `user_id` and grants access to that order only. Tokens
   are stateless, so they can be regenerated for emails. They also contain the counter `withdrawn_links`, which staff
   increase to revoke earlier tokens. Restoring a backup may lose revocations, so it revokes the tokens of all restored
-  orders. The first use of such a token triggers an email with a new one.
+  orders, and so does replacing the link key. The first use of such a token triggers an email with a new one.
+
+Only the first half of a token's signature depends on the link key. The second half never changes, so it identifies an
+old token without granting access, and lets us reject an outsider's forgery without a read.
 """
 
 from __future__ import annotations
 
 import hmac
 import re
+import time
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from functools import partial
@@ -24,19 +28,27 @@ from services.contracts.email_addresses import base_address
 from services.contracts.orders import GUEST_IDS, ContactBody
 from services.orders.records.damage import report_damage
 from services.orders.records.orders import Order, ShipTo, address_key, decode_order, order_key
-from services.orders.records.restores import RESTORE_KEY, Restore, read_restore, restore_from_record
+from services.orders.records.restores import (
+    RESTORE_KEY,
+    Restore,
+    read_restore,
+    read_stored_restore,
+    restore_from_record,
+)
+from services.orders.records.software_releases import RELEASE_3_6
 from services.orders.rules.bodies import contact_body
 from services.orders.rules.draft import Draft
-from services.shared.auth.tokens import GUEST_TOKEN_PREFIX, Caller, Role, token_problem
+from services.shared.auth.tokens import GUEST_TOKEN_PREFIX, TOKEN_TTL_S, Caller, Role, token_problem
 from services.shared.http.client_addresses import address_bucket
 from services.shared.store.ids import first_id, now_ms
-from services.shared.store.owners import Service
+from services.shared.store.owners import Service, use_reserve
 from services.shared.store.personal_data import PersonalData, personal_data
-from services.shared.store.records import record_of
+from services.shared.store.records import encode, record_of
 from services.shared.store.sealing import DECODE_ERRORS
 
 GUEST_TOKEN_TTL_MS: Final = 731 * 24 * 3600 * 1000  # two years, the EU's legal guarantee period
 _TOKEN: Final = re.compile(rf"{GUEST_TOKEN_PREFIX}([0-9]{{1,16}})-([0-9]{{1,16}})-([0-9]{{1,16}})-[0-9a-f]{{32}}")
+_HALF_SIGNATURE: Final = 16  # hex digits; 64 bits suffice because each guess takes a request
 
 
 async def read_ship_to(store: kvstore.Client, order_id: int) -> ShipTo | None:
@@ -65,10 +77,10 @@ def uses_verified_email(caller: Caller | None, contact: ShipTo | None) -> bool:
     return contact is None or not contact.email or caller.has_mailbox(base_address(contact.email))
 
 
-async def confirmation_code(codec: PersonalData, order: Order) -> str:
+async def confirmation_code(codec: PersonalData, order: Order, link_key: str) -> str:
     """Return the code that verifies an order's email address. It must only ever be sent by email."""
     suffix = f" {order.email_changed_ms}" if order.email_changed_ms else ""
-    return await codec.pseudonym(f"order confirmation {order.id}{suffix}")
+    return await codec.pseudonym(f"{link_key}order confirmation {order.id}{suffix}")
 
 
 async def guest_id_for_ip(codec: PersonalData, address: str) -> int:
@@ -84,21 +96,34 @@ async def guest_id(codec: PersonalData, name: str) -> int:
     return GUEST_IDS[int(await codec.pseudonym(f"guest {name}"), 16) % len(GUEST_IDS)]
 
 
-async def signed_token(codec: PersonalData, order_id: int, user_id: int, token_version: int = 0) -> str:
+async def signed_token(codec: PersonalData, order_id: int, user_id: int, version: int, link_key: str) -> str:
     """Return a URL-safe access token for a guest order."""
     assert user_id in GUEST_IDS, "expected a guest id: an order link must not bypass account sign-in"
-    payload = f"{GUEST_TOKEN_PREFIX}{order_id}-{user_id}-{token_version}"
-    return f"{payload}-{await codec.pseudonym(f'order link {payload}')}"
+    payload = f"{GUEST_TOKEN_PREFIX}{order_id}-{user_id}-{version}"
+    replaceable = await codec.pseudonym(f"{link_key}order link {payload}")
+    permanent = await codec.pseudonym(f"order link {payload}")
+    return f"{payload}-{replaceable[:_HALF_SIGNATURE]}{permanent[_HALF_SIGNATURE:]}"
 
 
-def min_token_version(order: Order, restore: Restore) -> int:
-    """Return the lowest `withdrawn_links` accepted in a token for this order."""
-    return max(order.withdrawn_links, restore.orders_ms if restore.has_restored(order.id) else 0)
+def token_version(order: Order, restore: Restore) -> int:
+    """Return the version of the order's valid token, which is 0 unless a token has been revoked."""
+    all_revoked_ms = max(restore.orders_ms, restore.link_key_ms)
+    return max(order.withdrawn_links, all_revoked_ms if order.id < first_id(all_revoked_ms) else 0)
+
+
+async def replace_link_key(store: kvstore.Client) -> None:
+    """Invalidate all guest tokens and confirmation codes. Raises `KvError`, or `Problem` `upgrade_unfinished`."""
+    await RELEASE_3_6.require(store)
+    while True:  # repeats only after a concurrent write, and the record rarely changes
+        restore, unchanged = await read_stored_restore(store)
+        put = kvstore.Put(RESTORE_KEY, encode(restore.with_new_link_key(now_ms())))
+        if (await store.txn([unchanged], [put, use_reserve(Service.ORDERS)])).succeeded:
+            return
 
 
 def _replace_link(restore: Restore, draft: Draft) -> None:
-    """Record that a restore revoked the order's link, which triggers an email with a new one."""
-    draft.set(withdrawn_links=min_token_version(draft.order, restore))
+    """Record that a restore or a new key revoked the order's link, which triggers an email with a new one."""
+    draft.set(withdrawn_links=token_version(draft.order, restore))
 
 
 async def verify_guest(
@@ -109,21 +134,22 @@ async def verify_guest(
     `apply` is `OrderStore.apply`. Raises `Problem`: `invalid_token`, `token_expired`.
     """
     match = _TOKEN.fullmatch(token)
-    order_id, user_id, token_version = map(int, match.groups()) if match else (0, 0, 0)
+    order_id, user_id, version = map(int, match.groups()) if match else (0, 0, 0)
     codec = personal_data(store, Service.ORDERS)
+    sign = partial(signed_token, codec, order_id, user_id, version)
     if user_id not in GUEST_IDS or not hmac.compare_digest(
-        token, await signed_token(codec, order_id, user_id, token_version)
+        token[-_HALF_SIGNATURE:], (await sign(link_key=""))[-_HALF_SIGNATURE:]
     ):
         raise token_problem("invalid_token", "Invalid order token: check that the link is complete")
-    # The signature is checked first, so that forged tokens put no load on the store.
     reads = [kvstore.Range(order_key(order_id)), kvstore.Range(RESTORE_KEY)]
     order_read, restore_read = (await store.txn(success=reads)).ranges
     restore = restore_from_record(record_of(restore_read))
     if restore_read.is_from_backup(record_of(restore_read)):
         restore = await read_restore(store)
     order = decode_order(order_read.records[0].value) if order_read.records else None
-    if order is not None and (min_version := min_token_version(order, restore)) > token_version:
-        if min_version > order.withdrawn_links:
+    valid_version = version if order is None else token_version(order, restore)
+    if not (hmac.compare_digest(token, await sign(restore.link_key)) and version == valid_version):
+        if order is not None and order.user_id == user_id and valid_version > order.withdrawn_links:
             with suppress(kvstore.Again):  # on contention, the next use of the link retries
                 await apply(order_id, partial(_replace_link, restore))
         raise token_problem(
@@ -131,4 +157,5 @@ async def verify_guest(
         )
     if order_id < first_id(now_ms() - GUEST_TOKEN_TTL_MS):
         raise token_problem("token_expired", "This order link has expired: contact the shop")
-    return Caller(user_id, Role.CUSTOMER, link_number=token_version), order_id
+    valid_until_s = time.time() + TOKEN_TTL_S  # an open stream does not notice a new key
+    return Caller(user_id, Role.CUSTOMER, valid_until_s=valid_until_s, link_number=version), order_id

@@ -5,11 +5,11 @@ detects a restore until an admin confirms it:
 
 - no order is shipped, even if paid later, although an admin may record a parcel that has already left;
 - restored orders neither expire nor prompt for payment, since they may have been paid;
-- customers cannot cancel restored orders, since they may have received the goods;
+- customers cannot cancel restored orders or change their address, since they may have received the goods;
 - emails about restored orders are delayed, since an erasure or address correction may not have been replayed yet.
 
 Three effects outlast the confirmation: workers list the lost payments (`payments/unknown_payments.py`), open orders get
-`is_handover_unknown`, and guest links are replaced in case they had been revoked (`contacts.py`).
+`is_handover_unknown`, and guest links and their key are replaced in case they had been revoked (`contacts.py`).
 
 The record `orders/restore` is created on first start. If it originates from a backup, the store was restored. Every
 reader checks this, so nothing can ship before detection. A restore of only the user service is reported by an event
@@ -20,6 +20,7 @@ from __future__ import annotations
 
 import asyncio
 import itertools
+import secrets
 from typing import Final
 
 import msgspec
@@ -31,6 +32,7 @@ import kvstore
 from services.contracts.shop import AlertKind
 from services.orders.records.alerts import raise_alert
 from services.orders.records.public_events import EVENT_LOG
+from services.orders.records.software_releases import RELEASE_3_6
 from services.shared.store.ids import first_id, now_ms
 from services.shared.store.owners import Service, use_reserve
 from services.shared.store.personal_data import shop_keys_key
@@ -63,6 +65,8 @@ class Restore(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
     - `orders`, `accounts`: the period that each service lost. Confirmation clears both.
     - `orders_ms`: when a restore of the order store was last detected, or 0.
     - `are_payments_listed`: all provider payments have since been compared with the orders.
+    - `link_key`, `link_key_ms`: the replaceable part of the key that signs guest links, and when it was last replaced.
+      It is empty until the first replacement.
     """
 
     orders: LostInterval | None = None
@@ -70,6 +74,8 @@ class Restore(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
     orders_ms: int = 0
     are_payments_listed: bool = False
     confirmed_ms: int = 0
+    link_key: str = ""
+    link_key_ms: int = 0
 
     @property
     def is_open(self) -> bool:
@@ -89,6 +95,9 @@ class Restore(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
         """Return whether an order may have been paid in the lost period, and no admin has checked that yet."""
         return self.orders is not None and self.has_restored(order_id)
 
+    def with_new_link_key(self, at_ms: int) -> Restore:
+        return replace(self, link_key=secrets.token_hex(16), link_key_ms=max(at_ms, self.link_key_ms + 1))
+
 
 decode_restore: Final = msgspec.json.Decoder(Restore).decode
 
@@ -100,6 +109,13 @@ def restore_from_record(record: kvstore.Record | None) -> Restore:
 async def read_restore(store: kvstore.Client) -> Restore:
     """Return the restore status, first recording any newly detected restore. Raises `KvError`."""
     return (await read_stored_restore(store))[0]
+
+
+async def read_seen_restore(store: kvstore.Client) -> Restore:
+    """Like `read_restore`, but without the leader. The result is at least as recent as anything the client has seen."""
+    result = await store.range(RESTORE_KEY, level="local")
+    record = record_of(result)
+    return await read_restore(store) if result.is_from_backup(record) else restore_from_record(record)
 
 
 async def read_stored_restore(store: kvstore.Client) -> tuple[Restore, kvstore.Compare]:
@@ -114,6 +130,8 @@ async def read_stored_restore(store: kvstore.Client) -> tuple[Restore, kvstore.C
         if marker is not None and result.is_from_backup(marker):
             lost = LostInterval(await EVENT_LOG.last_before_restore(store, marker), now_ms()).merge(restore.orders)
             restore = replace(restore, orders=lost, orders_ms=lost.until_ms, are_payments_listed=False)
+            if await RELEASE_3_6.is_enabled(store):  # the backup's key may have been stolen and replaced since
+                restore = restore.with_new_link_key(lost.until_ms)
             subject = str(lost.until_ms)
             writes.append(jobs.put(Service.ORDERS, LIST_PAYMENTS_JOB, subject, traceparent="", from_ms=lost.from_ms))
         elif record is not None:

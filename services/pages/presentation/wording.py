@@ -460,9 +460,7 @@ REFUSALS: Final = {
     "too_many_pages": N_("You have reached the page limit. Remove a page first."),
     "too_many_refunds": N_("This order has reached the maximum number of refunds."),
     "customer_erased": N_("This customer's data has been erased and cannot be updated."),
-    "order_in_doubt": N_(
-        "We are checking orders after a technical problem. Please try again later, or contact us to cancel."
-    ),
+    "order_in_doubt": N_("We are checking orders after a technical problem. Please try again later, or contact us."),
     "restore_changed": N_("This restore has already been confirmed or superseded. Review the page again."),
     "order_held": N_("The order is on hold. Open it to see why."),
     "not_paid": N_("These items have not been paid for."),

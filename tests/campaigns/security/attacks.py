@@ -283,6 +283,10 @@ TESTS: Final[dict[str, tuple[str, ...]]] = {
     "revoked-api-key": (
         "services/orders/staff/test_api_keys.py::test_revocation_stops_in_flight_requests_in_another_process",
     ),
+    "forged-link": (
+        "services/orders/test_link_key.py::test_new_key_rejects_all_earlier_keys_and_guests_get_new_links",
+        "services/orders/test_link_key.py::test_restore_does_not_bring_back_a_stolen_key",
+    ),
     "restored-api-key": (
         "services/orders/staff/test_api_keys.py::test_restore_does_not_revive_a_revoked_key",
         "services/orders/staff/test_api_keys.py::test_restoring_accounts_disables_keys_created_since_the_backup",

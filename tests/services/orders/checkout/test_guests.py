@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import uuid
 from collections.abc import AsyncIterator
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -14,9 +15,8 @@ import kvstore
 from services.admin.audit.run import audit
 from services.orders.order import contacts
 from services.orders.payments.declines import CardLimit
-from services.orders.records.orders import address_key
+from services.orders.records.orders import address_key, decode_order, order_key
 from services.shared.problems import Problem
-from services.shared.store.ids import now_ms
 from services.shared.store.owners import Service
 from services.shared.store.personal_data import personal_data
 from tests.services.orders.checkout.shopping import CONTACT, CUPS, HOME_IP, order_as_guest, submit_order
@@ -59,8 +59,10 @@ async def test_guest_token_grants_customer_access_to_one_order_only(
     await paid_shop.post_ok(paid_shop.staff, f"{other_path}/withdraw-link")
     await problem(await get(other_path, headers=neighbour.headers), 401, "invalid_token")
     order_id = int(other_path.rpartition("/")[2])
-    new_token = await contacts.signed_token(personal_data(store, Service.ORDERS), order_id, ada.id, now_ms() + 1)
-    await paid_shop.get(other_path, Person(ada.id, "", new_token))  # as in a later email
+    sign = partial(contacts.signed_token, personal_data(store, Service.ORDERS), order_id, ada.id, link_key="")
+    version = decode_order((await store.get(order_key(order_id))).value).withdrawn_links
+    await paid_shop.get(other_path, Person(ada.id, "", await sign(version)))  # as in a later email
+    await problem(await get(other_path, headers=Person(0, "", await sign(version + 1)).headers), 401, "invalid_token")
     monkeypatch.setattr(contacts, "GUEST_TOKEN_TTL_MS", -1000)
     await problem(await get(path, headers=ada.headers), 401, "token_expired")
 
