@@ -19,9 +19,8 @@ from msgspec import Struct
 import kvstore
 from demo.page.state import ControlRefused
 from kvstore import unstable
-from services.shared.local_shop import USERS_STORE, LocalStore
+from services.shared.local_shop import CLUSTER_FILE, USERS_STORE, LocalStore
 
-_CLUSTER_FILE = "cluster.json"
 _STATUS_TIMEOUT_S = 1.0  # ample for a local node
 
 
@@ -60,7 +59,7 @@ def dev_store(data_dir: str, *, for_users: bool = False) -> LocalStore:
     if for_users and (directory / USERS_STORE).exists():
         directory /= USERS_STORE
     return LocalStore(
-        directory, ",".join(node.client_address for node in _read_cluster_file(directory / _CLUSTER_FILE).nodes)
+        directory, ",".join(node.client_address for node in _read_cluster_file(directory / CLUSTER_FILE).nodes)
     )
 
 
@@ -80,7 +79,7 @@ def _read_cluster_file(path: Path) -> DevCluster:
 class LocalCluster:
     def __init__(self, store: kvstore.Client, data_dir: str) -> None:
         self._store = store
-        self._path = _absolute(data_dir) / _CLUSTER_FILE
+        self._path = _absolute(data_dir) / CLUSTER_FILE
 
     def read(self) -> DevCluster:
         return _read_cluster_file(self._path)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from pathlib import Path
 from typing import Final
 from urllib.parse import quote
@@ -17,6 +18,7 @@ USERS_URL: Final = f"http://127.0.0.1:{USERS_PORT}"
 ORDERS_URL: Final = f"http://127.0.0.1:{ORDERS_PORT}"
 EXAMPLES_KEY: Final = "examples"  # the access key for example programs
 USERS_STORE: Final = "users-store"  # directory and Procfile entry used by `make run STORES=2`
+CLUSTER_FILE: Final = "cluster.json"  # written by `kvstore dev` while it runs
 # A local shop ignores these variables, because inherited values could point to another cluster.
 STORE_VARIABLES: Final = ("KVSTORE_URL", "KVSTORE_ENDPOINTS", "KVSTORE_USERS_URL", "KVSTORE_CLUSTER_FILE")
 
@@ -31,6 +33,13 @@ class LocalStore(Struct, frozen=True):
     def access(self) -> Path:
         """The directory of access key files."""
         return self.directory.absolute() / "access"
+
+    def with_current_nodes(self) -> LocalStore:
+        """Return the store with the addresses that `kvstore dev` has published, or unchanged if there are none."""
+        try:
+            return LocalStore(self.directory, json.loads((self.directory / CLUSTER_FILE).read_bytes())["endpoints"])
+        except FileNotFoundError:
+            return self
 
     def url(self, key: str) -> str:
         """Return a URL that uses the named access key, creating its file if needed. Raises `kvstore.StartupError`.
@@ -49,14 +58,11 @@ class LocalStore(Struct, frozen=True):
         return f"?secret_file={quote(str(self.access / key))}"
 
 
-def _possible_endpoints(first_port: int) -> str:
-    """Return all nine client addresses of a `kvstore dev`, because any of its nodes may have been replaced."""
-    return ",".join(f"127.0.0.1:{port}" for port in range(first_port, first_port + 9))
-
-
-MAIN_STORE: Final = LocalStore(Path("data"), _possible_endpoints(7421))
-SEPARATE_USERS_STORE: Final = LocalStore(MAIN_STORE.directory / USERS_STORE, _possible_endpoints(7521))
+# Never list an address that a node might not hold, because any local user who listens there receives the access key.
+MAIN_STORE: Final = LocalStore(Path("data"), "127.0.0.1:7421")
+SEPARATE_USERS_STORE: Final = LocalStore(MAIN_STORE.directory / USERS_STORE, "127.0.0.1:7521")
 
 
 def local_store(service: Service) -> LocalStore:
-    return SEPARATE_USERS_STORE if service is Service.USERS and SEPARATE_USERS_STORE.directory.exists() else MAIN_STORE
+    is_separate = service is Service.USERS and SEPARATE_USERS_STORE.directory.exists()
+    return (SEPARATE_USERS_STORE if is_separate else MAIN_STORE).with_current_nodes()

@@ -48,10 +48,13 @@ def test_every_process_uses_the_launcher() -> None:
 
 def test_launcher_provides_keys_and_defaults_and_unsets_store_url(tmp_path: Path) -> None:
     variables = {"PYTHONPATH": str(ROOT), "STORES": "2", "KVSTORE_URL": "other:1", "PAYMENT_PROVIDERS": "stripe"}
-    script = 'echo "${KVSTORE_URL-unset} $PAYMENT_PROVIDERS $BANK_TRANSFER_INSTRUCTIONS"'
+    for directory in (tmp_path / "data", tmp_path / "data/users-store"):
+        directory.mkdir()
+        (directory / "cluster.json").write_text('{"endpoints": "127.0.0.1:7424"}')
+    script = 'echo "ENDPOINTS ${KVSTORE_URL-unset} $PAYMENT_PROVIDERS $BANK_TRANSFER_INSTRUCTIONS"'
     command = python("demo.launch", "--if-two-stores", "sh", "-c", script)
     output = subprocess.check_output(command, cwd=tmp_path, env=os.environ | variables, timeout=PATIENCE_S)
-    assert output.startswith(b"unset stripe Linden & Lark")
+    assert output.startswith(b"127.0.0.1:7424 unset stripe Linden & Lark")
     for key in ("access/admin", "access/redis", "users-store/access/admin"):
         assert (tmp_path / "data" / key).is_file()
 

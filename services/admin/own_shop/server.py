@@ -78,7 +78,7 @@ from services.shared.private_files import (
 )
 from services.shared.untrusted_files import open_inside, read_inside
 
-_STORE: Final = LocalStore(SERVER_DIR / MAIN_STORE.directory, "127.0.0.1:7421")
+_STORE: Final = LocalStore(SERVER_DIR / MAIN_STORE.directory, MAIN_STORE.endpoints)
 _SYSTEMD_DIR: Final = Path("/etc/systemd/system")
 _STATE_DIR: Final = Path("/var/lib")
 _PUBLIC_DIR: Final = Path("/opt/shop")  # copies of the overlay and the owner's modules, readable by all services

@@ -21,6 +21,17 @@ from tests.kvstore.server.single_node import ADMIN_KEY, SECRET, rejection_code, 
 from tests.support.imports import ROOT
 
 
+def test_commands_dial_only_the_nodes_of_their_own_store(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def endpoints() -> str:
+        return str(rotate_master_key.make_context("rotate-master-key", []).params["endpoints"])
+
+    monkeypatch.chdir(tmp_path)
+    assert endpoints() == "127.0.0.1:7421"  # as on a server, where systemd runs the node
+    MAIN_STORE.directory.mkdir()
+    (MAIN_STORE.directory / "cluster.json").write_text('{"endpoints": "127.0.0.1:7422,127.0.0.1:7424"}')
+    assert endpoints() == "127.0.0.1:7422,127.0.0.1:7424"
+
+
 def test_commands_default_to_the_make_run_store(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def endpoints(*arguments: str) -> str:
         return str(rotate_master_key.make_context("rotate-master-key", list(arguments)).params["endpoints"])
