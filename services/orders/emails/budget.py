@@ -2,7 +2,8 @@
 
 Anyone can trigger these emails to any address, and spam damages the sender reputation that receipts and password resets
 depend on. The shop sends at most `Budget.emails_per_hour` of them, and at most `UNVERIFIED_EMAILS_PER_DAY` to any
-unverified address.
+unverified address. Emails to the verified buyers of a limited release are limited only per mailbox, because it is
+normal for many of its orders to end unpaid within minutes.
 
 An email that exceeds a limit waits as one job, so the backlog is bounded by the stored orders. It counts against the
 same limits when it is retried.
@@ -13,7 +14,7 @@ Each counter is the version of an empty key that expires after a day:
 |---|---|
 | `budget/emails/{hour}` | from the whole shop |
 | `mailbox/{pseudonym}/{day}` | to one unverified mailbox |
-| `mailbox/{pseudonym}/{hour}` | to one verified mailbox, if they were deferred |
+| `mailbox/{pseudonym}/{hour}` | to one verified mailbox, if they were deferred or concern a limited release |
 """
 
 from __future__ import annotations
@@ -35,7 +36,8 @@ from services.shared.store.personal_data import personal_data
 
 HOUR_MS: Final = 3600_000
 UNVERIFIED_EMAILS_PER_DAY: Final = 10  # enough for a guest who reorders several times
-DEFERRED_EMAILS_PER_HOUR: Final = 10  # per verified mailbox, whose backlog must not use up the shop's budget
+# Per verified mailbox. Keeps its backlog from using up the shop's budget, and allows for an expiry every ten minutes.
+VERIFIED_EMAILS_PER_HOUR: Final = 10
 _DAY_MS: Final = 24 * HOUR_MS
 _LIMITED_KINDS: Final = (OrderEmail.RECEIVED, OrderEmail.PAYMENT_DUE, OrderEmail.CANCELLED, OrderEmail.EXPIRED)
 
@@ -69,12 +71,14 @@ class EmailBudget:
 
     async def take(self, order: Order, email: str, *, was_deferred: bool) -> bool:
         """Count an email about an unpaid order, and return whether it may be sent. Raises `KvError`."""
-        shop_key = b"orders/budget/emails/%d" % (now_ms() // HOUR_MS)
-        limits = {shop_key: budget_from_record(await self._store.get(BUDGET_KEY)).emails_per_hour}
+        limits = {}
+        if order.limited_release is None or not order.is_proved:
+            shop_key = b"orders/budget/emails/%d" % (now_ms() // HOUR_MS)
+            limits[shop_key] = budget_from_record(await self._store.get(BUDGET_KEY)).emails_per_hour
         if not order.is_proved:
             limits[await self._mailbox_key(email, _DAY_MS)] = UNVERIFIED_EMAILS_PER_DAY
-        elif was_deferred:
-            limits[await self._mailbox_key(email, HOUR_MS)] = DEFERRED_EMAILS_PER_HOUR
+        elif was_deferred or order.limited_release is not None:
+            limits[await self._mailbox_key(email, HOUR_MS)] = VERIFIED_EMAILS_PER_HOUR
         lease = kvstore.lease_for(_DAY_MS / 1000)
         compare = [kvstore.Compare(key, kvstore.Target.VERSION, kvstore.Relation.LESS, limits[key]) for key in limits]
         result = await self._store.txn(compare, [kvstore.Put(key, b"", lease=lease) for key in limits])

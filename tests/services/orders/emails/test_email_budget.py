@@ -18,10 +18,11 @@ from services.shared.store.owners import Service
 from services.shared.work import jobs
 from tests.services.orders.checkout.unpaid_orders import set_budget, submit_order
 from tests.services.orders.emails.mailing import drain_emails, place_guest_order, verify_guest_email, wait_for_count
-from tests.services.orders.ordering import CARD, CASH, TRANSFER
+from tests.services.orders.ordering import CARD, CASH, PAGE, TRANSFER, Body
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import until
 from tests.support.shop.job_runs import decode_job
+from tests.support.shop.limited_releases import release_shoe
 from tests.support.shop.paid_shop import PaidShop
 from tests.support.shop.shop import Outbox, Person, problem
 
@@ -134,7 +135,7 @@ async def test_confirmations_of_free_orders_wait_for_the_budget(
 async def test_backlog_of_one_mailbox_leaves_budget_for_others(
     paid_shop: PaidShop, outbox: Outbox, store: kvstore.Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(budget, "DEFERRED_EMAILS_PER_HOUR", 1)
+    monkeypatch.setattr(budget, "VERIFIED_EMAILS_PER_HOUR", 1)
     await set_budget(paid_shop, emails_per_hour=2)
     await place_free_orders(paid_shop, paid_shop.buyer, 4)
     await wait_for_deferred(store, 2)
@@ -197,3 +198,48 @@ async def test_an_unverified_mailbox_gets_few_emails_and_no_cash_on_delivery(
 
     for person, email in ((await paid_shop.shop.customer(is_verified=False), ""), (buyer, "other@example.com")):
         await problem(await submit_order(paid_shop, person, {"cup": 1}, CASH, email), 403, "email_not_verified")
+
+
+async def order_shoe(paid_shop: PaidShop, buyer: Person, email: str = "") -> Body:
+    response = await submit_order(paid_shop, buyer, {"S": 1}, PAGE, email)
+    assert response.status == 201, await response.text()
+    order: Body = await response.json()
+    paid_shop.buyer = buyer
+    await paid_shop.wait_for_payment(order, "requires_action")
+    return order
+
+
+@pytest.mark.parametrize("ending", ["expired", "cancelled"])
+async def test_unpaid_orders_of_a_limited_release_leave_the_budget_to_others(
+    paid_shop: PaidShop, outbox: Outbox, store: kvstore.Client, ending: str
+) -> None:
+    await set_budget(paid_shop, emails_per_hour=1)
+    await release_shoe(paid_shop, 3)
+    buyers = [await paid_shop.shop.customer() for _ in range(3)]
+    for buyer in buyers:
+        order = await order_shoe(paid_shop, buyer)
+        if ending == "expired":
+            await paid_shop.expire_payment_deadline(order)
+        else:
+            await paid_shop.post_ok(buyer, f"/v1/orders/{order['id']}/cancel", {"reason": "x"})
+        await paid_shop.wait_for_order(order, state=ending)
+    recipients = [(await outbox.next(f"order-{ending}")).to for _ in buyers]
+    assert sorted(recipients) == sorted(buyer.email for buyer in buyers)
+    await place_guest_order(paid_shop, payment=TRANSFER)
+    await outbox.next("order-payment-due")
+    await drain_emails(store)
+    assert (outbox.mails, list(await recent_alerts(store))) == ([], [])
+
+
+@pytest.mark.parametrize(("email", "sent"), [("", 2), ("victim@example.com", 1)])
+async def test_reordering_a_limited_release_cannot_flood_a_mailbox(
+    paid_shop: PaidShop, outbox: Outbox, store: kvstore.Client, monkeypatch: pytest.MonkeyPatch, email: str, sent: int
+) -> None:
+    monkeypatch.setattr(budget, "VERIFIED_EMAILS_PER_HOUR", 2)
+    await set_budget(paid_shop, emails_per_hour=1)
+    await release_shoe(paid_shop, 4, limit=4)
+    for _ in range(4):
+        assert (await submit_order(paid_shop, paid_shop.buyer, {"S": 1}, None, email)).status == 201
+    await wait_for_alert(store)
+    await drain_emails(store, remaining=4 - sent)
+    assert len(outbox.mails) == sent
