@@ -16,7 +16,7 @@ from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, T
 import kvstore
 from services.contracts.catalogue.imports import REASONS, Counts, FieldChange, Remark
 from services.contracts.catalogue.obstacles import OBSTACLES
-from services.contracts.currencies import MINOR_DIGITS
+from services.contracts.currencies import ACTIVE_CURRENCIES
 from services.orders.catalogue.import_export.export import export
 from services.orders.catalogue.import_export.image_sources import file_name, image_sources
 from services.orders.catalogue.import_export.importer import Importer, Report, open_file
@@ -53,7 +53,7 @@ async def run_import(
     columns = (TextColumn("rows"), BarColumn(), MofNCompleteColumn(), TimeRemainingColumn())
     async with connect_command(endpoints, MIGRATIONS) as store, image_sources(images, image_networks) as sources:
         currency = currency.upper() or await _default_currency(store)
-        if currency and currency not in MINOR_DIGITS:
+        if currency and currency not in ACTIVE_CURRENCIES:
             raise ValueError(f"Unknown currency {currency}. Use a three-letter code, such as EUR")
         print(f"Reading {path} …", file=sys.stderr)
         with path.open("rb") as content:

@@ -14,7 +14,7 @@ from msgspec import Meta
 
 import kvstore
 from services.contracts.catalogue.imports import FILE_BYTES_MAX, ImportBody
-from services.contracts.currencies import MINOR_DIGITS
+from services.contracts.currencies import ACTIVE_CURRENCIES
 from services.orders.catalogue.import_export.export import REMARKS_HEADER, export, remark_lines
 from services.orders.catalogue.import_export.image_sources import file_name
 from services.orders.catalogue.import_export.imports import Import, Imports
@@ -64,7 +64,7 @@ class ImportExportApi:
         The import runs in the background for as long as your session is valid, and only one can run at a time.
         Importing the same file again creates no duplicates. Send large files as ZIP archives.
         """
-        if query.currency not in MINOR_DIGITS:
+        if query.currency not in ACTIVE_CURRENCIES:
             raise parameter_problem("currency", "invalid_value", f"{query.currency} is not an active ISO 4217 currency")
         return _response(await self._imports.create(body, query.currency, call.staff, is_dry_run=query.dry_run), 202)
 

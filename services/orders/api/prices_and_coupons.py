@@ -16,7 +16,7 @@ from msgspec.structs import asdict, replace
 
 import kvstore
 from services.contracts.addresses import COUNTRIES
-from services.contracts.currencies import MINOR_DIGITS
+from services.contracts.currencies import ACTIVE_CURRENCIES
 from services.contracts.price_tables import CountriesBody, Coupon, CouponBody, PriceTables, ShippingRate, TaxRate
 from services.contracts.prices import PERCENT, STANDARD_CLASS, PriceMode, ShippingMethod
 from services.contracts.shipping import ShippingAndPaymentBody
@@ -61,7 +61,7 @@ Country = Annotated[
     ),
 ]
 _Countries = Annotated[tuple[Country, ...], Meta(min_length=1, max_length=len(COUNTRIES))]
-_Currency = Annotated[Currency, Meta(extra_json_schema={"enum": sorted(MINOR_DIGITS)})]
+_Currency = Annotated[Currency, Meta(extra_json_schema={"enum": ACTIVE_CURRENCIES})]
 _Days = Annotated[int, Meta(ge=0, le=365)]
 _TEXT_OR_EMPTY: Final = rf"\A\Z|{PRINTABLE}"
 _Count = Annotated[int, Meta(ge=0, le=1_000_000_000)]
@@ -288,7 +288,7 @@ def _validate_countries(codes: Iterable[str], pointer: str) -> tuple[str, ...]:
 
 
 def _check_currency(currency: str, pointer: str) -> None:
-    if currency not in MINOR_DIGITS:
+    if currency not in ACTIVE_CURRENCIES:
         raise field_problem(pointer, "invalid_value", f"{currency} is not an active ISO 4217 currency")
 
 

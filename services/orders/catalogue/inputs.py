@@ -26,7 +26,7 @@ from services.contracts.catalogue.products import (
     Sku,
 )
 from services.contracts.catalogue.unit_prices import NetQuantity
-from services.contracts.currencies import MINOR_DIGITS
+from services.contracts.currencies import ACTIVE_CURRENCIES
 from services.contracts.limited_releases import PLACE_UNITS_MAX
 from services.contracts.metadata import Metadata, merge_metadata
 from services.contracts.prices import STANDARD_CLASS
@@ -59,7 +59,7 @@ Description = Annotated[
         description="Text or HTML. Paragraphs, headings, lists, tables, links and emphasis are preserved.",
     ),
 ]
-KnownCurrency = Annotated[Currency, Meta(extra_json_schema={"enum": sorted(MINOR_DIGITS)})]
+KnownCurrency = Annotated[Currency, Meta(extra_json_schema={"enum": ACTIVE_CURRENCIES})]
 CustomerLimit = Annotated[
     int,
     Meta(
@@ -158,7 +158,7 @@ def build_product(
 
     `new_id` is used only if `before` is None. Raises `Problem`: `invalid_body`, `invalid_release`, `unusable_value`.
     """
-    if data.currency not in MINOR_DIGITS and (before is None or before.currency != data.currency):
+    if data.currency not in ACTIVE_CURRENCIES and (before is None or before.currency != data.currency):
         raise field_problem("/currency", "invalid_value", f"{data.currency} is not a current ISO 4217 currency")
     _check_options(data)
     images = _build_images(data, before)

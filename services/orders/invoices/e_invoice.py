@@ -48,7 +48,7 @@ def render_xml(document: DocumentBody) -> bytes:
         "BT-1": format_document_number(summary.number),
         "BT-2": summary.issued_on,
         "BT-3": _TYPE_CODES[summary.kind],
-        "BT-5": summary.currency,
+        "BT-5": "XXX",  # "no currency", replaced below because factur-x rejects currencies that have been retired
         "BT-14": document.order_number,
         "BG-1": [{"BT-22": note} for note in (", ".join(refunded_items), seller.footer) if note.strip()],
         "BG-3": [{"BT-25": format_document_number(reference.number), "BT-26": reference.issued_on}]
@@ -73,6 +73,8 @@ def render_xml(document: DocumentBody) -> bytes:
         "BT-115": format_money(0),
     }
     xml: bytes = generate_cii_xml(_sanitise(fields), level="en16931", check_xsd=False, check_schematron=False)
+    for markup in (b"<ram:InvoiceCurrencyCode>%s<", b'<ram:TaxTotalAmount currencyID="%s">'):
+        xml = xml.replace(markup % b"XXX", markup % summary.currency.encode())
     return xml
 
 

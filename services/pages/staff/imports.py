@@ -9,7 +9,7 @@ from aiohttp import web
 
 from services.contracts.catalogue.imports import FILE_BYTES_MAX, REASONS, ImportBody, ImportState, Remark, RemarkCode
 from services.contracts.catalogue.product_lists import ProductList
-from services.contracts.currencies import MINOR_DIGITS
+from services.contracts.currencies import ACTIVE_CURRENCIES
 from services.pages.presentation.wording import N_
 from services.pages.serving.rendering import View
 from services.pages.serving.routing import Access, Page
@@ -45,7 +45,7 @@ async def show_import(visit: Visit) -> View | web.Response:
         reasons=REASONS,
         fields=_FIELD_LABELS,
         currency=latest.currency if latest else await default_currency(visit, fallback=""),
-        currencies=[(code, code) for code in ("", *sorted(MINOR_DIGITS))],
+        currencies=[(code, code) for code in ("", *ACTIVE_CURRENCIES)],
         bytes_max=FILE_BYTES_MAX,
     )
     if not is_running or visit.refusal is not None:

@@ -13,7 +13,7 @@ from msgspec import Struct
 
 from services.contracts.catalogue.descriptions import embedded_images
 from services.contracts.catalogue.products import IMAGE_BYTES_MAX, AdjustmentBody, ProductBody, VariantBody
-from services.contracts.currencies import MINOR_DIGITS
+from services.contracts.currencies import ACTIVE_CURRENCIES
 from services.contracts.prices import STANDARD_CLASS
 from services.pages.presentation.wording import N_, refusal_text
 from services.pages.serving.rendering import View
@@ -38,7 +38,6 @@ _ADJUSTMENTS_PER_PAGE: Final = 10
 _VARIANTS_PER_PAGE: Final = 15  # each adds several KB to the page
 _SKUS_PER_REQUEST: Final = 5  # an encoded SKU can exceed 500 bytes, and the request line is limited to 8 KB
 _UPLOAD_BYTES_MAX: Final = 4 * IMAGE_BYTES_MAX  # the most that the proxies accept in one request
-_CURRENCIES: Final = [(code, code) for code in sorted(MINOR_DIGITS)]
 
 
 class _Stock(Struct, frozen=True):
@@ -108,7 +107,7 @@ async def _show_editor(visit: Visit, product: ProductBody, etag: str) -> View:
         stock=stock,
         adjustments=adjustments,
         categories=categories,
-        currencies=_CURRENCIES,
+        currencies=[(code, code) for code in sorted({*ACTIVE_CURRENCIES, product.currency})],
         lacks_online_payment=product.is_limited_release and not await _can_pay_online(visit, product),
     )
 

@@ -260,7 +260,7 @@ def test_postal_code_accepts_any_unicode_dash(dash: str) -> None:
 # --- currencies -------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("currency", ["ZZZ", "XXX", "DEM", "BTC", "XAU"])
+@pytest.mark.parametrize("currency", ["ZZZ", "XXX", "DEM", "BGN", "BTC", "XAU"])
 async def test_currency_that_is_not_legal_tender_is_rejected(shop: Shop, currency: str) -> None:
     body = {"name": "A cup", "price": 100, "currency": currency}
     response = await shop.orders.put("/v1/products/cup", json=body, headers=(await shop.staff()).headers)

@@ -43,10 +43,12 @@ async def record_sale(paid_shop: PaidShop, charge: str = "ch_1") -> int:
     return order_id
 
 
-async def record_payment(paid_shop: PaidShop, order_id: int, charge: str = "ch_1") -> None:
+async def record_payment(
+    paid_shop: PaidShop, order_id: int, charge: str = "ch_1", *, amount: int = 2870, currency: str = "EUR"
+) -> None:
     def pay(draft: Draft) -> None:
         payment_rules.pay(draft, CARD, "tok_ok", CaptureMode.AUTOMATIC)
-        payment_rules.on_authorised(draft, 1, Charge(charge, "EUR", 2870, 2870, 0))
+        payment_rules.on_authorised(draft, 1, Charge(charge, currency, amount, amount, 0))
 
     await OrderStore(paid_shop.shop.store).apply(order_id, pay)
 

@@ -15,11 +15,12 @@ import pytest
 
 import kvstore
 from demo.sandbox.adapter import CARD
-from demo.seed.prices import INVOICING
+from demo.seed.prices import INVOICING, TABLES
 from services.admin.audit.run import audit
 from services.contracts.invoices import DocumentKind, Invoicing
 from services.contracts.orders import CaptureMode
 from services.contracts.states import ShipmentState
+from services.orders.api import prices_and_coupons
 from services.orders.invoices import issuing
 from services.orders.invoices.contents import build_document
 from services.orders.invoices.export import export
@@ -51,6 +52,7 @@ from tests.services.restoring import restore_backup
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import until
 from tests.support.shop.paid_shop import PaidShop
+from tests.support.shop.retired_currency import store_rose_in_leva
 from tests.support.shop.shop import problem
 from tests.support.stores import embedded_store
 
@@ -360,3 +362,24 @@ async def test_guest_invoice_keeps_the_billing_address_after_erasure(paid_shop: 
     assert buyer == ShipTo("Ada Ltd", "1 Street", "", "10115", "Berlin", "", "DE", "")
     assert invoice["buyer"]["name"] == "Ada Ltd"
     assert any(b"/forget-buyer/" in job.key for job in await all_jobs(paid_shop.shop.store))
+
+
+async def test_documents_in_a_retired_currency_keep_their_figures(
+    paid_shop: PaidShop, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    store = paid_shop.shop.store
+    await store_rose_in_leva(store)
+    monkeypatch.setattr(prices_and_coupons, "_check_currency", lambda *_: None)  # as before the lev was retired
+    tables = TABLES | {"shipping_rates": [{"countries": ["DE"], "currency": "BGN", "price": 0}]}
+    await paid_shop.put_ok(await paid_shop.shop.admin(), "/v1/price-tables", tables)
+    order = await paid_shop.place_order({"rose": 1}, ship_to=ADDRESS)
+    path = f"/v1/orders/{order['id']}"
+    await record_payment(paid_shop, order["id"], amount=59500, currency="BGN")
+    await paid_shop.post_ok(paid_shop.staff, f"{path}/refunds", {"amount": 11900, "reason": "wilted"})
+    assert await issuing.issue_all(store)
+    assert [row["gross"] for row in await export_rows(paid_shop)] == ["595.00", "-119.00"]
+    for number, total in ((1, "595.00"), (2, "119.00")):
+        xml = await paid_shop.shop.orders.get(f"{path}/documents/{number}/xml", headers=paid_shop.buyer.headers)
+        text = await xml.text()
+        assert f"GrandTotalAmount>{total}<" in text
+        assert (text.count("BGN"), text.count("XXX")) == (2, 0)

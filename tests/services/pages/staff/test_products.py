@@ -13,6 +13,7 @@ from services.admin.audit.run import audit
 from services.shared.auth.tokens import Role
 from tests.services.pages.browsing import ADDRESS, Visitor
 from tests.services.pages.conftest import Pages
+from tests.support.shop.retired_currency import store_rose_in_leva
 
 pytestmark = pytest.mark.integration
 
@@ -186,3 +187,11 @@ async def test_categories_are_added_moved_and_removed(pages: Pages) -> None:
     assert (await staff.open("/products/cup")).text("#path") == "DVDs & Men's › 茶 / Tea"
     await (await staff.open(f"/staff/categories?change={tea}")).submit("remove")
     assert (staff.text("#tree"), (await staff.open("/products/cup")).text("#path")) == ("DVDs & Men's", "")
+
+
+async def test_product_in_a_retired_currency_keeps_its_price_when_edited(pages: Pages) -> None:
+    await store_rose_in_leva(pages.store)
+    staff = await (await pages.staff()).open("/staff/products/1")
+    assert staff.fields("save")["currency"] == "BGN"
+    await staff.submit("save", {"brand": "Kazanlak"})
+    assert (await staff.open("/products/rose")).text(".price") == "BGN595.00"
