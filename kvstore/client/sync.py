@@ -76,6 +76,8 @@ Func = TypeVar("Func", bound=Callable[..., Any])
 # The longest delay before Ctrl-C takes effect. Waking up this often costs next to nothing.
 SIGNAL_POLL_INTERVAL_S = 1.0
 
+_starting_with = threading.local()  # passes a `with` statement's identity from `_WatchedExit` to `__enter__`
+
 
 class _ClientThread:
     """An asyncio client running on a `LoopThread`. It is closed when `owner` is garbage collected."""
@@ -663,31 +665,65 @@ class _SyncWrapper(Generic[Wrapped]):
         return self._thread, self._wrapped
 
 
+class _WatchedExit:
+    """Gives each `with` statement its own `__exit__`, and releases what the statement still holds when it drops that.
+
+    A signal handler can raise where no `try` applies, such as on entry to `__exit__`. The statement fetches `__exit__`
+    before it calls `__enter__`, and drops it however it ends, whereas a variable or a traceback may keep the context.
+    """
+
+    def __get__(self, context: SyncContext[Any] | None, owner: type[SyncContext[Any]]) -> Callable[..., None]:
+        if context is None:  # an `ExitStack`, which may be dropped without giving up the lock
+            return owner._exit
+        method = functools.partial(context._exit)  # a bound method would be dropped before its call begins
+        _starting_with.block = weakref.ref(method, context._on_exit_dropped)
+        return method
+
+
 class SyncContext(_SyncWrapper[Any], Generic[T]):
     """Adapts a lease or lock for use in a `with` block."""
 
+    _block: object = None  # identifies the block that holds the lease or lock, because a context can be reused
+    __exit__ = _WatchedExit()
+
+    def __getattribute__(self, name: str) -> object:
+        """Return an unwatched `__exit__` to code that asks by name and may drop it. `with` bypasses this method."""
+        return super().__getattribute__("_exit" if name == "__exit__" else name)
+
     def __enter__(self) -> T:
-        entered: list[T] = []
+        block = vars(_starting_with).pop("block", object())
 
         async def enter() -> T:
-            entered.append(await self._wrapped.__aenter__())
-            return entered[0]
-
-        async def release() -> None:
-            if entered:
-                await self._wrapped.__aexit__(None, None, None)
+            value: T = await self._wrapped.__aenter__()
+            self._block = block
+            return value
 
         try:
             return self._thread.run(enter)
         except BaseException:  # Ctrl-C may arrive after acquisition, and `__exit__` would not be called
-            if self._thread.is_usable:
-                self._thread.submit(release)
+            self._release_in_background(block)
             raise
 
-    def __exit__(
-        self, exc_type: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
-    ) -> None:
-        _run_cleanup(self._thread, lambda: self._wrapped.__aexit__(exc_type, error, traceback))
+    def _exit(self, *exc_info: object) -> None:
+        block = self._block
+        try:
+            _run_cleanup(self._thread, lambda: self._release(block, *exc_info))
+        except BaseException:  # Ctrl-C may have cancelled the release before it began
+            self._release_in_background(block)
+            raise
+
+    def _on_exit_dropped(self, block: object) -> None:
+        if block is self._block:  # otherwise return quickly, because Python ignores a signal's exception in here
+            self._release_in_background(block)
+
+    def _release_in_background(self, block: object) -> None:
+        if self._thread.is_usable:
+            self._thread.submit(lambda: self._release(block, None, None, None))
+
+    async def _release(self, block: object, *exc_info: object) -> None:
+        if block is not None and block is self._block:
+            self._block = None
+            await self._wrapped.__aexit__(*exc_info)
 
 
 class SyncElection(_SyncWrapper[Election]):

@@ -5,16 +5,20 @@ from __future__ import annotations
 import asyncio
 import gc
 import inspect
+import itertools
 import os
+import re
 import signal
 import subprocess
 import sys
 import threading
 import time
+import traceback
 from collections.abc import Callable, Coroutine, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
 from pathlib import Path
-from types import SimpleNamespace
+from types import FrameType, SimpleNamespace
 from typing import Any, NoReturn
 
 import pytest
@@ -23,7 +27,7 @@ import kvstore
 from kvstore import Client, Put, StartupError, SyncClient, Unavailable
 from kvstore.client.coordination.lock import Election, lock_prefix
 from kvstore.client.coordination.watch import Watch
-from kvstore.client.sync import SyncElection, SyncTransaction, SyncWatch
+from kvstore.client.sync import SyncContext, SyncElection, SyncTransaction, SyncWatch
 from kvstore.client.transactions.transaction import Transaction
 from tests.support.patience import PATIENCE_S, block_until
 
@@ -347,6 +351,99 @@ def test_ctrl_c_just_after_acquiring_lock_releases_it(kv: SyncClient, monkeypatc
     monkeypatch.undo()
     with kv.lock("a", wait_s=PATIENCE_S):
         pass
+
+
+def interrupt_at(step: int, call: Callable[[], object], functions: str) -> KeyboardInterrupt | None:
+    """Raise in `call` before instruction number `step`, counting those of functions whose names match `functions`.
+
+    Returns the exception, whose traceback keeps the frames alive, or None if `call` has fewer instructions.
+    """
+    steps = itertools.count()
+
+    def trace(frame: FrameType, event: str, _: object) -> Any:
+        if not re.search(functions, frame.f_code.co_qualname):
+            return None
+        frame.f_trace = trace  # Python 3.13 ignores the next line without this
+        frame.f_trace_opcodes = True
+        if event in ("call", "opcode") and next(steps) == step:
+            raise KeyboardInterrupt
+        return trace
+
+    previous = sys.gettrace()
+    sys._getframe().f_trace_opcodes = True  # Python 3.12 needs this before `settrace`
+    sys.settrace(trace)
+    try:
+        call()
+    except KeyboardInterrupt as interrupt:
+        return interrupt
+    finally:
+        sys.settrace(previous)
+    assert next(steps) <= step, "the interrupt was swallowed"
+    return None
+
+
+def is_held(kv: SyncClient, context: SyncContext[Any]) -> bool:
+    """Wait for any release in the background, and return whether `context` still holds its lease or lock."""
+    kv.status()  # the loop starts calls in order
+    block_until(lambda: not kv._thread()._tasks)
+    return not context._wrapped.lost or kv.range(prefix=b"_lock/").count > 0
+
+
+@pytest.mark.parametrize(
+    ("create", "functions"),
+    [
+        (lambda kv: kv.lock("a"), "use_context|SyncContext|_WatchedExit|_run_cleanup|_ClientThread.run"),
+        (lambda kv: kv.lease(PATIENCE_S), "use_context"),
+        (lambda kv: kv.election("a").campaign(b"me"), "use_context"),
+    ],
+    ids=["lock", "lease", "election"],
+)
+def test_signal_at_any_instruction_of_with_releases(
+    kv: SyncClient, create: Callable[[SyncClient], SyncContext[Any]], functions: str
+) -> None:
+    """The context, the `as` value and the traceback all outlive the statement."""
+    context = create(kv)
+
+    def use_context() -> None:
+        with context as held:
+            assert not held.lost
+
+    step = 0
+    while interrupt := interrupt_at(step, use_context, functions):
+        assert not is_held(kv, context), "".join(traceback.format_exception(interrupt))
+        step += 1
+    assert step > 10, "the instructions were not traced"
+
+
+def test_signal_before_exit_stack_submits_release_still_releases(kv: SyncClient) -> None:
+    context = kv.lock("a")
+    stack = ExitStack()
+    stack.enter_context(context)
+    assert interrupt_at(0, stack.close, "_ClientThread.submit")
+    assert not is_held(kv, context)
+
+
+def test_lock_entered_without_with_is_held_until_exit(kv: SyncClient) -> None:
+    context = kv.lock("a")
+    exit_method = context.__exit__
+    context.__enter__()
+    del exit_method
+    assert is_held(kv, context)
+    context.__exit__(None, None, None)
+    assert not is_held(kv, context)
+
+    with ExitStack() as stack:
+        stack.enter_context(context)
+        stack.pop_all()
+    assert is_held(kv, context)
+
+
+def test_failed_with_does_not_release_another_block(kv: SyncClient) -> None:
+    context = kv.lock("a")
+    with context:
+        with pytest.raises(RuntimeError, match="already in use"), context:
+            pass
+        assert is_held(kv, context)
 
 
 @pytest.mark.parametrize("started", [True, False])
