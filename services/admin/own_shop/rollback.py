@@ -87,7 +87,7 @@ def restore_command(shop_dir: Path, backups: Path, keys_file: Path, **options: o
         return shlex.join(["sudo", "deploy/server.sh", "restore", *flags])
     if options.keys() & {"directory", "store_port"}:  # the Makefile has no variables for these
         return shlex.join([sys.executable, "-m", "services.admin.own_shop.restore", *flags])
-    return f"{shlex.join(['make', 'shop', *variables])} && make shop"
+    return shlex.join(["make", "shop", *variables]).replace("$", "$$") + " && make shop"  # make expands a single $
 
 
 def exit_if_rolled_back(shop_dir: Path) -> None:

@@ -110,7 +110,8 @@ def test_printed_commands_pass_every_option_on(machine: Machine, monkeypatch: py
     back_up(machine, "new old", 4, 2)
     back_up(machine, "old", 6, 1)
     monkeypatch.chdir(machine.path)
-    options = [f"--from={machine.disk}", "--keys=backup-keys", "--keep-current-files", at(3)]
+    keys = shutil.copy("backup-keys", '$(keys) `of` "Ann\'s" shop')
+    options = [f"--from={machine.disk}", f"--keys={keys}", "--keep-current-files", at(3)]
     expected = restore.main.make_context("", [*options, "--history=new"]).params
 
     make = printed_commands(CliRunner().invoke(restore.main, options).output)[0]
@@ -125,7 +126,7 @@ def test_printed_commands_pass_every_option_on(machine: Machine, monkeypatch: py
     sudo = printed_commands(refusal.output)[0]
     assert sudo[:3] == ["sudo", "deploy/server.sh", "restore"]
     arguments = list(server._restore_arguments(server.restore.make_context("", [*sudo[3:], "--my-shop=."]).params))
-    assert restore.main.make_context("", arguments).params == expected | {"keys_file": machine.path / "backup-keys"}
+    assert restore.main.make_context("", arguments).params == expected | {"keys_file": machine.path / keys}
 
 
 @pytest.mark.slow
