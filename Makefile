@@ -45,11 +45,11 @@ help:
 # are rarely imported.
 PIP := sh deploy/venv.sh install $(VENV) --constraint constraints.txt --no-compile
 UNCOMPILED := /(tests?|geodata|carrierdata|typeshed|pip|mypyc?|stripe|fontTools|setuptools)/
-REPEAT = $(strip $(MAKECMDGOALS) $(filter-out PYTHON=%,$(MAKEOVERRIDES)))
+REPEAT = $(subst ','\'',$(strip $(MAKECMDGOALS) $(filter-out PYTHON=%,$(MAKEOVERRIDES))))
 define install
 	@echo "Installing the store and the dependencies of $(1) into $(VENV)"
 	@{ $(PIP) pip && $(PIP) --build-constraint constraints.txt --editable '.[server]' $(addprefix --group=,$(1)); } \
-	    > $(VENV)/pip.log 2>&1 || { cat $(VENV)/pip.log; sh deploy/venv.sh explain $(VENV) "$(REPEAT)"; exit 1; }
+	    > $(VENV)/pip.log 2>&1 || { cat $(VENV)/pip.log; sh deploy/venv.sh explain $(VENV) '$(REPEAT)'; exit 1; }
 	@$(BIN)/python -W ignore -m compileall -qq -j 0 -x '$(UNCOMPILED)' $(VENV)/lib
 	@touch $@
 endef
@@ -64,7 +64,7 @@ verify: PROTECTED :=
 $(VENV)/python-version: _always
 	@test "$$(id -u)" != 0 || test ! -e "$(PROTECTED)" || test -O "$(PROTECTED)" \
 	    || { echo "$(PROTECTED) belongs to another user. Run this command as that user, without sudo." >&2; exit 1; }
-	@sh deploy/venv.sh prepare $(VENV) $(if $(findstring command line,$(origin PYTHON)),$(PYTHON))
+	@sh deploy/venv.sh prepare $(VENV) $(if $(findstring command line,$(origin PYTHON)),"$$PYTHON")
 
 $(VENV)/installed-to-run: pyproject.toml constraints.txt $(VENV)/python-version
 	$(call install,shop)
@@ -84,7 +84,7 @@ $(VENV)/installed-for-peers: $(VENV)/installed-to-test
 
 # `exec` lets a SIGTERM sent to make reach the shop. Otherwise only the shell would exit, orphaning its children.
 run: $(VENV)/installed-to-run
-	@PATH="$(CURDIR)/$(BIN):$$PATH" exec $(BIN)/python -m demo run --stores $(or $(STORES),1)
+	@PATH="$$PWD/$(BIN):$$PATH" exec $(BIN)/python -m demo run --stores $(or $(STORES),1)
 
 shop: $(VENV)/installed-to-run
 ifneq ($(filter-out 1,$(TRIAL)),)
@@ -159,7 +159,7 @@ coverage:
 	@rm -rf $(COVERAGE_HOOK) $(COVERAGE)/data $(COVERAGE)/html $(COVERAGE)/report.txt
 	@$(MAKE) --no-print-directory VENV=$(COVERAGE)/venv $(COVERAGE)/venv/installed-to-test
 	@mkdir $(COVERAGE)/data
-	@ln -sf "$(CURDIR)/tests/support/process_coverage.py" "$$(dirname $(COVERAGE_HOOK))/coverage_hook.py"
+	@ln -sf "$$PWD/tests/support/process_coverage.py" "$$(dirname $(COVERAGE_HOOK))/coverage_hook.py"
 	@echo 'import coverage_hook; coverage_hook.start()' > $(COVERAGE_HOOK)
 	@echo "pytest (4 workers), with coverage"
 	@$(COVERAGE_PYTHON) -m pytest -n 4 $(SHARED) $(TESTS); status=$$?; \
@@ -202,7 +202,7 @@ $(STRIPE_WORLD)/installed: tests/campaigns/stripe_world/requirements.txt $(VENV)
 	@rm -rf build/stripe
 	@if $(STRIPE_PYTHON) -c '' 2> /dev/null; then $(STRIPE_PYTHON) -m venv $(STRIPE_WORLD); \
 	elif command -v micromamba > /dev/null; then \
-	    micromamba create -y -q -p "$(CURDIR)/build/stripe/python" -c conda-forge python=3.14 \
+	    micromamba create -y -q -p "$$PWD/build/stripe/python" -c conda-forge python=3.14 \
 	    && build/stripe/python/bin/python -m venv $(STRIPE_WORLD); \
 	else echo "Install micromamba or Python 3.14 (select it with STRIPE_PYTHON=...), then try again"; exit 1; fi
 	@sh deploy/venv.sh install $(STRIPE_WORLD) -q -r $<
@@ -251,6 +251,7 @@ bench-deps: $(VENV)/installed-for-peers $(PEER_ENVIRONMENTS:%=build/%/installed)
 	@echo "Debian may have started these as services. Stop them before benchmarking: they are not used, but compete for CPU"
 
 clean:
+	@sh deploy/venv.sh clean $(VENV)
 	@echo "Removing $(VENV), caches and ./data"
 	@rm -rf $(VENV) data build dist *.egg-info .mypy_cache .ruff_cache .pytest_cache .hypothesis .benchmarks
 	@find . -name __pycache__ -type d -prune -exec rm -rf {} +

@@ -2,6 +2,7 @@
 # Manages a virtual environment for the Makefile and server.sh. It must also run on macOS.
 #
 #     venv.sh prepare DIR [PYTHON]   # creates DIR, or replaces it if it is unusable, moved or not of PYTHON's version
+#     venv.sh clean DIR              # empties DIR, unless it is a link. Fails if it is in use or is not ours
 #     venv.sh is-intact DIR          # fails if the interpreter of DIR was removed, or replaced by another version
 #     venv.sh install DIR ARGS...    # runs `pip install ARGS...` in DIR
 #     venv.sh explain DIR [GOALS]    # prints what to do after pip has failed during `make GOALS`
@@ -31,12 +32,22 @@ is_intact() {
 
 # Succeeds if the editable installation names another directory, as it does after the checkout was renamed or copied.
 serves_other_checkout() {
-    sources=$(cat "$venv"/lib/python*/site-packages/kvstore.pth 2> /dev/null) && ! test "$sources" -ef "$checkout"
+    set -- "$venv"/lib/python*/site-packages/kvstore.pth  # conda has two names for this directory
+    test -e "$1" && ! test "$(cat "$1")" -ef "$checkout"
+}
+
+# Succeeds if make created the environment. Up to 3.5.0 it did not record that, but left a plain `python -m venv` with
+# pip.log, or without bin/python if a deletion was interrupted. It also wrote such files into conda's and linked ones.
+is_ours() {
+    test ! -e "$venv/created-by-make" || return 0
+    test ! -e "$venv/not-created-by-make" && test ! -e "$venv/conda-meta" && test ! -L "$venv" \
+        && grep -qsE '^command = .* -m venv (--clear |--without-pip )?/' "$venv/pyvenv.cfg" \
+        && { test -e "$venv/pip.log" || test ! -L "$venv/bin/python"; }
 }
 
 # The scripts contain the environment's absolute path. `activate` is the last one that `python -m venv` writes.
 has_working_scripts() {
-    test "$(unset VIRTUAL_ENV; sh -c '. "$1/bin/activate" && echo "$VIRTUAL_ENV"' sh "$venv" 2> /dev/null)" -ef "$venv"
+    test -e "$venv/bin/activate" && test "$(sed -n 's|^command = .* -m venv [^/]*||p' "$venv/pyvenv.cfg")" -ef "$venv"
 }
 
 # Succeeds if pip stopped while it was writing packages. A retry would accept the incomplete ones, even pip itself.
@@ -91,27 +102,43 @@ processes_using_venv() {
     fi
 }
 
+# A container that mounts this folder cannot see the shop's processes, but shares its locks. macOS has no `flock`.
+check_no_shop_runs() {
+    for lock in "$(dirname "$venv")"/my-shop.lock "$(dirname "$venv")"/data/dev.lock; do
+        test ! -e "$lock" || ! command -v flock > /dev/null || flock -ns "$lock" true \
+            || fail "$venv is in use by the shop that holds $lock. Stop the shop, then try again"
+    done
+}
+
+# Keeps only the record of who created the environment, so that the next run can finish after an interruption.
+empty() {
+    test -n "$(find "$venv/" ! -type d 2> /dev/null | head -n 1)" || return 0
+    is_ours || fail "$venv $1, but make did not create it. Move it aside or delete it yourself, then try again"
+    processes=$(processes_using_venv)
+    test -z "$processes" || fail "$venv $1, but is in use. Stop the shop, or wait for make (processes: $processes)"
+    check_no_shop_runs
+    echo "Deleting $venv, which $1"
+    touch "$venv/created-by-make" && rm -f "$venv/bin/python" \
+        && find "$venv/" -mindepth 1 -maxdepth 1 ! -name created-by-make -exec rm -rf {} + \
+        || fail "cannot delete $venv. Delete it with sudo, then try again"
+}
+
 create() {
     # Resolve the name first, because it may refer to the environment that is about to be deleted.
     python=$(evaluate "$1" 'assert sys.version_info >= (3, 11); print(sys._base_executable)') \
         || fail "$1 is missing or too old. Install Python $oldest_tested to $newest_tested, or select one with PYTHON=..."
     has_ensurepip "$1" || fail "$1 cannot create virtual environments. Install python3-venv, then try again"
-    if [ -e "$venv/pyvenv.cfg" ]; then
-        processes=$(processes_using_venv)
-        test -z "$processes" \
-            || fail "$venv must be rebuilt, but is in use. Stop the shop, or wait for make (processes: $processes)"
-        echo "Deleting $venv, because it is incomplete, or was built for another directory or Python"
-        # Unlike `venv --clear`, this order lets the next run notice an interruption, and delete the rest.
-        rm -f "$venv/bin/python" && find "$venv/" -mindepth 1 -maxdepth 1 ! -name pyvenv.cfg -exec rm -rf {} + \
-            || fail "cannot delete $venv. Delete it with sudo, then try again"
-    fi
+    empty "is incomplete, or was built for another directory or Python"
     echo "Creating the virtual environment $venv with $python"
     mkdir -p "$venv"
+    touch "$venv/created-by-make"
     "$python" -m venv --without-pip "$(real_path)"  # it rejects a symbolic link
 }
 
 prepare() {
+    case $PWD in *[:[:cntrl:]]*) fail "this folder's path contains a colon or a control character. Rename it" ;; esac
     if [ -L "$venv" ] && serves_other_checkout; then
+        check_no_shop_runs
         echo "Removing the link $venv, because another checkout may still use $(real_path)"
         rm "$venv"
     fi
@@ -121,9 +148,10 @@ prepare() {
     elif ! is_intact || ! { is_tested "$venv/bin/python" || has_packages; }; then
         create "${PYTHON:-$(find_tested_python || echo python3)}"
     fi
-    if serves_other_checkout || ! has_working_scripts || was_interrupted; then
+    if serves_other_checkout || was_interrupted || { is_ours && ! has_working_scripts; }; then
         create "$venv/bin/python"
     fi
+    is_ours || touch "$venv/not-created-by-make"
     # Neither `create` nor uv adds pip. With PYTHONPATH, ensurepip might find another pip and do nothing.
     evaluate "$venv/bin/python" 'import pip' \
         || PYTHONPATH= "$venv/bin/python" -m ensurepip --default-pip > "$venv/pip.log" \
@@ -138,7 +166,13 @@ prepare() {
 install() {
     export PIP_USER=0 PIP_ROOT=/ PIP_DISABLE_PIP_VERSION_CHECK=1
     export PIP_QUIET=0 PIP_PROGRESS_BAR=off  # `was_interrupted` reads the output
-    exec "$venv/bin/python" -I -m pip --python= install --target= --prefix="$(real_path)" "$@"
+    "$venv/bin/python" -I -m pip --python= install --target= --prefix="$(real_path)" "$@"
+    # If Python's path is long or has a space, pip pastes it unescaped into shell scripts, which may execute part of it.
+    pasted='exec'\'' "*/.* "$0" "$@"$'
+    relative='exec'\'' "$(dirname "$(readlink -f "$0")")/python" "$0" "$@"'
+    grep -ls "$pasted" "$venv"/bin/* | while read -r script; do
+        sed -i.old "2s|$pasted|$relative|" "$script" && rm "$script.old"
+    done
 }
 
 explain() {
@@ -153,6 +187,7 @@ explain() {
 
 case $1 in
     prepare) prepare "${3-}" ;;
+    clean) check_no_shop_runs && { test -L "$venv" || empty "is part of the cleanup"; } ;;
     is-intact) is_intact ;;
     install) shift 2 && install "$@" ;;
     explain) explain "${3-}" ;;

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import fcntl
 import os
 import shutil
 import subprocess
@@ -21,6 +22,8 @@ _VERSION = sysconfig.get_python_version()
 _LIB = Path(f".venv/lib/python{_VERSION}")
 _OWN_PACKAGE = _LIB / "site-packages/own-1.dist-info"
 _EDITABLE = _LIB / "site-packages/kvstore.pth"
+_RECORD = Path(".venv/created-by-make")
+_ODD_NAME = """$HOME "a" `touch executed` it's #1 %s \\x"""
 
 
 @pytest.fixture(autouse=True)
@@ -37,6 +40,7 @@ def checkout(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     for name in ("MAKEFLAGS", "MAKELEVEL", "PYTHON", "SUDO_USER"):
         monkeypatch.delenv(name, raising=False)
     venv.create(".venv", symlinks=True)
+    _RECORD.touch()
     (_LIB / "site-packages/pip.py").touch()
     Path("ensurepip.py").touch()  # the real one takes seconds
     _EDITABLE.write_text(os.getcwd())
@@ -53,6 +57,18 @@ def install(*variables: str, goal: str = ".venv/installed-to-run") -> str:
     """Run make with a pip that fails, and return the output."""
     command = ["make", goal, "PIP=false", *variables]
     return subprocess.run(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True).stdout
+
+
+def install_wheel() -> None:
+    """Install a package with the real pip. Its command, `new`, prints the environment's path."""
+    (_LIB / "site-packages/pip").symlink_to(Path(pip.__file__).parent)
+    with zipfile.ZipFile("new-1-py3-none-any.whl", "w") as wheel:
+        wheel.writestr("new.py", "import sys\ndef main(): print(sys.prefix)")
+        wheel.writestr("new-1.dist-info/entry_points.txt", "[console_scripts]\nnew = new:main")
+        wheel.writestr("new-1.dist-info/METADATA", "Metadata-Version: 2.1\nName: new\nVersion: 1")
+        wheel.writestr("new-1.dist-info/WHEEL", "Wheel-Version: 1.0")
+        wheel.writestr("new-1.dist-info/RECORD", "")
+    subprocess.run(["sh", "deploy/venv.sh", "install", ".venv", "--no-index", "new"], check=True)
 
 
 @needs_git
@@ -80,17 +96,103 @@ def test_failure_with_an_untested_python_ends_with_advice() -> None:
 
 
 def test_pip_settings_choose_the_source_but_not_the_destination(monkeypatch: pytest.MonkeyPatch) -> None:
-    (_LIB / "site-packages/pip").symlink_to(Path(pip.__file__).parent)
-    with zipfile.ZipFile("new-1-py3-none-any.whl", "w") as wheel:
-        wheel.writestr("new-1.dist-info/METADATA", "Metadata-Version: 2.1\nName: new\nVersion: 1")
-        wheel.writestr("new-1.dist-info/WHEEL", "Wheel-Version: 1.0")
-        wheel.writestr("new-1.dist-info/RECORD", "")
     destinations = {"user": "1", "target": "other", "prefix": "other", "root": "other", "python": "other"}
     for name, value in destinations.items():
         monkeypatch.setenv(f"PIP_{name.upper()}", value)
     monkeypatch.setenv("PIP_FIND_LINKS", ".")
-    subprocess.run(["sh", "deploy/venv.sh", "install", ".venv", "--no-index", "new"], check=True)
+    install_wheel()
     assert (_LIB / "site-packages/new-1.dist-info").exists()
+
+
+def test_commands_do_not_execute_the_folders_name(monkeypatch: pytest.MonkeyPatch) -> None:
+    Path.cwd().rename(f"../{_ODD_NAME}")
+    monkeypatch.setenv("PIP_FIND_LINKS", ".")
+    install_wheel()
+    Path("link").symlink_to(".venv/bin/new")
+    assert subprocess.check_output(["./link"], text=True) == f"{Path.cwd()}/.venv\n"
+    assert not Path("executed").exists()
+
+
+def test_make_does_not_execute_the_folders_name() -> None:
+    Path.cwd().rename(f"../{_ODD_NAME}")
+    assert "The installation failed" in install(f"RESTORE={Path.cwd()}/backups")
+    Path(".venv/installed-to-run").touch()
+    Path("demo.py").write_text("import os; print(os.environ['PATH'])")
+    assert install(goal="run").startswith(f"{Path.cwd()}/.venv/bin:")
+    assert not Path("executed").exists()
+
+
+def test_folder_with_a_colon_is_rejected() -> None:
+    Path.cwd().rename("../a:b")
+    assert "contains a colon" in install()
+    assert _OWN_PACKAGE.exists()
+
+
+@pytest.mark.parametrize("is_link", [False, True])
+@pytest.mark.parametrize("tool", ["venv", "uv"])
+def test_users_environment_is_used_but_never_deleted(tool: str, is_link: bool) -> None:
+    for name in ("created-by-make", "pip.log", "python-version", "installed-to-run"):
+        Path(".venv", name).unlink(missing_ok=True)
+    if tool == "uv":  # with --relocatable
+        Path(".venv/pyvenv.cfg").write_text(Path(".venv/pyvenv.cfg").read_text().partition("command =")[0])
+        Path(".venv/bin/activate").write_text("VIRTUAL_ENV=$(dirname $SCRIPT_PATH)")
+    if is_link:
+        Path(".venv").symlink_to(Path(".venv").rename("../elsewhere"))
+    assert install().startswith("Installing")
+    assert "make did not create it" in install("PYTHON=python3")
+    assert ("make did not create it" in install(goal="clean")) != is_link
+    assert Path("../elsewhere" if is_link else ".venv", _OWN_PACKAGE.relative_to(".venv")).exists()
+
+
+def test_conda_environment_that_an_earlier_version_altered_is_kept() -> None:
+    _RECORD.unlink()
+    Path(".venv/conda-meta").mkdir()
+    Path(".venv/lib/python3.1").symlink_to(_LIB.name)
+    assert "Error" not in install()
+    assert "make did not create it" in install("PYTHON=python3")
+    assert _OWN_PACKAGE.exists()
+
+
+def test_directory_that_is_no_virtual_environment_is_not_altered() -> None:
+    shutil.rmtree(".venv")
+    Path(".venv/bin").mkdir(parents=True)
+    Path(".venv/bin/tool").touch()
+    assert "make did not create it" in install()
+    assert list(Path(".venv").rglob("*")) == [Path(".venv/bin"), Path(".venv/bin/tool")]
+
+
+@pytest.mark.parametrize(
+    "missing",
+    [
+        pytest.param("created-by-make bin/activate", id="broken, from 3.5.0"),
+        pytest.param("created-by-make bin/python pip.log", id="half deleted by 3.5.0"),
+        pytest.param("bin/python pip.log pyvenv.cfg", id="half deleted"),
+        pytest.param("bin/activate pip.log", id="half created"),
+    ],
+)
+def test_own_environment_repairs_itself(missing: str) -> None:
+    for name in missing.split():
+        Path(".venv", name).unlink()
+    assert "Installing" in install()
+    assert not _OWN_PACKAGE.exists()
+    assert "Removing" in install(goal="clean")
+    assert not Path(".venv").exists()
+
+
+@pytest.mark.skipif(not shutil.which("flock"), reason="needs flock")
+@pytest.mark.parametrize(("lock", "is_link"), [("my-shop.lock", False), ("data/dev.lock", True)])
+def test_container_keeps_the_environment_of_a_running_shop(lock: str, is_link: bool) -> None:
+    """A container sees the folder under another path, and the shop's lock but none of its processes."""
+    if is_link:
+        Path(".venv").symlink_to(Path(".venv").rename("elsewhere"))
+    Path.cwd().rename("../mounted")
+    Path("data").mkdir()
+    with open(lock, "w") as file:
+        fcntl.flock(file, fcntl.LOCK_EX)
+        assert "Stop the shop" in install()
+        assert "Stop the shop" in install(goal="clean")
+    assert _OWN_PACKAGE.exists()
+    assert "Installing" in install()
 
 
 def test_environment_in_use_is_not_rebuilt() -> None:
