@@ -113,11 +113,12 @@ check_no_shop_runs() {
 # Keeps only the record of who created the environment, so that the next run can finish after an interruption.
 empty() {
     test -n "$(find "$venv/" ! -type d 2> /dev/null | head -n 1)" || return 0
-    is_ours || fail "$venv $1, but make did not create it. Move it aside or delete it yourself, then try again"
+    is_ours || fail "$venv must be deleted because $1, but make did not create it. Move or delete it, then try again"
     processes=$(processes_using_venv)
-    test -z "$processes" || fail "$venv $1, but is in use. Stop the shop, or wait for make (processes: $processes)"
+    test -z "$processes" \
+        || fail "$venv must be deleted because $1, but is in use. Stop the shop, or wait for make (processes: $processes)"
     check_no_shop_runs
-    echo "Deleting $venv, which $1"
+    echo "Deleting $venv, because $1"
     touch "$venv/created-by-make" && rm -f "$venv/bin/python" \
         && find "$venv/" -mindepth 1 -maxdepth 1 ! -name created-by-make -exec rm -rf {} + \
         || fail "cannot delete $venv. Delete it with sudo, then try again"
@@ -128,7 +129,7 @@ create() {
     python=$(evaluate "$1" 'assert sys.version_info >= (3, 11); print(sys._base_executable)') \
         || fail "$1 is missing or too old. Install Python $oldest_tested to $newest_tested, or select one with PYTHON=..."
     has_ensurepip "$1" || fail "$1 cannot create virtual environments. Install python3-venv, then try again"
-    empty "is incomplete, or was built for another directory or Python"
+    empty "it is incomplete, or was built for another directory or Python"
     echo "Creating the virtual environment $venv with $python"
     mkdir -p "$venv"
     touch "$venv/created-by-make"
@@ -187,7 +188,7 @@ explain() {
 
 case $1 in
     prepare) prepare "${3-}" ;;
-    clean) check_no_shop_runs && { test -L "$venv" || empty "is part of the cleanup"; } ;;
+    clean) check_no_shop_runs && { test -L "$venv" || empty "you ran make clean"; } ;;
     is-intact) is_intact ;;
     install) shift 2 && install "$@" ;;
     explain) explain "${3-}" ;;

@@ -6,6 +6,7 @@ import re
 import shlex
 import shutil
 import signal
+import socket
 import sys
 import tempfile
 import time
@@ -13,7 +14,10 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
+import pytest
+
 from services.pages.serving.proxy_files import PERIOD_S
+from tests.campaigns.one_machine import break_in
 from tests.campaigns.one_machine.machine import HOST, Machine, base_system, private_network, shell
 from tests.campaigns.one_machine.trading_day import TradingDay
 from tests.campaigns.one_machine.visitors import BANK_DETAILS, ORDERS, OWNER_EMAIL, USERS, Visitors
@@ -152,6 +156,30 @@ def check_isolation(machine: Machine, visitors: Visitors) -> None:
     log("only the proxy is public, and the journal contains no secrets")
 
 
+def check_ports_are_reserved(machine: Machine, visitors: Visitors) -> None:
+    """A local user listens on every free port that a secret could be sent to, and prints each connection."""
+    listen = (
+        "import select, socket, sys; listeners = [socket.create_server(('', int(port))) for port in sys.argv[1:]];"
+        "print(flush=True); print(select.select([*listeners, sys.stdin], [], [])[0] == [sys.stdin])"
+    )
+    units = "kvstore-node kvstore-shop-pages kvstore-shop-users"
+    with machine.start(shlex.join(["python3", "-c", listen, *map(str, range(7422, 7430))])) as unused_ports:
+        assert unused_ports.stdout.readline() == "\n"
+        machine.run(AUDIT)
+        assert unused_ports.communicate()[0] == "True\n"
+    machine.run(f"sudo systemctl stop {units}")
+    with machine.start(shlex.join(["python3", "-c", listen, "7421", "8000", "8001"])) as freed_ports:
+        assert freed_ports.stdout.readline() == "\n"
+        machine.run(AUDIT, fails=True)
+        for port in (7421, 8000, 8001):
+            with pytest.raises(TimeoutError):
+                socket.create_connection(("127.0.0.1", port), timeout=1).close()
+        assert freed_ports.communicate()[0] == "True\n"
+    machine.run(f"sudo systemctl start {units}")
+    visitors.buy_when_open()
+    log("a local user who listens on unused or freed ports receives nothing")
+
+
 def check_privilege_escalation(machine: Machine, visitors: Visitors) -> None:
     machine.run("sudo mkdir -p my-shop/overlay/static")
     machine.run("sudo ln -s ../../data/secrets my-shop/overlay/static/fonts~")
@@ -208,20 +236,16 @@ def kill_each_unit(machine: Machine, visitors: Visitors) -> None:
 
 def roll_back(machine: Machine, visitors: Visitors) -> None:
     day = TradingDay(visitors)
-    directories = "srv var/lib/shop var/lib/kvstore-backup etc/kvstore"
-    machine.run("sudo systemctl kill --signal=STOP " + " ".join(_UNITS))
-    shell(f'cd "$1"; tar -cf image.tar --numeric-owner {directories}', machine.root)
-    machine.run("sudo systemctl kill --signal=CONT " + " ".join(_UNITS))
+    machine.take_snapshot()
     day.trade()
     machine.run(UPGRADE)  # waits for the backups
-    machine.cut_power()
-    shell(f'cd "$1"; rm -r {directories}; tar -xf image.tar --numeric-owner', machine.root)
+    machine.revert_to_snapshot()
     for _ in range(2):
-        machine.cut_power()
-        machine.boot()
         machine.run("systemctl is-system-running --wait", fails=True)
         assert "The shop stays closed" in machine.run("sudo journalctl --boot -u 'kvstore-*'")
         assert visitors.status("GET", "/") == 503
+        machine.cut_power()
+        machine.boot()
     restore_command = re.findall(r"^    (sudo .+)", machine.run(INSTALL, fails=True), re.M)[0]
     machine.run(restore_command)
     day.check()
@@ -327,16 +351,19 @@ def main(work_dir: Path) -> None:
                 wrong_keys = machine.run("sudo cat my-shop/backup-keys")
             with new_machine(system, work_dir) as machine:
                 visitors = install_new_shop(machine)
-                keys = machine.run("sudo cat my-shop/backup-keys")
                 visitors.check_in_browser()
                 visitors.check_proxy()
                 check_invalid_configuration(machine, visitors)
                 check_isolation(machine, visitors)
+                check_ports_are_reserved(machine, visitors)
                 check_privilege_escalation(machine, visitors)
                 asyncio.run(check_provider(machine))
                 kill_each_unit(machine, visitors)
                 roll_back(machine, visitors)
                 upgrade(machine, visitors)
+                asyncio.run(break_in.rehearse(machine, visitors, RESTORE.replace(_KEYS_FILE, "my-shop/backup-keys")))
+                log("after the break-in guide, no stolen secret works, and a guest has reached their order")
+                keys = machine.run("sudo cat my-shop/backup-keys")
                 order_ages = sell_until_destroyed(machine, visitors)
             with new_machine(system, work_dir) as machine:
                 restore(machine, visitors, wrong_keys, keys, order_ages)

@@ -19,6 +19,7 @@ from tests.support.patience import PATIENCE_S, block_until
 HOST = "lamps.localhost"  # Caddy uses its local CA for .localhost names
 _NEW_NETWORK_AND_MOUNTS = 0x40000000 | 0x20000
 _COMMAND_TIMEOUT_S = 1200  # allows for an installation on a busy machine
+_SNAPSHOT_DIRS = "srv var/lib/shop var/lib/kvstore-backup var/lib/caddy etc/kvstore"
 
 
 def shell(command: str, *arguments: str | Path) -> None:
@@ -113,6 +114,16 @@ class Machine:
             os.kill(self._init_pid, signal.SIGKILL)
             self._process.wait(PATIENCE_S)
             shell('find "$1" -depth -type d -delete', self._group)
+
+    def take_snapshot(self) -> None:
+        self.run("sudo systemctl kill --signal=STOP caddy 'kvstore-shop-*' kvstore-node kvstore-backup")
+        shell(f'cd "$1"; tar -cf image.tar --numeric-owner {_SNAPSHOT_DIRS}', self.root)
+        self.run("sudo systemctl kill --signal=CONT caddy 'kvstore-shop-*' kvstore-node kvstore-backup")
+
+    def revert_to_snapshot(self) -> None:
+        self.cut_power()
+        shell(f'cd "$1"; rm -r {_SNAPSHOT_DIRS}; tar -xf image.tar --numeric-owner', self.root)
+        self.boot()
 
     def start(self, command: str) -> subprocess.Popen[str]:
         """Start a command as the owner, in the checkout."""

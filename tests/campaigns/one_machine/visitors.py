@@ -38,14 +38,26 @@ class Visitors:
         self.machine = machine
         self._account = {"email": OWNER_EMAIL, "password": password}
         token = self.call("POST", f"{USERS}/v1/sessions", self._account)["account_token"]
-        path = f"{USERS}/v1/users/me/second-factor"
-        factor = self.call("POST", path, {"password": password}, token)
-        self._totp = pyotp.TOTP(factor["secret"])
-        self._last_code = ""
-        self.call("POST", f"{path}/confirmation", {"code": self._code()}, token)
+        self._enrol({"password": password}, token)
         token = self.sign_in()["access_token"]
         self.call("PUT", f"{ORDERS}/v1/products/cup", {"name": "A cup", "price": 1250, "currency": "EUR"}, token)
         self.call("POST", f"{ORDERS}/v1/products/cup/stock", {"delta": 100_000, "reason": "delivery"}, token)
+
+    def _enrol(self, proof: dict[str, str], token: str) -> None:
+        path = f"{USERS}/v1/users/me/second-factor"
+        self._totp = pyotp.TOTP(self.call("POST", path, proof, token)["secret"])
+        self._last_code = ""
+        self.call("POST", f"{path}/confirmation", {"code": self._code()}, token)
+
+    def change_credentials(self) -> dict[str, str]:
+        """Change the owner's password and second factor. Return a sign-in request with the old ones."""
+        old_account, old_totp = self._account, self._totp
+        password = secrets.token_urlsafe(12)
+        change = {"old_password": old_account["password"], "new_password": password}
+        session = self.call("POST", f"{USERS}/v1/users/me/password", change, self.sign_in()["account_token"])
+        self._account = old_account | {"password": password}
+        self._enrol({"password": password, "code": self._code()}, session["account_token"])
+        return old_account | {"code": old_totp.now()}
 
     def _connect(self, host: str) -> HTTPSConnection:
         ca_file = self.machine.root / "var/lib/caddy/.local/share/caddy/pki/authorities/local/root.crt"
@@ -82,13 +94,16 @@ class Visitors:
     def sign_in(self) -> Any:
         return self.call("POST", f"{USERS}/v1/sessions", self._account | {"code": self._code()})
 
+    def place_order(self) -> Any:
+        body = {"lines": [{"sku": "cup", "quantity": 1}], "ship_to": _ADDRESS, "payment": {"provider": "bank_transfer"}}
+        body["contact"] = {"email": f"{secrets.token_hex(6)}@example.com", "language": "en"}
+        return self.call("POST", f"{ORDERS}/v1/guest-orders", body)
+
     def buy(self) -> int:
         """Place an order that exercises every process, including the worker. Return the order's id."""
         self.call("GET", f"{USERS}/readyz")
         assert "A cup" in self.call("GET", "/")
-        body = {"lines": [{"sku": "cup", "quantity": 1}], "ship_to": _ADDRESS, "payment": {"provider": "bank_transfer"}}
-        body["contact"] = {"email": f"{secrets.token_hex(6)}@example.com", "language": "en"}
-        placed = self.call("POST", f"{ORDERS}/v1/guest-orders", body)
+        placed = self.place_order()
         payment = self.call(
             "GET", f"{ORDERS}/v1/orders/{placed['order']['id']}/payments/1?wait=15", token=placed["token"]
         )
