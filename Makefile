@@ -55,10 +55,10 @@ define install
 endef
 
 # Root's files would break a user's shop or environment. Without sudo, root may use any environment, because containers
-# often mount a checkout that belongs to another user. Under sudo, only `make verify` and root's own shop
-# may use a user's environment.
+# often mount a checkout that belongs to another user. Under sudo, only `make verify`, root's own shop and a restore
+# that creates one may use a user's environment.
 PROTECTED := $(if $(SUDO_USER),$(VENV))
-shop: PROTECTED := $(or $(wildcard my-shop),$(PROTECTED))
+shop: PROTECTED := $(or $(wildcard my-shop),$(if $(RESTORE),,$(PROTECTED)))
 verify: PROTECTED :=
 
 $(VENV)/python-version: _always

@@ -260,15 +260,19 @@ def test_environment_is_rebuilt_for_the_requested_python() -> None:
     [
         ("shop", 1000, True),
         ("shop SUDO_USER=ann", 0, False),
+        ("shop SUDO_USER=ann", None, True),
+        ("shop SUDO_USER=ann RESTORE=backups", None, False),
+        ("shop SUDO_USER=ann RESTORE=backups", 1000, True),
         ("run SUDO_USER=ann", 0, True),
         ("run", 1000, False),
         ("bench-deps SUDO_USER=ann", 1000, True),
         ("verify SUDO_USER=ann", 1000, False),
     ],
 )
-def test_root_in_a_users_checkout(command: str, shop_owner: int, is_rejected: bool) -> None:
-    Path("my-shop").mkdir()
-    os.chown("my-shop", shop_owner, -1)
+def test_root_in_a_users_checkout(command: str, shop_owner: int | None, is_rejected: bool) -> None:
+    if shop_owner is not None:
+        Path("my-shop").mkdir()
+        os.chown("my-shop", shop_owner, -1)
     os.chown(".venv", 1000, -1)
     Path(".venv/python-version").unlink()
     goal, *variables = command.split()

@@ -14,6 +14,7 @@ import re
 import secrets
 import shlex
 import shutil
+import stat
 import subprocess
 import time
 from collections.abc import Iterator, Mapping
@@ -149,20 +150,22 @@ def _restore_to_staging(
     store_port: int, allow_unauthenticated: bool, allow_older_files: bool, allow_data_loss: bool,
     keep_current_files: bool, history: str | None,
 ) -> None:  # fmt: skip
-    if not keys_file.exists():
-        message = f"{keys_file} does not exist: pass your copy of {KEYS_FILE} as KEYS=FILE (on a server: --keys FILE)"
-        raise kvstore.StartupError(message, code="key_unusable")
-    keys, source, shop_dir = Keys(keys_file), source.resolve(), directory.resolve()
+    try:
+        keys = Keys(keys_file)
+    except OSError as error:
+        message = f"cannot read {keys_file}: {error.strerror}. Pass a readable copy of {KEYS_FILE} as KEYS=FILE"
+        raise kvstore.StartupError(f"{message} (on a server: --keys FILE)", code="key_unusable") from None
+    source, shop_dir = source.resolve(), directory.resolve()
     if source.is_relative_to(shop_dir):
         raise kvstore.StartupError(f"restoring will replace {directory}: move the backups out of it first")
     is_base = source.match(f"{keys.shop}/*/store/*.base")
-    _reject_special_files((source.parents[3] if is_base else source) / keys.shop)
+    _require_readable_files((source.parents[3] if is_base else source) / keys.shop)
     if is_base:  # a single base needs no manifest
         restore_args = [str(source)]
         source = source.parents[3]
-        archives = sorted(source.glob(f"{keys.shop}/*/files-*.zip.age"), key=os.path.getmtime, reverse=True)
+        archives = sorted((source / keys.shop).glob("*/files-*.zip.age"), key=os.path.getmtime, reverse=True)
     else:
-        generations = sorted(map(_read_generation, source.glob(f"{keys.shop}/*/")), reverse=True)
+        generations = sorted(map(_read_generation, (source / keys.shop).glob("*/")), reverse=True)
         # The newest generation in a series holds the newest files, even if it has no base yet.
         paths = dict.fromkeys(
             path for generation in generations for path in (*list_series(generation.path), generation.path)
@@ -192,7 +195,7 @@ def _restore_to_staging(
         make_private_directory((staging / name).parent)
         replace_file(staging / name, content)
     settings = _read_restored_settings(staging, source)
-    _merge_all_copies(keys, archives, shop_dir, settings)
+    erasures_by_saved_ms = _merge_all_copies(keys, archives, shop_dir, settings)
     if trial:
         _convert_to_trial(staging, settings)
     elif source != shop_dir / (settings.get("BACKUP_DIRECTORY") or local_backups(shop_dir)):
@@ -214,6 +217,18 @@ def _restore_to_staging(
     next_step = "Run `make shop` to start this trial" if trial else f"New backups will be written to {source}"
     click.echo(f"Restored {directory} to its state at {restore_info['time']}. {next_step}.")
     _describe_restored_shop(restore_info["backup_end"], saved_ms, has_kept_files=keep_current_files)
+    _warn_of_later_erasures(staging / ERASURES, erasures_by_saved_ms, datetime.fromisoformat(restore_info["time"]))
+
+
+def _warn_of_later_erasures(path: Path, erasures_by_saved_ms: dict[int, list[bytes]], restored_at: datetime) -> None:
+    """Print an upper bound on the accounts that the user service will erase again. Only archives date the erasures."""
+    erasures = set(path.read_bytes().splitlines() if path.exists() else [])
+    erasures.difference_update(
+        *(lines for saved_ms, lines in erasures_by_saved_ms.items() if 0 < saved_ms <= restored_at.timestamp() * 1000)
+    )
+    if count := sum(b'"erased"' in line for line in erasures):
+        click.echo(f"Accounts erased since the restored time are erased again when the shop starts: up to {count}.")
+        click.echo("If an intruder erased yours, create a new one with the command `create-staff --role admin`.")
 
 
 def _describe_restored_shop(backup_end: str, saved_ms: int, *, has_kept_files: bool) -> None:
@@ -335,12 +350,23 @@ def _min_archive_time_ms(restore_info: dict[str, Any]) -> float:
     return (end - timedelta(days=1)).timestamp() * 1000 if restore_info["authenticated"] else 0
 
 
-def _reject_special_files(backups: Path) -> None:
-    """Raise `kvstore.StartupError` if the backups contain a link or special file, which could hang the restore."""
-    for path in (Path(parent, name) for parent, dirs, names in os.walk(backups) for name in dirs + names):
-        if os.path.islink(path) or (not (os.path.isfile(path) or os.path.isdir(path)) and os.path.exists(path)):
-            message = f"{path} is a link or a special file, which does not belong in a backup: delete it"
-            raise kvstore.StartupError(message, code="backup_damaged")
+def _require_readable_files(backups: Path) -> None:
+    """Raise `kvstore.StartupError` if a restore would skip an unreadable path, or might hang on a special file."""
+    paths = [Path(os.path.realpath(backups))]
+    for path in paths:  # extending the list during iteration makes this recursive
+        try:
+            if stat.S_ISDIR(mode := path.lstat().st_mode):
+                paths += path.iterdir()
+            elif stat.S_ISREG(mode):
+                os.close(os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK))
+            else:
+                message = f"{path} is a link or a special file, which does not belong in a backup: delete it"
+                raise kvstore.StartupError(message, code="backup_damaged")
+        except FileNotFoundError:
+            continue  # during a trial, the running shop may delete files
+        except OSError as error:
+            advice = "Restore as a user who can read it (on a new server, with sudo), or use another copy"
+            raise kvstore.StartupError(f"cannot read {path}: {error.strerror}. {advice}") from None
 
 
 def _raise_unless_superseded(generation: Path, error: Exception) -> None:
@@ -419,20 +445,29 @@ def _read_current_files(shop_dir: Path) -> dict[str, bytes]:
     return {str(path.relative_to(shop_dir)): read_shop_file(shop_dir, path) for path in files_to_save(shop_dir)}
 
 
-def _merge_all_copies(keys: Keys, archives: list[Path], shop_dir: Path, settings: dict[str, str]) -> None:
-    """Add the erasures and master keys of all copies to the staged shop, because an earlier state may need any."""
+def _merge_all_copies(
+    keys: Keys, archives: list[Path], shop_dir: Path, settings: dict[str, str]
+) -> dict[int, list[bytes]]:
+    """Add the erasures and master keys of all copies to the staged shop, because an earlier state may need any.
+
+    Returns each archive's erasures by the time at which it was saved.
+    """
     staging = _staging_dir(shop_dir)
+    erasures_by_saved_ms = {}
     for archive in reversed(archives):  # oldest first, so that an intruder's keys cannot crowd out the owner's
         try:
             saved_files = keys.unpack(archive)
         except (OSError, kvstore.StartupError) as error:
             _raise_unless_superseded(archive.parent, error)
         else:
-            _merge_lines(staging / ERASURES, saved_files.get(ERASURES, b"").splitlines())
+            erasures = saved_files.get(ERASURES, b"").splitlines()
+            erasures_by_saved_ms[int(saved_files[SAVED_AT])] = erasures
+            _merge_lines(staging / ERASURES, erasures)
             _merge_master_keys(staging, settings, saved_files)
     for old_directory in (shop_dir, *replaced_directories(shop_dir)):  # the shop may have outlived its last backup
         if (old_directory / ERASURES).exists() and not (old_directory / TRIAL_MARKER).exists():
             _merge_lines(staging / ERASURES, (old_directory / ERASURES).read_bytes().splitlines())
+    return erasures_by_saved_ms
 
 
 def _merge_lines(path: Path, lines: list[bytes]) -> None:

@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import os
+import re
 import shutil
+import subprocess
 from pathlib import Path
 from unittest.mock import Mock
 
@@ -10,9 +13,10 @@ import pytest
 
 from services.admin.own_shop import restore
 from services.admin.own_shop.archive import ERASURES, MASTER_KEYS, files_to_save, format_time
-from services.admin.own_shop.layout import SETTINGS, TRIAL_MARKER, read_settings, replaced_directories
+from services.admin.own_shop.layout import KEYS_FILE, SETTINGS, TRIAL_MARKER, read_settings, replaced_directories
 from services.shared.store.ids import now_ms
 from tests.services.admin.backup_machine import FIRST_KEY, ROTATED_KEY, Machine, machine, write_manifest
+from tests.support.rig.process import python
 
 __all__ = ["machine"]
 
@@ -96,3 +100,41 @@ def test_files_cannot_be_kept_without_a_real_shop(machine: Machine, is_trial: bo
         shutil.rmtree(machine.shop_dir)
     assert "[no_current_shop]" in machine.restore("--keep-current-files", code=1)
     assert (machine.shop_dir.exists(), replaced_directories(machine.shop_dir)) == (is_trial, [])
+
+
+@pytest.mark.parametrize(("restored_ms", "count"), [(500, 3), (1500, 2), (2500, 1)])
+def test_restore_counts_the_accounts_that_are_erased_again(
+    machine: Machine, monkeypatch: pytest.MonkeyPatch, restored_ms: int, count: int
+) -> None:
+    write_manifest(generation := machine.backup.generation("cluster"), days_ago=0)
+    for saved_ms, erasures in (1000, '{"erased":1}'), (2000, '{"erased":1}\n{"erased":2}\n{"erased_contact":2}'):
+        machine.write(ERASURES, erasures)
+        archive = machine.keys.pack(machine.shop_dir, files_to_save(machine.shop_dir), saved_ms)
+        (generation / f"files-{saved_ms}.zip.age").write_bytes(archive)
+    machine.write(ERASURES, '{"erased":3}')
+    time = format_time(restored_ms)
+    monkeypatch.setattr(restore, "_restore_store", Mock(return_value={"time": time, "backup_end": time, "label": "1"}))
+    assert f"erased again when the shop starts: up to {count}." in machine.restore("--at", time)
+
+
+@pytest.mark.parametrize(
+    ("pattern", "mode"),
+    [
+        ("disk", 0),
+        ("disk/shop-*", 0),
+        ("disk/*/newer-*", 0o100),  # `glob` would find only the older generation's archive
+        ("disk/*/newer-*/files-*", 0),
+        (str(KEYS_FILE), 0),
+    ],
+)
+def test_unreadable_part_of_the_backups_is_reported(machine: Machine, pattern: str, mode: int) -> None:
+    for name, days_ago in ("older", 1), ("newer", 0):
+        write_manifest(generation := machine.backup.generation(name), days_ago)
+        assert machine.backup.save_files(generation) == ""
+    (unreadable,) = machine.path.glob(pattern)
+    unreadable.chmod(mode)
+    prefix = ["setpriv", "--bounding-set=-all"] if os.geteuid() == 0 else []  # subjects root to the files' modes
+    command = [*prefix, *python(restore.__name__, "--from=disk", f"--keys={KEYS_FILE}")]
+    stderr = subprocess.run(command, cwd=machine.path, capture_output=True, text=True).stderr
+    unreadable.chmod(0o700)
+    assert re.search(f"cannot read .*{unreadable.name}.*: Permission denied", stderr), stderr
