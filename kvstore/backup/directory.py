@@ -455,7 +455,7 @@ class DirectoryReader:
             ):
                 raise Refused(
                     f"revision {revision} is ambiguous, because the cluster's disks were rolled back to an earlier "
-                    f"copy. Use --chain or --at. {self._path} can restore {self._describe_spans()}",
+                    f"copy. Choose a time with --at. {self._path} can restore {self._describe_spans()}",
                     code="backup_revision_unclear",
                 )
         elif at_ms is not None:

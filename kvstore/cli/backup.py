@@ -465,7 +465,7 @@ def restore(
         )  # fmt: skip
     if not trusted:
         echo(f"warning: the backup is {_UNAUTHENTICATED_WARNING}", err=True)
-    _print_restore_warnings(restored)
+    _print_restore_warnings(restored, suggests_options=output != "json")
     document = {
         "data_dir": data_dir,
         "ancestors": restored.ancestors,
@@ -497,7 +497,8 @@ def restore(
     print_result(output, document, text)
 
 
-def _print_restore_warnings(restored: RestoreResult) -> None:
+def _print_restore_warnings(restored: RestoreResult, *, suggests_options: bool) -> None:
+    """Print what to check. A program that runs this command may not offer its options, hence `suggests_options`."""
     ahead_s = restored.made_ms // 1000 - int(time.time())
     if ahead_s > _CLOCK_SKEW_S_MAX:
         echo(
@@ -513,15 +514,16 @@ def _print_restore_warnings(restored: RestoreResult) -> None:
         )
     for key, change in restored.changed_keys.items():
         echo(f"{key}: {change} after the restore point; this change also applies to the restored store", err=True)
-    if restored.changed_keys:
+    if restored.changed_keys and suggests_options:
         echo("if a change was wrong, undo it with --ignore-later NAME. Never do that for a stolen key", err=True)
     if restored.later_keys:
         echo(
             "warning: these access keys were created or given more permissions after the restore point, and those "
-            f"changes were not restored: {', '.join(restored.later_keys)}. If you trust one, restore again with "
-            "--take-key NAME",
+            f"changes were not restored: {', '.join(restored.later_keys)}",
             err=True,
         )
+        if suggests_options:
+            echo("if you trust one, restore again with --take-key NAME", err=True)
     if restored.lacks_admin:
         rescue = "kvstore access rescue --data-dir DIR"
         echo(f"warning: no admin key is left. Once the cluster is running, create one with `{rescue}`", err=True)

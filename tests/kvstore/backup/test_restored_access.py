@@ -81,6 +81,10 @@ async def test_cli_lists_later_keys_and_restores_them_on_request(
     restore = ["restore", str(site.backups), "--revision", str(revision), "--data-dir", str(site.path / "new")]
     assert run([*restore, "--take-key", "stolen"]) == 1
     assert "access key 'stolen' does not exist" in capsys.readouterr().err
+    for output in ("table", "json"):  # the shop's restore asks for JSON, and lacks these options
+        assert run([*restore, "--data-dir", str(site.path / output), "--output", output]) == 0
+        err = capsys.readouterr().err
+        assert ["--ignore-later" in err, "--take-key" in err] == [output == "table"] * 2
     ignored = ("--ignore-later", "stolen", "--ignore-later", "laptop")
     assert run([*restore, "--take-key", "replaced", *ignored, "--output", "json"]) == 0
     out, err = capsys.readouterr()
