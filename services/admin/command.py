@@ -31,7 +31,7 @@ main.command_class = Command
 
 
 @main.command()
-@endpoints_option("audit")
+@endpoints_option("audit", offline_flag="list_checks")
 @users_endpoints_option("audit")
 @click.option(
     "--provider",
@@ -45,7 +45,7 @@ main.command_class = Command
     "processes, multiply the limit by the number of processes.",
 )  # fmt: skip
 @click.option("--json", "as_json", is_flag=True, help="Print the result as one JSON object.")
-@click.option("--list-checks", is_flag=True, help="List the checks without running them.")
+@click.option("--list-checks", is_flag=True, is_eager=True, help="List the checks without running them.")
 def audit(
     endpoints: str,
     users_endpoints: str,

@@ -18,7 +18,7 @@ import kvstore
 from services.shared.http.cors import parse_origin
 from services.shared.http.limits import Allowance
 from services.shared.local_shop import EXAMPLES_KEY, MAIN_STORE, local_store
-from services.shared.options import CallerPath, check_options, drop_output
+from services.shared.options import CALLER_DIRECTORY, CallerPath, check_options, drop_output
 from services.shared.problems import Problem
 from services.shared.serving.serve import WORKERS_MAX, BuildApp, CannotServe, ServeOptions, run_service
 from services.shared.store.owners import Service
@@ -73,8 +73,11 @@ overlay_option = click.option(
 )  # fmt: skip
 
 
-def endpoints_option(key: str, service: Service = Service.ORDERS) -> Callable[[F], F]:
-    """Return the `--endpoints` option, which defaults to the service's `make run` store with the access key `key`."""
+def endpoints_option(key: str, service: Service = Service.ORDERS, *, offline_flag: str = "") -> Callable[[F], F]:
+    """Return the `--endpoints` option, which defaults to the service's `make run` store with the access key `key`.
+
+    With `--shop`, that shop's store must be running, unless the eager option `offline_flag` is given.
+    """
 
     def resolve_endpoints(ctx: click.Context, option: click.Parameter, endpoints: str | None) -> str:
         # Ignore the URL that `make run` suggests for example programs, so that the shop's commands still work in a
@@ -82,6 +85,11 @@ def endpoints_option(key: str, service: Service = Service.ORDERS) -> Callable[[F
         if endpoints is not None and not endpoints.endswith(MAIN_STORE.key_query(EXAMPLES_KEY)):
             return endpoints
         ctx.meta[_IS_LOCAL] = True
+        if CALLER_DIRECTORY in ctx.meta and not ctx.params.get(offline_flag):
+            try:
+                local_store(service).require_running()
+            except (OSError, kvstore.StartupError) as error:
+                raise click.UsageError(str(error)) from None
         return local_store(service).url(key)
 
     return click.option(

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import json
+import os
 from pathlib import Path
 from typing import Final
 from urllib.parse import quote
 
 from msgspec import Struct
 
+import kvstore
 from services.shared.private_files import ADMIN, access_key
 from services.shared.store.owners import Service
 
@@ -50,6 +52,19 @@ class LocalStore(Struct, frozen=True):
             return self.endpoints
         access_key(self.access, key)
         return self.url_with_file(key)
+
+    def require_running(self) -> None:
+        """Raise `kvstore.StartupError` if this directory's node is stopped, because anyone may then hold its port.
+
+        This tests RocksDB's lock. The node's own `flock` cannot be tested without making a starting node fail.
+        """
+        for path in self.directory.glob("n1/state/state-*/LOCK"):
+            with path.open("rb") as file:
+                try:
+                    os.lockf(file.fileno(), os.F_TEST, 0)
+                except (BlockingIOError, PermissionError):  # C libraries differ in how they report a held lock
+                    return
+        raise kvstore.StartupError(f"the store in {self.directory.absolute()} is not running: start this shop first")
 
     def url_with_file(self, key: str) -> str:
         return f"kvstore://{self.endpoints}{self.key_query(key)}"

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
+import shutil
 import sys
 from collections.abc import Iterator
 from pathlib import Path
@@ -10,12 +12,16 @@ from unittest.mock import AsyncMock, patch
 
 import click
 import pytest
-from click.testing import CliRunner
+from click.testing import CliRunner, Result
 
+import kvstore
 from services.__main__ import main
 from services.admin.own_shop import __main__ as own_shop
 from services.admin.own_shop import restore
 from services.shared.private_files import ADMIN, access_key
+from tests.services.admin.backup_machine import Machine, machine
+
+__all__ = ["machine"]
 
 
 @pytest.fixture
@@ -35,10 +41,37 @@ def test_command_gets_the_settings_and_modules(shop_dir: Path) -> None:
 
 def test_store_is_the_shops_and_paths_are_the_callers(shop_dir: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("services.admin.import_export.run_export", run_export := AsyncMock())
+    monkeypatch.setattr("services.shared.local_shop.LocalStore.require_running", lambda _: None)
     CliRunner(env={"KVSTORE_URL": "kvstore://elsewhere:7421"}).invoke(main, "--shop my-shop export products.csv")
     url, file, _ = run_export.call_args.args
     assert url.endswith(f"secret_file={shop_dir}/data/access/orders")
     assert file == shop_dir.parent / "products.csv"
+
+
+@pytest.mark.usefixtures("shop_dir")
+async def test_command_requires_this_shops_own_store(machine: Machine, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("services.admin.import_export.run_export", run_export := AsyncMock())
+
+    async def export(directory: Path) -> Result:
+        return await asyncio.to_thread(CliRunner().invoke, main, f"--shop {directory} export products.csv")
+
+    with machine.run_node():
+        async with kvstore.connect(machine.url) as store:
+            await store.get("ready")
+        shutil.copytree(machine.shop_dir, copy := machine.path / "copy", ignore=shutil.ignore_patterns("*tmp"))
+        assert f"{copy}/data is not running" in (await export(copy)).output
+        assert (await export(machine.shop_dir)).exit_code == 0
+    assert "is not running" in (await export(machine.shop_dir)).output
+    assert run_export.call_count == 1
+
+
+@pytest.mark.parametrize(
+    ("arguments", "code"),
+    [("audit", 2), ("users finish-upgrade", 2), ("audit --list-checks", 0), ("import -h", 0), ("users --help", 0)],
+)
+def test_stopped_shop_rejects_only_commands_that_need_its_store(shop_dir: Path, arguments: str, code: int) -> None:
+    result = CliRunner().invoke(main, f"--shop my-shop {arguments}")
+    assert (result.exit_code, "is not running" in result.output) == (code, bool(code))
 
 
 def test_other_directory_is_rejected_and_left_unchanged(shop_dir: Path) -> None:
