@@ -153,7 +153,9 @@ def install(my_shop: Path, host: str | None, email: str, backups: str | None) ->
     _write_configuration(settings)
     _run("systemctl", "daemon-reload")
     _run("systemctl", "--quiet", "enable", "caddy", *_UNITS)
-    _run("systemctl", "restart", "caddy", *_UNITS)
+    _run("systemctl", "restart", *_UNITS)
+    _run("systemctl", "reset-failed", *_UNITS)  # a unit that was waiting to restart has kept its NRestarts
+    _run("systemctl", "restart", "caddy")  # last, because a slow restart would let the reset hide a new crash
     exit_if_rolled_back(SERVER_DIR)
     urls = "http://127.0.0.1:8000", USERS_URL, ORDERS_URL
     _watch_units(_spawn(_OPERATOR, settings, "services.admin.own_shop.welcome", _STORE.endpoints, email, "", *urls))
@@ -479,6 +481,7 @@ async def _wait_until_backed_up(hint: str) -> None:
     target_time = int(time.time()) + 1
     reason = "see `journalctl -u kvstore-backup`"
     try:
+        _STORE.require_running()
         async with kvstore.connect(_STORE.url(ADMIN)) as store:
             size_bytes = (await store.report()).statistics["records_bytes"]
             timeout_s = _BACKUP_TIMEOUT_S + size_bytes / _BACKUP_BYTES_PER_S_MIN

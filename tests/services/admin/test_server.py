@@ -21,6 +21,7 @@ from demo import run as demo
 from services.admin.own_shop import server
 from services.admin.own_shop.layout import exit_if_installed, lock_shop
 from services.admin.own_shop.server import _prompt_for_settings, build_environments, move_shop
+from services.shared.local_shop import LocalStore
 from tests.repository.deployment import SECRETS
 from tests.support.imports import ROOT
 
@@ -171,3 +172,38 @@ async def test_wait_for_the_backup_grows_with_the_store(store: kvstore.Client, m
         await wait_for_slow_backup()
     await store.put(b"orders", bytes(300_000))
     await wait_for_slow_backup()
+
+
+async def test_wait_for_the_backup_sends_no_key_while_the_node_is_stopped(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(kvstore, "connect", Mock(side_effect=AssertionError("connected")))
+    monkeypatch.setattr(server, "_STORE", LocalStore(tmp_path, "127.0.0.1:1"))
+    with pytest.raises(click.ClickException, match=r"is not running.*Nothing was upgraded"):
+        await server._wait_until_backed_up("Nothing was upgraded")
+
+
+@pytest.mark.parametrize("crashes_again", [False, True])
+def test_install_reports_only_crashes_since_its_restart(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, crashes_again: bool
+) -> None:
+    restarts = 7  # like systemd, keep the count when a unit is restarted during a crash loop
+
+    def run(*command: str) -> str:
+        nonlocal restarts
+        if "reset-failed" in command:
+            restarts = 0
+        elif "restart" in command and "caddy" in command:  # the slowest restart
+            restarts += crashes_again
+        return f"ActiveState=active\nNRestarts={restarts}"
+
+    (tmp_path / "settings.env").write_text("SHOP_URL=https://a.example BACKUP_DIRECTORY=")
+    (tmp_path / "data").mkdir()
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(server, "SERVER_DIR", tmp_path)
+    monkeypatch.setattr(server, "_run", run)
+    monkeypatch.setattr(server, "_spawn", Mock(return_value=Mock(poll=Mock(side_effect=[None, 0]))))
+    for name in ("_prepare_shop_dir", "_stage_and_validate", "_write_configuration", "_wait", "time"):
+        monkeypatch.setattr(server, name, Mock())
+    result = CliRunner().invoke(server.install, ["--my-shop", str(tmp_path), "--email", "owner@example.com"])
+    assert (result.exit_code, "stopped" in result.output) == (int(crashes_again), crashes_again)
