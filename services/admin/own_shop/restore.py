@@ -195,7 +195,7 @@ def _restore_to_staging(
         make_private_directory((staging / name).parent)
         replace_file(staging / name, content)
     settings = _read_restored_settings(staging, source)
-    erasures_by_saved_ms = _merge_all_copies(keys, archives, shop_dir, settings)
+    _merge_all_copies(keys, archives, shop_dir, settings)
     if trial:
         _convert_to_trial(staging, settings)
     elif source != shop_dir / (settings.get("BACKUP_DIRECTORY") or local_backups(shop_dir)):
@@ -217,18 +217,6 @@ def _restore_to_staging(
     next_step = "Run `make shop` to start this trial" if trial else f"New backups will be written to {source}"
     click.echo(f"Restored {directory} to its state at {restore_info['time']}. {next_step}.")
     _describe_restored_shop(restore_info["backup_end"], saved_ms, has_kept_files=keep_current_files)
-    _warn_of_later_erasures(staging / ERASURES, erasures_by_saved_ms, datetime.fromisoformat(restore_info["time"]))
-
-
-def _warn_of_later_erasures(path: Path, erasures_by_saved_ms: dict[int, list[bytes]], restored_at: datetime) -> None:
-    """Print an upper bound on the accounts that the user service will erase again. Only archives date the erasures."""
-    erasures = set(path.read_bytes().splitlines() if path.exists() else [])
-    erasures.difference_update(
-        *(lines for saved_ms, lines in erasures_by_saved_ms.items() if 0 < saved_ms <= restored_at.timestamp() * 1000)
-    )
-    if count := sum(b'"erased"' in line for line in erasures):
-        click.echo(f"Accounts erased since the restored time are erased again when the shop starts: up to {count}.")
-        click.echo("If an intruder erased yours, create a new one with the command `create-staff --role admin`.")
 
 
 def _describe_restored_shop(backup_end: str, saved_ms: int, *, has_kept_files: bool) -> None:
@@ -445,29 +433,20 @@ def _read_current_files(shop_dir: Path) -> dict[str, bytes]:
     return {str(path.relative_to(shop_dir)): read_shop_file(shop_dir, path) for path in files_to_save(shop_dir)}
 
 
-def _merge_all_copies(
-    keys: Keys, archives: list[Path], shop_dir: Path, settings: dict[str, str]
-) -> dict[int, list[bytes]]:
-    """Add the erasures and master keys of all copies to the staged shop, because an earlier state may need any.
-
-    Returns each archive's erasures by the time at which it was saved.
-    """
+def _merge_all_copies(keys: Keys, archives: list[Path], shop_dir: Path, settings: dict[str, str]) -> None:
+    """Add the erasures and master keys of all copies to the staged shop, because an earlier state may need any."""
     staging = _staging_dir(shop_dir)
-    erasures_by_saved_ms = {}
     for archive in reversed(archives):  # oldest first, so that an intruder's keys cannot crowd out the owner's
         try:
             saved_files = keys.unpack(archive)
         except (OSError, kvstore.StartupError) as error:
             _raise_unless_superseded(archive.parent, error)
         else:
-            erasures = saved_files.get(ERASURES, b"").splitlines()
-            erasures_by_saved_ms[int(saved_files[SAVED_AT])] = erasures
-            _merge_lines(staging / ERASURES, erasures)
+            _merge_lines(staging / ERASURES, saved_files.get(ERASURES, b"").splitlines())
             _merge_master_keys(staging, settings, saved_files)
     for old_directory in (shop_dir, *replaced_directories(shop_dir)):  # the shop may have outlived its last backup
         if (old_directory / ERASURES).exists() and not (old_directory / TRIAL_MARKER).exists():
             _merge_lines(staging / ERASURES, (old_directory / ERASURES).read_bytes().splitlines())
-    return erasures_by_saved_ms
 
 
 def _merge_lines(path: Path, lines: list[bytes]) -> None:

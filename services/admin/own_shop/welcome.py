@@ -17,11 +17,14 @@ import aiohttp
 
 import kvstore
 from services.admin.access_keys import DEFAULT_PROGRAMS, provision_access_keys
+from services.admin.own_shop.archive import ERASURES
 from services.admin.permissions import SHOP_BACKUP
 from services.admin.upgrades import approve_upgrades
+from services.orders.records.restores import read_restore
 from services.shared.auth.tokens import Role
 from services.shared.local_shop import MAIN_STORE, LocalStore
 from services.shared.private_files import ADMIN, create_private_file
+from services.users.erasure.erased_list import count_accounts_erased_again
 
 _STORE_TIMEOUT_S: Final = 1200.0  # matches the node's startup probe in deploy/kubernetes
 _READY_TIMEOUT_S: Final = 300.0  # enough to load about 100,000 products on a busy machine
@@ -43,6 +46,10 @@ async def welcome(endpoints: str, email: str, marker_path: str, pages_url: str, 
             # A full store must not stop the start, because the back office tells the owner what to do about it.
             await _wait_for(url, partial(session.head, f"{url}/readyz?exclude=writes"), _READY_TIMEOUT_S)
     await approve_upgrades(store, store)
+    try:
+        await report_repeated_erasures(store)
+    except kvstore.KvError as error:  # the shop can sell without this
+        print(f"Warning: cannot check whether a restore erased accounts again: {error}", file=sys.stderr)
     if email:
         from services.orders.records.settings import StoredOwner, default_owner_language, owner_write
         from services.shared.events.records import Grant
@@ -61,6 +68,14 @@ async def welcome(endpoints: str, email: str, marker_path: str, pages_url: str, 
         if marker_path:
             create_private_file(Path(marker_path)).close()
     print(f"\nYour shop is running. Its back office is at {os.environ.get('SHOP_URL') or pages_url}/staff", flush=True)
+
+
+async def report_repeated_erasures(store: LocalStore) -> None:
+    """Print how many accounts a restore has erased again, until the owner has reviewed it."""
+    async with kvstore.connect(store.url("orders")) as orders, kvstore.connect(store.url("users")) as users:
+        if (await read_restore(orders)).is_open and (count := await count_accounts_erased_again(users, Path(ERASURES))):
+            print(f"\nAccounts erased again, because they were erased after the restored time: {count}.")
+            print("If an intruder erased yours, create a new one with `create-staff --role admin`.", flush=True)
 
 
 async def _wait_for(description: str, attempt: Callable[[], Awaitable[object]], timeout_s: float) -> None:

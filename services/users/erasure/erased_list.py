@@ -62,6 +62,30 @@ def _sort_key(line: _Line) -> tuple[int, int, int]:
     return line.erased_contact or 0, line.erased_order or 0, line.erased or 0
 
 
+def _read_list(path: Path) -> set[_Line] | None:
+    try:
+        lines = path.read_bytes().splitlines()
+    except FileNotFoundError:
+        return None
+    entries = set()
+    for line in lines:
+        try:
+            entries.add(msgspec.json.decode(line, type=_Line))
+        except msgspec.DecodeError:
+            continue
+    return entries - {_Line()}
+
+
+async def count_accounts_erased_again(store: kvstore.Client, path: Path) -> int:
+    """Return how many accounts in the list at `path` had not been erased yet in the restored backup."""
+    user_ids = {line.erased for line in await asyncio.to_thread(_read_list, path) or () if line.erased is not None}
+    present = await store.range(ERASED_USERS)  # only for its revision
+    async for record in store.scan(prefix=ERASED_USERS, keys_only=True):
+        if present.is_from_backup(record):
+            user_ids.discard(int(record.key.removeprefix(ERASED_USERS)))
+    return len(user_ids)
+
+
 class ErasedList:
     def __init__(self, store: kvstore.Client, erasure: Erasure, sessions: Sessions, path: Path) -> None:
         self._store = store
@@ -99,7 +123,7 @@ class ErasedList:
         was_restored = codec.are_locked
         if was_restored:
             await self._sessions.end_all_after_restore()
-        file_entries = await asyncio.to_thread(self._read)
+        file_entries = await asyncio.to_thread(_read_list, self._path)
         if file_entries is None and was_restored:
             log.error(
                 "the store was restored from a backup and customers are locked out: copy the list of erased accounts "
@@ -158,19 +182,6 @@ class ErasedList:
         return [
             int(record.key.removeprefix(prefix)) async for record in self._store.scan(prefix=prefix, keys_only=True)
         ]
-
-    def _read(self) -> set[_Line] | None:
-        try:
-            lines = self._path.read_bytes().splitlines()
-        except FileNotFoundError:
-            return None
-        entries = set()
-        for line in lines:
-            try:
-                entries.add(msgspec.json.decode(line, type=_Line))
-            except msgspec.DecodeError:
-                continue
-        return entries - {_Line()}
 
     def _append(self, lines: list[_Line]) -> None:
         make_private_directory(self._path.parent)

@@ -6,17 +6,23 @@ import os
 import re
 import shutil
 import subprocess
+from contextlib import nullcontext
 from pathlib import Path
-from unittest.mock import Mock
+from unittest.mock import Mock, patch
 
 import pytest
 
-from services.admin.own_shop import restore
+import kvstore
+from services.admin.own_shop import restore, welcome
 from services.admin.own_shop.archive import ERASURES, MASTER_KEYS, files_to_save, format_time
 from services.admin.own_shop.layout import KEYS_FILE, SETTINGS, TRIAL_MARKER, read_settings, replaced_directories
 from services.shared.store.ids import now_ms
 from tests.services.admin.backup_machine import FIRST_KEY, ROTATED_KEY, Machine, machine, write_manifest
+from tests.services.restoring import restore_backup
+from tests.services.users.erasure import erase
 from tests.support.rig.process import python
+from tests.support.shop.shop import Shop, sync_erased_list
+from tests.support.stores import embedded_store
 
 __all__ = ["machine"]
 
@@ -102,19 +108,28 @@ def test_files_cannot_be_kept_without_a_real_shop(machine: Machine, is_trial: bo
     assert (machine.shop_dir.exists(), replaced_directories(machine.shop_dir)) == (is_trial, [])
 
 
-@pytest.mark.parametrize(("restored_ms", "count"), [(500, 3), (1500, 2), (2500, 1)])
-def test_restore_counts_the_accounts_that_are_erased_again(
-    machine: Machine, monkeypatch: pytest.MonkeyPatch, restored_ms: int, count: int
+@pytest.mark.integration
+@pytest.mark.usefixtures("cheap_hashes")
+async def test_owner_learns_how_many_accounts_were_erased_again(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    write_manifest(generation := machine.backup.generation("cluster"), days_ago=0)
-    for saved_ms, erasures in (1000, '{"erased":1}'), (2000, '{"erased":1}\n{"erased":2}\n{"erased_contact":2}'):
-        machine.write(ERASURES, erasures)
-        archive = machine.keys.pack(machine.shop_dir, files_to_save(machine.shop_dir), saved_ms)
-        (generation / f"files-{saved_ms}.zip.age").write_bytes(archive)
-    machine.write(ERASURES, '{"erased":3}')
-    time = format_time(restored_ms)
-    monkeypatch.setattr(restore, "_restore_store", Mock(return_value={"time": time, "backup_end": time, "label": "1"}))
-    assert f"erased again when the shop starts: up to {count}." in machine.restore("--at", time)
+    async def report(store: kvstore.Client) -> str:
+        with patch.object(kvstore, "connect", lambda _: nullcontext(store)):
+            await welcome.report_repeated_erasures(Mock())
+        return capsys.readouterr().out
+
+    monkeypatch.setattr(welcome, "ERASURES", erasures := tmp_path / "erased")
+    async with embedded_store(tmp_path / "store") as store, Shop(store) as shop:
+        await erase(shop, await shop.register())
+        owner = await shop.register()
+        await store.backup(tmp_path / "backup")
+        await erase(shop, owner)
+        await sync_erased_list(store, erasures)
+        assert "erased again" not in await report(store)
+    async with embedded_store(await restore_backup(tmp_path / "backup")) as store:
+        assert "after the restored time: 1." in await report(store)
+        await sync_erased_list(store, erasures)
+        assert "after the restored time: 1." in await report(store)
 
 
 @pytest.mark.parametrize(
