@@ -234,6 +234,16 @@ def kill_each_unit(machine: Machine, visitors: Visitors) -> None:
     log("the shop recovered after a reboot")
 
 
+def install_after_crash_loop(machine: Machine, visitors: Visitors) -> None:
+    drop_in = "/etc/systemd/system/kvstore-shop-worker.service.d/crash.conf"
+    machine.run(f"sudo install -D /dev/stdin {drop_in}", "[Service]\nExecStart=\nExecStart=/bin/false\n")
+    assert "kvstore-shop-worker stopped" in machine.run(INSTALL, fails=True)
+    machine.run(f"sudo rm {drop_in}")
+    machine.run(INSTALL)
+    visitors.buy()
+    log("install reports a unit that crashes, and succeeds once the cause is fixed")
+
+
 def roll_back(machine: Machine, visitors: Visitors) -> None:
     day = TradingDay(visitors)
     machine.take_snapshot()
@@ -359,6 +369,7 @@ def main(work_dir: Path) -> None:
                 check_privilege_escalation(machine, visitors)
                 asyncio.run(check_provider(machine))
                 kill_each_unit(machine, visitors)
+                install_after_crash_loop(machine, visitors)
                 roll_back(machine, visitors)
                 upgrade(machine, visitors)
                 asyncio.run(break_in.rehearse(machine, visitors, RESTORE.replace(_KEYS_FILE, "my-shop/backup-keys")))

@@ -14,6 +14,7 @@ from unittest.mock import patch
 import pytest
 
 import kvstore
+from services.admin.own_shop.archive import Keys
 from services.orders.order.contacts import signed_token, token_version
 from services.orders.records.orders import decode_order, order_key
 from services.orders.records.restores import read_restore
@@ -114,7 +115,7 @@ def _rehearse(machine: Machine, visitors: Visitors, restore_command: str, mail_s
         machine.run(command)
     stolen_credentials = visitors.change_credentials()
     token = visitors.sign_in()["access_token"]
-    for key in visitors.call("GET", f"{ORDERS}/v1/api-keys", token=token)["data"]:
+    for key in visitors.call("GET", f"{ORDERS}/v1/api-keys", token=token):
         visitors.call("POST", f"{ORDERS}/v1/api-keys/{key['id']}/revoke", token=token)
     confirmation = {"noticed_at": visitors.call("GET", f"{ORDERS}/v1/restore", token=token)["noticed_at"]}
     visitors.call("POST", f"{ORDERS}/v1/restore/confirm", confirmation, token)
@@ -123,6 +124,7 @@ def _rehearse(machine: Machine, visitors: Visitors, restore_command: str, mail_s
     later = visitors.place_order()["order"]
     for loot in (first_loot, second_loot):
         asyncio.run(_check_files_are_useless(loot, current))
+        _check_backups_reveal_nothing_new(machine, loot, current)
         assert visitors.status("GET", order_path, stolen_admin_token(loot)) == 401
         for target, buyer in ((order, guest), (later["id"], later["user_id"])):
             forged_link = asyncio.run(current.forge_link(target, buyer, loot.link_key))
@@ -145,6 +147,15 @@ def _rehearse(machine: Machine, visitors: Visitors, restore_command: str, mail_s
 def _create_api_key(visitors: Visitors, token: str) -> str:
     body = {"name": "Planted", "scopes": ["orders:read"]}
     return str(visitors.call("POST", f"{ORDERS}/v1/api-keys", body, token)["secret"])
+
+
+def _check_backups_reveal_nothing_new(machine: Machine, loot: Loot, current: Loot) -> None:
+    (keys_file := machine.root / "stolen-keys").write_bytes(loot.files["srv/shop/backup-keys"])
+    keys = Keys(keys_file)
+    archives = list(machine.disks.glob(f"**/{keys.shop}/*/files-*.zip.age"))
+    assert archives
+    for archive in archives:
+        assert not {content.strip() for content in keys.unpack(archive).values()} & set(current.files.values())
 
 
 async def _check_files_are_useless(loot: Loot, current: Loot) -> None:

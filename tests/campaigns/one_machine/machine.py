@@ -85,7 +85,7 @@ class Machine:
 
     def __init__(self, system: Path, root: Path, disks: Path) -> None:
         self.root = root
-        self._disks = disks
+        self.disks = disks
         self.checkout = root / "home/owner/kvstore"
         parent_group = Path("/proc/self/cgroup").read_text().partition("0::")[2].strip()
         self._group = Path(f"/sys/fs/cgroup{parent_group}/one-machine-{os.getpid()}")
@@ -99,7 +99,7 @@ class Machine:
     def boot(self) -> None:
         self._group.mkdir()
         command = ["systemd-nspawn", "--quiet", "--boot", "--register=no", "--keep-unit", "--console=passive"]
-        command += ["--resolv-conf=off", f"--directory={self.root}", f"--bind={self._disks}:/mnt"]
+        command += ["--resolv-conf=off", f"--directory={self.root}", f"--bind={self.disks}:/mnt"]
         command += ["--capability=CAP_NET_ADMIN"]  # for the firewall rule; it applies only to `private_network`
         enter = ["sh", "-c", 'echo 0 > "$0/cgroup.procs" && exec "$@"', str(self._group)]
         self._process = subprocess.Popen([*enter, *command], stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL)
