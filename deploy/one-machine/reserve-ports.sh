@@ -5,6 +5,10 @@
 #     nft delete table ip shop_ports    # removes the rule, as a reboot does
 set -eu
 
+if grep -qsx 2 /proc/sys/net/ipv4/tcp_syncookies; then  # a SYN cookie has no owner, so the rule would drop them all
+    echo "Cannot reserve the shop's ports while net.ipv4.tcp_syncookies is 2. Set it to 1" >&2 && exit 1
+fi
+
 nft --file - <<END
 add table ip shop_ports
 delete table ip shop_ports

@@ -675,8 +675,15 @@ class _WatchedExit:
     def __get__(self, context: SyncContext[Any] | None, owner: type[SyncContext[Any]]) -> Callable[..., None]:
         if context is None:  # an `ExitStack`, which may be dropped without giving up the lock
             return owner._exit
-        method = functools.partial(context._exit)  # a bound method would be dropped before its call begins
-        _starting_with.block = weakref.ref(method, context._on_exit_dropped)
+        block = _starting_with.block = object()
+
+        def exit_block(*exc_info: object) -> None:
+            context._exit(*exc_info)
+            watchers.clear()  # avoid the callback, because Python ignores a signal's exception in it
+
+        method = functools.partial(exit_block)  # a traceback may keep the function itself
+        # Only `method` holds the reference. Otherwise collecting a suspended generator would release its lock first.
+        watchers = [weakref.ref(method, lambda _: context._release_in_background(block))]
         return method
 
 
@@ -684,11 +691,17 @@ class SyncContext(_SyncWrapper[Any], Generic[T]):
     """Adapts a lease or lock for use in a `with` block."""
 
     _block: object = None  # identifies the block that holds the lease or lock, because a context can be reused
-    __exit__ = _WatchedExit()
 
-    def __getattribute__(self, name: str) -> object:
-        """Return an unwatched `__exit__` to code that asks by name and may drop it. `with` bypasses this method."""
-        return super().__getattribute__("_exit" if name == "__exit__" else name)
+    if TYPE_CHECKING:
+
+        def __exit__(self, *exc_info: object) -> None: ...
+
+    else:
+        __exit__ = _WatchedExit()
+
+        def __getattribute__(self, name: str) -> object:
+            """Return an unwatched `__exit__` to code that asks by name and may drop it. `with` bypasses this method."""
+            return super().__getattribute__("_exit" if name == "__exit__" else name)
 
     def __enter__(self) -> T:
         block = vars(_starting_with).pop("block", object())
@@ -711,10 +724,6 @@ class SyncContext(_SyncWrapper[Any], Generic[T]):
         except BaseException:  # Ctrl-C may have cancelled the release before it began
             self._release_in_background(block)
             raise
-
-    def _on_exit_dropped(self, block: object) -> None:
-        if block is self._block:  # otherwise return quickly, because Python ignores a signal's exception in here
-            self._release_in_background(block)
 
     def _release_in_background(self, block: object) -> None:
         if self._thread.is_usable:

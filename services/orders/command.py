@@ -214,8 +214,8 @@ def rotate_master_key(endpoints: str) -> None:
 def replace_link_key(endpoints: str) -> None:
     """Replace the key that signs guests' order links and email confirmation codes, after a break-in.
 
-    All existing links and codes stop working immediately. A guest who opens an old link is emailed a new one, or has
-    to ask you if the shop has no mail server.
+    All existing links and codes stop working, and open event streams end within ten minutes. A guest who opens an old
+    link is emailed a new one, or has to ask you if the shop has no mail server.
     """
     from services.orders.migrations import MIGRATIONS
     from services.orders.order import contacts

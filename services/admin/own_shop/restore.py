@@ -350,10 +350,10 @@ def _require_readable_files(backups: Path) -> None:
             else:
                 message = f"{path} is a link or a special file, which does not belong in a backup: delete it"
                 raise kvstore.StartupError(message, code="backup_damaged")
-        except FileNotFoundError:
+        except (FileNotFoundError, NotADirectoryError):
             continue  # during a trial, the running shop may delete files
         except OSError as error:
-            advice = "Restore as a user who can read it (on a new server, with sudo), or use another copy"
+            advice = "Restore as a user who can read it (on a new server, with sudo), or move it away if it is obsolete"
             raise kvstore.StartupError(f"cannot read {path}: {error.strerror}. {advice}") from None
 
 

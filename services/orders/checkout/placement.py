@@ -72,7 +72,7 @@ from services.orders.limited_releases.eligibility import (
     limited_pay_within_ms,
     limited_release_of,
 )
-from services.orders.order.contacts import uses_verified_email
+from services.orders.order.contacts import token_version, uses_verified_email
 from services.orders.prices.pricing import Code, MethodId, Pricing, Shopper
 from services.orders.prices.tables_and_coupons import Terms, coupon_exhausted
 from services.orders.providers.methods import PaymentMethods
@@ -92,6 +92,7 @@ from services.orders.records.orders import (
 )
 from services.orders.records.prices import redeem_coupon
 from services.orders.records.products import Currency, Item, reserved_key
+from services.orders.records.restores import read_seen_restore
 from services.orders.records.software_releases import upgrade_order
 from services.orders.records.stock import alert_if_reserved
 from services.orders.records.texts import with_metadata
@@ -358,7 +359,10 @@ class OrderPlacement:
         """Rebuild the original response body for a retried request."""
         record = await self._store.get(order_key(order_id))
         assert record is not None, "expected an order for the idempotency record"
-        return placed_body(decode_order(record.value), expires_ms)
+        order = decode_order(record.value)
+        if is_guest(order.user_id) and token_version(order, await read_seen_restore(self._store)):
+            order = replace(order, metadata={})  # it may have changed since the link was revoked
+        return placed_body(order, expires_ms)
 
     # --- 1. load ------------------------------------------------------------------------------------------------------
 

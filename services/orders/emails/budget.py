@@ -36,8 +36,8 @@ from services.shared.store.personal_data import personal_data
 
 HOUR_MS: Final = 3600_000
 UNVERIFIED_EMAILS_PER_DAY: Final = 10  # enough for a guest who reorders several times
-# Per verified mailbox. Keeps its backlog from using up the shop's budget, and allows for an expiry every ten minutes.
-VERIFIED_EMAILS_PER_HOUR: Final = 10
+# Per verified mailbox. Keeps its backlog from using up the shop's budget, and allows two emails every ten minutes.
+VERIFIED_EMAILS_PER_HOUR: Final = 12
 _DAY_MS: Final = 24 * HOUR_MS
 _LIMITED_KINDS: Final = (OrderEmail.RECEIVED, OrderEmail.PAYMENT_DUE, OrderEmail.CANCELLED, OrderEmail.EXPIRED)
 

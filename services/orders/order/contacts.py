@@ -49,6 +49,8 @@ from services.shared.store.sealing import DECODE_ERRORS
 GUEST_TOKEN_TTL_MS: Final = 731 * 24 * 3600 * 1000  # two years, the EU's legal guarantee period
 _TOKEN: Final = re.compile(rf"{GUEST_TOKEN_PREFIX}([0-9]{{1,16}})-([0-9]{{1,16}})-([0-9]{{1,16}})-[0-9a-f]{{32}}")
 _HALF_SIGNATURE: Final = 16  # hex digits; 64 bits suffice because each guess takes a request
+# An order that is dated this soon after a new key may have got a link under the old one. Allows for clock skew.
+_KEY_CHANGE_MS: Final = 300_000
 
 
 async def read_ship_to(store: kvstore.Client, order_id: int) -> ShipTo | None:
@@ -121,9 +123,15 @@ async def replace_link_key(store: kvstore.Client) -> None:
             return
 
 
+def _next_version(order: Order, restore: Restore) -> int:
+    """Return the version for a link that replaces a rejected one. It is `withdrawn_links` if no new link is due."""
+    may_have_old_key = order.id < first_id(restore.link_key_ms + _KEY_CHANGE_MS)
+    return max(token_version(order, restore), restore.link_key_ms if may_have_old_key else 0)
+
+
 def _replace_link(restore: Restore, draft: Draft) -> None:
     """Record that a restore or a new key revoked the order's link, which triggers an email with a new one."""
-    draft.set(withdrawn_links=token_version(draft.order, restore))
+    draft.set(withdrawn_links=_next_version(draft.order, restore))
 
 
 async def verify_guest(
@@ -141,6 +149,8 @@ async def verify_guest(
         token[-_HALF_SIGNATURE:], (await sign(link_key=""))[-_HALF_SIGNATURE:]
     ):
         raise token_problem("invalid_token", "Invalid order token: check that the link is complete")
+    if order_id < first_id(now_ms() - GUEST_TOKEN_TTL_MS):
+        raise token_problem("token_expired", "This order link has expired: contact the shop")
     reads = [kvstore.Range(order_key(order_id)), kvstore.Range(RESTORE_KEY)]
     order_read, restore_read = (await store.txn(success=reads)).ranges
     restore = restore_from_record(record_of(restore_read))
@@ -149,13 +159,11 @@ async def verify_guest(
     order = decode_order(order_read.records[0].value) if order_read.records else None
     valid_version = version if order is None else token_version(order, restore)
     if not (hmac.compare_digest(token, await sign(restore.link_key)) and version == valid_version):
-        if order is not None and order.user_id == user_id and valid_version > order.withdrawn_links:
+        if order is not None and order.user_id == user_id and _next_version(order, restore) > order.withdrawn_links:
             with suppress(kvstore.Again):  # on contention, the next use of the link retries
                 await apply(order_id, partial(_replace_link, restore))
         raise token_problem(
             "invalid_token", "This link has been revoked: use the one in a newer email, or contact the shop"
         )
-    if order_id < first_id(now_ms() - GUEST_TOKEN_TTL_MS):
-        raise token_problem("token_expired", "This order link has expired: contact the shop")
     valid_until_s = time.time() + TOKEN_TTL_S  # an open stream does not notice a new key
     return Caller(user_id, Role.CUSTOMER, valid_until_s=valid_until_s, link_number=version), order_id

@@ -130,11 +130,13 @@ async def read_stored_restore(store: kvstore.Client) -> tuple[Restore, kvstore.C
         if marker is not None and result.is_from_backup(marker):
             lost = LostInterval(await EVENT_LOG.last_before_restore(store, marker), now_ms()).merge(restore.orders)
             restore = replace(restore, orders=lost, orders_ms=lost.until_ms, are_payments_listed=False)
-            if await RELEASE_3_6.is_enabled(store):  # the backup's key may have been stolen and replaced since
-                restore = restore.with_new_link_key(lost.until_ms)
+            restore = replace(restore, link_key="", link_key_ms=0)  # it may have been stolen and replaced since
             subject = str(lost.until_ms)
             writes.append(jobs.put(Service.ORDERS, LIST_PAYMENTS_JOB, subject, traceparent="", from_ms=lost.from_ms))
-        elif record is not None:
+        # A backup of an earlier release gets its new key as soon as the upgrade is finished again.
+        if restore.orders is not None and not restore.link_key and await RELEASE_3_6.is_enabled(store):
+            restore = restore.with_new_link_key(now_ms())
+        if record is not None and restore == restore_from_record(record):
             return restore, unchanged
         await store.txn([unchanged], [kvstore.Put(RESTORE_KEY, encode(restore)), *writes])
 

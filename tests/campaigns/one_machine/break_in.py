@@ -31,6 +31,7 @@ from tests.support.patience import block_until
 _GUIDE = (ROOT / "docs/operate/security.md").read_text().partition("### A shop on one machine")[2]
 _DISCARD_SECRETS, _REPLACE_SECRETS = map(textwrap.dedent, re.findall(r"```\n(.*?) *```", _GUIDE, re.S)[:2])
 _MASTER_KEYS = ("USERS_MASTER_KEY", "ORDERS_MASTER_KEY")
+_PLANTED_ADMIN = {"email": "intruder@example.com", "password": "granite-willow-47"}
 _SECRET_FILES = (
     "srv/shop/backup-keys",
     "srv/shop/data/access/*",
@@ -108,13 +109,17 @@ def _rehearse(machine: Machine, visitors: Visitors, restore_command: str, mail_s
     assert not (machine.root / "srv/shop/planted.py").exists()
     # Assume that the share's password was changed too late, so the restored shop's keys are stolen as well.
     second_loot = Loot(machine)
+    del second_loot.files["srv/shop/data/n1/KEY"]  # the backups do not contain it
     visitors.call("GET", order_path, token=stolen_admin_token(second_loot))
     late_api_key = _create_api_key(visitors, visitors.sign_in()["access_token"])
+    create_admin = f"run create-staff --email {_PLANTED_ADMIN['email']} --role admin --password-stdin"
+    machine.run(f"sudo deploy/server.sh {create_admin}", _PLANTED_ADMIN["password"])
     machine.run("sudo bash", _DISCARD_SECRETS)
-    for command in _REPLACE_SECRETS.splitlines():
-        machine.run(command)
+    machine.run(_REPLACE_SECRETS)
     stolen_credentials = visitors.change_credentials()
-    token = visitors.sign_in()["access_token"]
+    owner = visitors.sign_in()
+    visitors.demote_other_admins(owner["account_token"])
+    token = owner["access_token"]
     for key in visitors.call("GET", f"{ORDERS}/v1/api-keys", token=token):
         visitors.call("POST", f"{ORDERS}/v1/api-keys/{key['id']}/revoke", token=token)
     confirmation = {"noticed_at": visitors.call("GET", f"{ORDERS}/v1/restore", token=token)["noticed_at"]}
@@ -134,6 +139,8 @@ def _rehearse(machine: Machine, visitors: Visitors, restore_command: str, mail_s
     for path, body in (("", stolen_credentials), ("/refresh", {"refresh_token": session["refresh_token"]})):
         with visitors.send("POST", f"{USERS}/v1/sessions{path}", body) as response:
             assert response.status == 401, response.read()
+    planted = visitors.call("POST", f"{USERS}/v1/sessions", _PLANTED_ADMIN)
+    assert visitors.call("GET", f"{USERS}/v1/users/me", token=planted["account_token"])["role"] == "customer"
 
     def has_working_link() -> bool:
         texts = (message.get_body(("plain",)).get_content() for _, message in mail_server.mails)

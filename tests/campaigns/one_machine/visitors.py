@@ -59,6 +59,12 @@ class Visitors:
         self._enrol({"password": password, "code": self._code()}, session["account_token"])
         return old_account | {"code": old_totp.now()}
 
+    def demote_other_admins(self, account_token: str) -> None:
+        for admin in self.call("GET", f"{USERS}/v1/users?role=admin", token=account_token)["data"]:
+            if admin["email"] != OWNER_EMAIL:
+                change = {"role": "customer", "password": self._account["password"]}
+                self.call("PUT", f"{USERS}/v1/users/{admin['id']}/role", change, account_token)
+
     def _connect(self, host: str) -> HTTPSConnection:
         ca_file = self.machine.root / "var/lib/caddy/.local/share/caddy/pki/authorities/local/root.crt"
         return HTTPSConnection(host, context=ssl.create_default_context(cafile=ca_file), timeout=30)

@@ -438,6 +438,26 @@ def test_lock_entered_without_with_is_held_until_exit(kv: SyncClient) -> None:
     assert is_held(kv, context)
 
 
+def test_collected_generator_holds_its_lock_until_its_block_ends(kv: SyncClient) -> None:
+    context = kv.lock("a")
+    was_held = []
+
+    def generate(_: object) -> Iterator[None]:
+        with context:
+            try:
+                yield
+            finally:
+                was_held.append(is_held(kv, context))
+
+    cycle = SimpleNamespace()
+    cycle.generator = generate(cycle)
+    next(cycle.generator)
+    del cycle
+    gc.collect()
+    assert was_held == [True]
+    assert not is_held(kv, context)
+
+
 def test_failed_with_does_not_release_another_block(kv: SyncClient) -> None:
     context = kv.lock("a")
     with context:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import time
 import uuid
 from collections.abc import AsyncIterator
 from pathlib import Path
@@ -16,7 +17,9 @@ from services.orders.emails import sending
 from services.orders.order import contacts
 from services.orders.records.orders import decode_order, order_key
 from services.orders.records.restores import read_restore
+from services.shared.auth.tokens import TOKEN_TTL_S
 from services.shared.problems import Problem
+from services.shared.store.ids import now_ms
 from services.shared.store.migrations import Release
 from services.shared.store.owners import Service
 from services.shared.store.personal_data import personal_data
@@ -95,11 +98,29 @@ async def test_new_key_rejects_all_earlier_keys_and_guests_get_new_links(paid_sh
     assert (await audit(store)).violations == []
 
 
-async def test_old_key_neither_opens_nor_revokes_a_later_order(paid_shop: PaidShop) -> None:
+async def test_old_key_neither_opens_nor_revokes_a_later_order(
+    paid_shop: PaidShop, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(contacts, "_KEY_CHANGE_MS", 0)
     await contacts.replace_link_key(paid_shop.shop.store)
     guest, path = await order_as_guest(paid_shop)
     await assert_rejected(paid_shop, await forge_link(paid_shop, guest, path, 0), path)
     await paid_shop.get(path, guest)
+
+
+async def test_order_placed_during_the_replacement_gets_a_new_link(paid_shop: PaidShop, outbox: Outbox) -> None:
+    started_ms = now_ms()
+    guest, path = await order_as_guest(paid_shop)
+    with patch.object(contacts, "now_ms", lambda: started_ms):
+        await contacts.replace_link_key(paid_shop.shop.store)
+    await assert_rejected(paid_shop, guest, path)
+    await paid_shop.get(path, await emailed_link(outbox, guest))
+
+
+async def test_guest_is_verified_only_for_a_limited_time(paid_shop: PaidShop) -> None:
+    guest, _ = await order_as_guest(paid_shop)
+    caller, _ = await contacts.verify_guest(paid_shop.shop.store, AsyncMock(), guest.token)
+    assert caller.valid_until_s <= time.time() + TOKEN_TTL_S  # which ends their streams
 
 
 async def test_replayed_request_gets_no_link_under_the_new_key(paid_shop: PaidShop) -> None:
@@ -108,8 +129,10 @@ async def test_replayed_request_gets_no_link_under_the_new_key(paid_shop: PaidSh
     path = f"/v1/orders/{first['order']['id']}"
     await contacts.replace_link_key(paid_shop.shop.store)
     await paid_shop.post_ok(paid_shop.staff, f"{path}/shipments", {})
+    await paid_shop.post_ok(paid_shop.staff, f"{path}/metadata", {"metadata": {"note": "written later"}})
     replay = await (await submit_order(paid_shop, key=key, **SALE)).json()
     assert replay["order"]["state"] == "pending_payment"
+    assert "written later" not in str(replay)
     await assert_rejected(paid_shop, Person(0, "", replay["token"]), path)
 
 
@@ -149,24 +172,31 @@ async def test_restore_does_not_bring_back_a_stolen_key(
     monkeypatch.setattr(sending, "RESTORE_RETRY_DELAY_MS", 100)
     guest, path = backed_up_order
     async with restored_shop(tmp_path / "backup", outbox) as paid_shop:
-        version = (await read_restore(paid_shop.shop.store)).orders_ms
+        version = (await read_restore(paid_shop.shop.store)).link_key_ms
         await assert_rejected(paid_shop, await forge_link(paid_shop, guest, path, version), path)
         await contacts.replace_link_key(paid_shop.shop.store)  # while the email with the new link awaits the review
         await confirm_restore(paid_shop, await paid_shop.shop.admin())
         await paid_shop.get(path, await emailed_link(outbox, guest))
 
 
-@pytest.mark.parametrize("is_gate_open", [True, False])
+async def test_restored_earlier_release_gets_its_key_when_the_upgrade_is_finished(
+    backed_up_order: tuple[Person, str], tmp_path: Path
+) -> None:
+    with patch.object(Release, "is_enabled", is_enabled := AsyncMock(return_value=False)):
+        async with restored_shop(tmp_path / "backup") as paid_shop:
+            assert not (await read_restore(paid_shop.shop.store)).link_key
+            is_enabled.return_value = True
+            assert (await read_restore(paid_shop.shop.store)).link_key
+
+
 async def test_only_staff_change_an_address_during_the_review(
-    backed_up_order: tuple[Person, str], tmp_path: Path, is_gate_open: bool
+    backed_up_order: tuple[Person, str], tmp_path: Path
 ) -> None:
     guest, path = backed_up_order
-    with patch.object(Release, "is_enabled", AsyncMock(return_value=is_gate_open)):
-        async with restored_shop(tmp_path / "backup") as paid_shop:
-            restore = await read_restore(paid_shop.shop.store)
-            assert bool(restore.link_key) is is_gate_open
-            codec = personal_data(paid_shop.shop.store, Service.ORDERS)
-            token = await contacts.signed_token(codec, id_in(path), guest.id, restore.orders_ms, restore.link_key)
-            response = await paid_shop.post(Person(guest.id, "", token), f"{path}/ship-to", ELSEWHERE)
-            await problem(response, 409, "order_in_doubt")
-            await paid_shop.post_ok(await paid_shop.shop.admin(), f"{path}/ship-to", ELSEWHERE)
+    async with restored_shop(tmp_path / "backup") as paid_shop:
+        restore = await read_restore(paid_shop.shop.store)
+        codec = personal_data(paid_shop.shop.store, Service.ORDERS)
+        token = await contacts.signed_token(codec, id_in(path), guest.id, restore.link_key_ms, restore.link_key)
+        response = await paid_shop.post(Person(guest.id, "", token), f"{path}/ship-to", ELSEWHERE)
+        await problem(response, 409, "order_in_doubt")
+        await paid_shop.post_ok(await paid_shop.shop.admin(), f"{path}/ship-to", ELSEWHERE)
