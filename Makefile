@@ -90,7 +90,7 @@ shop: $(VENV)/installed-to-run
 ifneq ($(filter-out 1,$(TRIAL)),)
 	@echo "TRIAL must be 1. Omit it to run the real shop" >&2; exit 2
 else ifeq ($(origin RESTORE),command line)
-	@exec $(BIN)/python -m services.admin.own_shop.restore --from "$$RESTORE" \
+	@$(if $(SUDO_USER),PYTHONDONTWRITEBYTECODE=1) exec $(BIN)/python -m services.admin.own_shop.restore --from "$$RESTORE" \
 	    --keys "$${KEYS:-my-shop/backup-keys}" $(if $(AT),--at "$$AT") $(if $(REVISION),--revision "$$REVISION") \
 	    $(if $(filter 1,$(ALLOW_UNAUTHENTICATED)),--allow-unauthenticated) \
 	    $(if $(filter 1,$(ALLOW_DATA_LOSS)),--allow-data-loss) \
@@ -252,6 +252,6 @@ bench-deps: $(VENV)/installed-for-peers $(PEER_ENVIRONMENTS:%=build/%/installed)
 
 clean:
 	@sh deploy/venv.sh clean $(VENV)
-	@echo "Removing $(VENV), caches and ./data"
-	@rm -rf $(VENV) data build dist *.egg-info .mypy_cache .ruff_cache .pytest_cache .hypothesis .benchmarks
+	@echo "Removing caches, ./build, ./dist and ./data"
+	@rm -rf data build dist *.egg-info .mypy_cache .ruff_cache .pytest_cache .hypothesis .benchmarks
 	@find . -name __pycache__ -type d -prune -exec rm -rf {} +

@@ -2,7 +2,7 @@
 # Manages a virtual environment for the Makefile and server.sh. It must also run on macOS.
 #
 #     venv.sh prepare DIR [PYTHON]   # creates DIR, or replaces it if it is unusable, moved or not of PYTHON's version
-#     venv.sh clean DIR              # empties DIR, unless it is a link. Fails if it is in use or is not ours
+#     venv.sh clean DIR              # deletes DIR if it is ours or a link. Fails if it is in use
 #     venv.sh is-intact DIR          # fails if the interpreter of DIR was removed, or replaced by another version
 #     venv.sh install DIR ARGS...    # runs `pip install ARGS...` in DIR
 #     venv.sh explain DIR [GOALS]    # prints what to do after pip has failed during `make GOALS`
@@ -37,12 +37,12 @@ serves_other_checkout() {
 }
 
 # Succeeds if make created the environment. Up to 3.5.0 it did not record that, but left a plain `python -m venv` with
-# pip.log, or without bin/python if a deletion was interrupted. It also wrote such files into conda's and linked ones.
+# pip.log, or without packages after an interruption. It also wrote such files into conda's and linked ones.
 is_ours() {
     test ! -e "$venv/created-by-make" || return 0
     test ! -e "$venv/not-created-by-make" && test ! -e "$venv/conda-meta" && test ! -L "$venv" \
         && grep -qsE '^command = .* -m venv (--clear |--without-pip )?/' "$venv/pyvenv.cfg" \
-        && { test -e "$venv/pip.log" || test ! -L "$venv/bin/python"; }
+        && { test -e "$venv/pip.log" || { grep -q -e --without-pip "$venv/pyvenv.cfg" && ! has_packages; }; }
 }
 
 # The scripts contain the environment's absolute path. `activate` is the last one that `python -m venv` writes.
@@ -105,8 +105,9 @@ processes_using_venv() {
 # A container that mounts this folder cannot see the shop's processes, but shares its locks. macOS has no `flock`.
 check_no_shop_runs() {
     for lock in "$(dirname "$venv")"/my-shop.lock "$(dirname "$venv")"/data/dev.lock; do
-        test ! -e "$lock" || ! command -v flock > /dev/null || flock -ns "$lock" true \
-            || fail "$venv is in use by the shop that holds $lock. Stop the shop, then try again"
+        test -e "$lock" && command -v flock > /dev/null || continue
+        test -r "$lock" || fail "cannot read $lock to check whether a shop is running. If none is, delete that file"
+        flock -ns "$lock" true || fail "$venv is in use by the shop that holds $lock. Stop the shop, then try again"
     done
 }
 
@@ -138,6 +139,7 @@ create() {
 
 prepare() {
     case $PWD in *[:[:cntrl:]]*) fail "this folder's path contains a colon or a control character. Rename it" ;; esac
+    case $1 in "~/"*) set -- "$HOME${1#?}" ;; esac  # only bash expands it in `make PYTHON=~/…`
     if [ -L "$venv" ] && serves_other_checkout; then
         check_no_shop_runs
         echo "Removing the link $venv, because another checkout may still use $(real_path)"
@@ -167,13 +169,32 @@ prepare() {
 install() {
     export PIP_USER=0 PIP_ROOT=/ PIP_DISABLE_PIP_VERSION_CHECK=1
     export PIP_QUIET=0 PIP_PROGRESS_BAR=off  # `was_interrupted` reads the output
-    "$venv/bin/python" -I -m pip --python= install --target= --prefix="$(real_path)" "$@"
-    # If Python's path is long or has a space, pip pastes it unescaped into shell scripts, which may execute part of it.
+    prefix=$(real_path)
+    # setuptools expands $name in Python's path, and pip pastes that path unescaped into shell scripts. Such a path is
+    # therefore hidden behind a link. Its space makes pip write shell scripts, which can find Python relative to themselves.
+    case $prefix in *[!A-Za-z0-9/._\ -]*)
+        link_dir=$(mktemp -d) && trap 'rm -r "$link_dir"' EXIT
+        ln -s "$prefix" "$link_dir/linked venv" && prefix="$link_dir/linked venv"
+    esac
+    "$prefix/bin/python" -I -m pip --python= install --target= --prefix="$prefix" "$@"
     pasted='exec'\'' "*/.* "$0" "$@"$'
     relative='exec'\'' "$(dirname "$(readlink -f "$0")")/python" "$0" "$@"'
-    grep -ls "$pasted" "$venv"/bin/* | while read -r script; do
-        sed -i.old "2s|$pasted|$relative|" "$script" && rm "$script.old"
+    for script in "$venv"/bin/*; do
+        if ! test -L "$script" && grep -s "$pasted" "$script" | grep -qF -e "/linked venv/" -e "$(real_path)/"; then
+            sed -i.pasted "2s|$pasted|$relative|" "$script" && rm "$script.pasted"
+        fi
     done
+}
+
+clean() {
+    check_no_shop_runs
+    if [ -L "$venv" ]; then
+        rm "$venv"
+    elif is_ours; then
+        empty "you ran make clean" && rm -r "$venv"
+    elif [ -e "$venv" ]; then
+        echo "Keeping $venv, because make did not create it"
+    fi
 }
 
 explain() {
@@ -188,7 +209,7 @@ explain() {
 
 case $1 in
     prepare) prepare "${3-}" ;;
-    clean) check_no_shop_runs && { test -L "$venv" || empty "you ran make clean"; } ;;
+    clean) clean ;;
     is-intact) is_intact ;;
     install) shift 2 && install "$@" ;;
     explain) explain "${3-}" ;;

@@ -215,7 +215,7 @@ def replace_link_key(endpoints: str) -> None:
     """Replace the key that signs guests' order links and email confirmation codes, after a break-in.
 
     All existing links and codes stop working, and open event streams end within ten minutes. A guest who opens an old
-    link is emailed a new one, or has to ask you if the shop has no mail server.
+    link is emailed a new one once any restore has been reviewed. Without a mail server, they have to ask you.
     """
     from services.orders.migrations import MIGRATIONS
     from services.orders.order import contacts
@@ -226,7 +226,7 @@ def replace_link_key(endpoints: str) -> None:
             await contacts.replace_link_key(store)
 
     uvloop.run(replace())
-    print_result("Replaced the key. A guest who opens an old link is emailed a new one.")
+    print_result("Replaced the key, and revoked all guests' links. See --help for how guests get new ones.")
 
 
 @main.command()

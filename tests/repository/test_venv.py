@@ -113,6 +113,22 @@ def test_commands_do_not_execute_the_folders_name(monkeypatch: pytest.MonkeyPatc
     assert not Path("executed").exists()
 
 
+def test_packages_are_built_under_a_plain_path() -> None:
+    """setuptools fails if `sys.prefix` contains `$name` or `{name}`."""
+    Path.cwd().rename("../sh$op{x}")
+    (_LIB / "site-packages/pip.py").write_text("import sys; print(sys.prefix)")
+    prefix = subprocess.check_output(["sh", "deploy/venv.sh", "install", ".venv"], text=True)
+    assert not set(prefix) & set("${}")
+    assert not Path(prefix.strip()).parent.exists()
+
+
+def test_commands_of_other_tools_are_not_altered() -> None:
+    script = Path(".venv/bin/tool")
+    script.write_text(content := '#!/bin/sh\n\'\'\'exec\' "/opt/my tools/bin/python" "$0" "$@"\n')
+    subprocess.run(["sh", "deploy/venv.sh", "install", ".venv"], check=True)
+    assert script.read_text() == content
+
+
 def test_make_does_not_execute_the_folders_name() -> None:
     Path.cwd().rename(f"../{_ODD_NAME}")
     assert "The installation failed" in install(f"RESTORE={Path.cwd()}/backups")
