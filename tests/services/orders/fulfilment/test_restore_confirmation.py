@@ -32,7 +32,7 @@ def small_steps(monkeypatch: pytest.MonkeyPatch) -> None:
 
 async def open_restore(store: kvstore.Client) -> Restore:
     lost = LostInterval(0, now_ms() + 1)
-    restore = Restore(orders=lost, orders_ms=lost.until_ms)
+    restore = Restore(orders=lost, orders_ms=lost.until_ms).with_new_link_key(lost.until_ms)
     await store.put(RESTORE_KEY, encode(restore))
     return restore
 
