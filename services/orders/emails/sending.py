@@ -224,11 +224,12 @@ class OrderEmails:
 
     async def _link(self, order: Order) -> str:
         query = {}
-        restore = await read_seen_restore(self._store)
+        needs_code = order.is_unpaid and not order.is_proved
+        restore = await read_seen_restore(self._store) if is_guest(order.user_id) or needs_code else Restore()
         if is_guest(order.user_id):
             version = token_version(order, restore)
             query["token"] = await signed_token(self._personal, order.id, order.user_id, version, restore.link_key)
-        if order.is_unpaid and not order.is_proved:
+        if needs_code:
             query["confirm"] = await confirmation_code(self._personal, order, restore.link_key)
         return f"{self._templates.shop_url}/orders/{order.id}?{urlencode(query)}".removesuffix("?")
 

@@ -30,7 +30,7 @@ GUEST_COSTS = {
     "add": Cost(0, 0, 0),
     "cart": Cost(1, 1, 1),
     "checkout": Cost(1, 1, 1),
-    "order": Cost(2, 2, 2),
+    "order": Cost(2, 2, 3),  # a replica supplies the current link key
     "confirmation": Cost(1, 1, 5),
 }
 CUSTOMER_COSTS = {
