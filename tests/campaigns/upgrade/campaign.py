@@ -36,7 +36,13 @@ from tests.campaigns.upgrade.deployment import (
     Release,
 )
 from tests.campaigns.upgrade.limited_release import BUYERS, LimitedSale
-from tests.campaigns.upgrade.progress import count_orders, read_position, wait_for_exit, wait_for_position
+from tests.campaigns.upgrade.progress import (
+    count_orders,
+    read_position,
+    wait_for_exit,
+    wait_for_position,
+    wait_for_unlocked_accounts,
+)
 from tests.campaigns.upgrade.visitors import SKU, Visitors
 from tests.support.patience import until
 from tests.support.rig.process import Process, python
@@ -249,8 +255,7 @@ class ShopUpgrade(Campaign[Options]):
         self.log(f"restored the backup: {counts}")
         for process in self._shop.services.values():
             await process.ready()
-        # The downtime ends when the user service has unlocked the customers' keys. Signing in retries until then.
-        await self._simulation.staff_account.sign_in()
+        await wait_for_unlocked_accounts(self._store)  # this ends the downtime
         self._simulation = self._new_simulation(session)  # the previous one remembers lost sessions and orders
         await self._sell_during(recover)
 

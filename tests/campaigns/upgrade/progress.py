@@ -12,6 +12,8 @@ import kvstore
 from services.admin.audit.orders.orders import ORDERS
 from services.orders.migrations import MIGRATIONS
 from services.shared.store.migrations import Position
+from services.shared.store.owners import Service
+from services.shared.store.personal_data import shop_keys_key
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import until
 from tests.support.rig.process import Process
@@ -49,6 +51,16 @@ async def wait_for_position(
         while not condition(position):
             position = _decode_position((await anext(changes)).record)
     return position
+
+
+async def wait_for_unlocked_accounts(store: kvstore.Client) -> None:
+    """Wait until the user service has unlocked the customers' keys. A sign-in may succeed earlier, from its cache."""
+
+    async def are_unlocked() -> bool:
+        result = await store.range(shop_keys_key(Service.USERS))
+        return not result.is_from_backup(result.records[0])
+
+    await until(are_unlocked, PATIENCE_S, "the customers' keys to be unlocked")
 
 
 async def wait_for_exit(command: Process, within_s: float = PATIENCE_S) -> None:
