@@ -36,13 +36,15 @@ serves_other_checkout() {
     test -e "$1" && ! test "$(cat "$1")" -ef "$checkout"
 }
 
+has_package_files() { find "$venv/" -name '*.dist-info' | grep -q .; }
+
 # Succeeds if make created the environment. Up to 3.5.0 it did not record that, but left a plain `python -m venv` with
 # pip.log, or without packages after an interruption. It also wrote such files into conda's and linked ones.
 is_ours() {
     test ! -e "$venv/created-by-make" || return 0
     test ! -e "$venv/not-created-by-make" && test ! -e "$venv/conda-meta" && test ! -L "$venv" \
         && grep -qsE '^command = .* -m venv (--clear |--without-pip )?/' "$venv/pyvenv.cfg" \
-        && { test -e "$venv/pip.log" || { grep -q -e --without-pip "$venv/pyvenv.cfg" && ! has_packages; }; }
+        && { test -e "$venv/pip.log" || { grep -q -e --without-pip "$venv/pyvenv.cfg" && ! has_package_files; }; }
 }
 
 # The scripts contain the environment's absolute path. `activate` is the last one that `python -m venv` writes.
@@ -170,13 +172,13 @@ install() {
     export PIP_USER=0 PIP_ROOT=/ PIP_DISABLE_PIP_VERSION_CHECK=1
     export PIP_QUIET=0 PIP_PROGRESS_BAR=off  # `was_interrupted` reads the output
     prefix=$(real_path)
-    # setuptools expands $name in Python's path, and pip pastes that path unescaped into shell scripts. Such a path is
-    # therefore hidden behind a link. Its space makes pip write shell scripts, which can find Python relative to themselves.
-    case $prefix in *[!A-Za-z0-9/._\ -]*)
+    # setuptools expands $name and {name} in Python's path, so hide such a path behind a link, with a space in its name.
+    case $prefix in *[\${}]*)
         link_dir=$(mktemp -d) && trap 'rm -r "$link_dir"' EXIT
         ln -s "$prefix" "$link_dir/linked venv" && prefix="$link_dir/linked venv"
     esac
     "$prefix/bin/python" -I -m pip --python= install --target= --prefix="$prefix" "$@"
+    # If Python's path is long or has a space, pip pastes it unescaped into shell scripts, which may execute part of it.
     pasted='exec'\'' "*/.* "$0" "$@"$'
     relative='exec'\'' "$(dirname "$(readlink -f "$0")")/python" "$0" "$@"'
     for script in "$venv"/bin/*; do

@@ -681,9 +681,13 @@ class _WatchedExit:
             context._exit(*exc_info)
             watchers.clear()  # avoid the callback, because Python ignores a signal's exception in it
 
+        def on_dropped(_: object) -> None:
+            if block is context._block:  # likewise, return quickly after a failed `__enter__`
+                context._release_in_background(block)
+
         method = functools.partial(exit_block)  # a traceback may keep the function itself
         # Only `method` holds the reference. Otherwise collecting a suspended generator would release its lock first.
-        watchers = [weakref.ref(method, lambda _: context._release_in_background(block))]
+        watchers = [weakref.ref(method, on_dropped)]
         return method
 
 

@@ -160,6 +160,13 @@ def test_users_environment_is_used_but_never_deleted(tool: str, is_link: bool) -
     assert Path("../elsewhere" if is_link else ".venv", _OWN_PACKAGE.relative_to(".venv")).exists()
 
 
+def test_users_environment_without_an_interpreter_is_kept() -> None:
+    for name in ("created-by-make", "pip.log", "bin/python"):
+        Path(".venv", name).unlink()
+    assert "make did not create it" in install()
+    assert _OWN_PACKAGE.exists()
+
+
 def test_conda_environment_that_an_earlier_version_altered_is_kept() -> None:
     _RECORD.unlink()
     Path(".venv/conda-meta").mkdir()
@@ -181,7 +188,7 @@ def test_directory_that_is_no_virtual_environment_is_not_altered() -> None:
     "missing",
     [
         pytest.param("created-by-make bin/activate", id="broken, from 3.5.0"),
-        pytest.param("created-by-make bin/python pip.log", id="half deleted by 3.5.0"),
+        pytest.param("created-by-make bin/python", id="half deleted by 3.5.0"),
         pytest.param("bin/python pip.log pyvenv.cfg", id="half deleted"),
         pytest.param("bin/activate pip.log", id="half created"),
     ],

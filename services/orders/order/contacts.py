@@ -49,7 +49,8 @@ from services.shared.store.sealing import DECODE_ERRORS
 GUEST_TOKEN_TTL_MS: Final = 731 * 24 * 3600 * 1000  # two years, the EU's legal guarantee period
 _TOKEN: Final = re.compile(rf"{GUEST_TOKEN_PREFIX}([0-9]{{1,16}})-([0-9]{{1,16}})-([0-9]{{1,16}})-[0-9a-f]{{32}}")
 _HALF_SIGNATURE: Final = 16  # hex digits; 64 bits suffice because each guess takes a request
-# An order that is dated this soon after a new key may have got a link under the old one. Allows for clock skew.
+# An order that is dated this soon after a new key may have got a link under the old one, so the first rejected
+# link replaces it. This allows for clock skew, but is short because an intruder could trigger that too.
 _KEY_CHANGE_MS: Final = 300_000
 
 

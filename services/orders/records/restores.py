@@ -133,7 +133,7 @@ async def read_stored_restore(store: kvstore.Client) -> tuple[Restore, kvstore.C
             restore = replace(restore, link_key="", link_key_ms=0)  # it may have been stolen and replaced since
             subject = str(lost.until_ms)
             writes.append(jobs.put(Service.ORDERS, LIST_PAYMENTS_JOB, subject, traceparent="", from_ms=lost.from_ms))
-        # A backup of an earlier release gets its new key as soon as the upgrade is finished again.
+        # A backup of an earlier release gets its new key if the upgrade is finished again during the review.
         if restore.orders is not None and not restore.link_key and await RELEASE_3_6.is_enabled(store):
             restore = restore.with_new_link_key(now_ms())
         if record is not None and restore == restore_from_record(record):
