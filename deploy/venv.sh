@@ -36,15 +36,19 @@ serves_other_checkout() {
     test -e "$1" && ! test "$(cat "$1")" -ef "$checkout"
 }
 
-has_package_files() { find "$venv/" -name '*.dist-info' | grep -q .; }
+# Succeeds if 3.5.0 was interrupted while deleting the environment, starting with bin/python, or before installing pip.
+was_left_unfinished() {
+    grep -q -e --without-pip "$venv/pyvenv.cfg" \
+        && { test ! -L "$venv/bin/python" || ! find "$venv/" -name '*.dist-info' | grep -q .; }
+}
 
 # Succeeds if make created the environment. Up to 3.5.0 it did not record that, but left a plain `python -m venv` with
-# pip.log, or without packages after an interruption. It also wrote such files into conda's and linked ones.
+# pip.log. It also wrote such files into conda's and linked ones.
 is_ours() {
     test ! -e "$venv/created-by-make" || return 0
     test ! -e "$venv/not-created-by-make" && test ! -e "$venv/conda-meta" && test ! -L "$venv" \
         && grep -qsE '^command = .* -m venv (--clear |--without-pip )?/' "$venv/pyvenv.cfg" \
-        && { test -e "$venv/pip.log" || { grep -q -e --without-pip "$venv/pyvenv.cfg" && ! has_package_files; }; }
+        && { test -e "$venv/pip.log" || was_left_unfinished; }
 }
 
 # The scripts contain the environment's absolute path. `activate` is the last one that `python -m venv` writes.

@@ -163,6 +163,7 @@ def test_users_environment_is_used_but_never_deleted(tool: str, is_link: bool) -
 def test_users_environment_without_an_interpreter_is_kept() -> None:
     for name in ("created-by-make", "pip.log", "bin/python"):
         Path(".venv", name).unlink()
+    Path(".venv/bin/python").symlink_to("uninstalled")
     assert "make did not create it" in install()
     assert _OWN_PACKAGE.exists()
 
@@ -188,7 +189,7 @@ def test_directory_that_is_no_virtual_environment_is_not_altered() -> None:
     "missing",
     [
         pytest.param("created-by-make bin/activate", id="broken, from 3.5.0"),
-        pytest.param("created-by-make bin/python", id="half deleted by 3.5.0"),
+        pytest.param("created-by-make bin/python pip.log", id="half deleted by 3.5.0"),
         pytest.param("bin/python pip.log pyvenv.cfg", id="half deleted"),
         pytest.param("bin/activate pip.log", id="half created"),
     ],
