@@ -233,6 +233,8 @@ class OrderEndpoints:
         # Fall back to the mailbox for a loopback address, which may be a proxy shared by all guests.
         user_id = user_id or await guest_id(self._personal, mailbox_key(email))
         call.charge_write(user_id, Role.CUSTOMER)
+        # Read the key first, because an error after the commit would suggest that no order was placed.
+        link_key = (await read_seen_restore(self._store)).link_key
         if (cart := self._guest_cart(call)) is None:
             response = await self._place(call, user_id, body, query.wait)
         else:
@@ -240,7 +242,6 @@ class OrderEndpoints:
         if response.status not in (200, 201):
             return response
         order = _decode_body(response.body)  # use the stored user id, since a retry may come from another IP address
-        link_key = (await read_seen_restore(self._store)).link_key
         token = await signed_token(self._personal, order.id, order.user_id, version=0, link_key=link_key)
         return replace(response, body=encode(GuestOrderBody(order, token)))
 

@@ -117,6 +117,12 @@ async def test_order_placed_during_the_replacement_gets_a_new_link(paid_shop: Pa
     await paid_shop.get(path, await emailed_link(outbox, guest))
 
 
+async def test_no_order_is_placed_if_the_key_cannot_be_read(paid_shop: PaidShop) -> None:
+    with patch("services.orders.api.orders.read_seen_restore", AsyncMock(side_effect=kvstore.Unavailable("down"))):
+        assert (await submit_order(paid_shop)).status == 503
+    assert (await paid_shop.get("/v1/orders", paid_shop.staff))["data"] == []
+
+
 async def test_guest_is_verified_only_for_a_limited_time(paid_shop: PaidShop) -> None:
     guest, _ = await order_as_guest(paid_shop)
     caller, _ = await contacts.verify_guest(paid_shop.shop.store, AsyncMock(), guest.token)
