@@ -22,13 +22,14 @@ import kvstore
 from demo.sandbox import PROVIDERS
 from services.admin.own_shop.layout import SERVER_DIR
 from services.admin.supervisor import LOGS, process_environment
-from services.shared.local_shop import CLUSTER_FILE, MAIN_STORE, SEPARATE_USERS_STORE
+from services.shared.local_shop import CLUSTER_FILE, MAIN_STORE, SEPARATE_USERS_STORE, LocalStore
 from services.shared.private_files import ADMIN, access_key, make_private_directory, private_opener, replace_file
 
 # Records how many stores the shop in ./data uses. It is absent from the data of older, incompatible versions.
 _STORES_FILE: Final = MAIN_STORE.directory / "stores"
 _CLIENTS_LOCK: Final = MAIN_STORE.directory / "clients.lock"
 _POLL_INTERVAL_S: Final = 0.05
+_STORE_TIMEOUT_S: Final = 120.0  # a store publishes its addresses within seconds, even on a busy machine
 _DEFAULT_VARIABLES: Final = {
     "PAYMENT_PROVIDERS": " ".join((*PROVIDERS, "bank_transfer", "cash_on_delivery", "store_credit")),
     "BANK_TRANSFER_INSTRUCTIONS": "Linden & Lark (a demo: send no money)\nIBAN DE00 0000 0000 0000 0000 00",
@@ -58,15 +59,22 @@ def launch(stores: int, if_two_stores: bool, command: tuple[str, ...]) -> None:
             access_key(store.access, ADMIN)
         access_key(MAIN_STORE.access, "redis")  # unlike the services, the gateway does not create its own key file
         if str(_CLIENTS_LOCK) not in command:
-            # Wait for the nodes' addresses. If a store fails to start, the runner stops this process.
-            while not all((store.directory / CLUSTER_FILE).exists() for store in local_stores):
-                time.sleep(_POLL_INTERVAL_S)
+            _wait_for_addresses(local_stores)
             _hold_clients_lock()
         endpoints = MAIN_STORE.with_current_nodes().endpoints
         arguments = [argument.replace("ENDPOINTS", endpoints) for argument in command]
         os.execvpe(command[0], arguments, process_environment(_DEFAULT_VARIABLES | os.environ))  # noqa: S606
     except (kvstore.StartupError, OSError) as error:
         sys.exit(f"Cannot start {command[0]}: {error}")
+
+
+def _wait_for_addresses(stores: tuple[LocalStore, ...]) -> None:
+    """Wait until each store has published its nodes' addresses. Raises `kvstore.StartupError`."""
+    deadline_s = time.monotonic() + _STORE_TIMEOUT_S
+    while not all((store.directory / CLUSTER_FILE).exists() for store in stores):
+        if time.monotonic() > deadline_s:
+            raise kvstore.StartupError("the demo's store is not running: start all processes, as `make run` does")
+        time.sleep(_POLL_INTERVAL_S)
 
 
 def _hold_clients_lock() -> None:

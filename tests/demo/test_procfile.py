@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 from honcho.environ import parse_procfile
 
+from demo import launch
 from tests.support.environment import SECRETS
 from tests.support.imports import ROOT
 from tests.support.patience import PATIENCE_S
@@ -57,6 +58,13 @@ def test_launcher_provides_keys_and_defaults_and_unsets_store_url(tmp_path: Path
     assert output.startswith(b"127.0.0.1:7424 unset stripe Linden & Lark")
     for key in ("access/admin", "access/redis", "users-store/access/admin"):
         assert (tmp_path / "data" / key).is_file()
+
+
+def test_launcher_gives_up_without_a_store(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(launch, "_STORE_TIMEOUT_S", 0)
+    with pytest.raises(SystemExit, match="store is not running"):
+        launch.launch(["false"])
 
 
 @pytest.mark.slow
