@@ -24,9 +24,9 @@ from kvstore.protocol.alarms import damage_advice
 from kvstore.protocol.errors import StartupError
 from kvstore.protocol.limits import EMBEDDED_NODE, is_node_name
 from kvstore.protocol.model import Member
+from kvstore.raft.health.preflight import CONFLICT_FILE
 from kvstore.raft.log.wal import Wal
 from kvstore.raft.membership.bootstrap import was_bootstrapped_with
-from kvstore.raft.preflight import CONFLICT_FILE
 from kvstore.raft.snapshot.state_directory import StateDirectory
 from kvstore.raft.wire.connection import NOT_BOOTSTRAPPED
 from kvstore.system.env import Files, RandomSource

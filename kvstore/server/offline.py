@@ -21,11 +21,11 @@ from kvstore.backup.restore import FIRST_TERM, StateBuilder, first_index
 from kvstore.protocol import codec, versions
 from kvstore.protocol.errors import Refused, StartupError
 from kvstore.protocol.model import RESTORED_AHEAD, AccessKey, Member, SkipRevisions
+from kvstore.raft.health.preflight import CONFLICT_FILE, open_checked
 from kvstore.raft.log.wal import Wal
 from kvstore.raft.membership.bootstrap import bootstrap_hash, derive_cluster_id, restored_bootstrap_hash
 from kvstore.raft.model.fsm import EntryKind
 from kvstore.raft.model.members import Configuration, newest_configuration
-from kvstore.raft.preflight import CONFLICT_FILE, open_checked
 from kvstore.raft.snapshot.state_directory import DIVERGED_NOTE, StateDirectory
 from kvstore.raft.wire.connection import NOT_BOOTSTRAPPED, Identity
 from kvstore.raft.wire.probe import OTHER_MEMBER, SAME_MEMBER, probe

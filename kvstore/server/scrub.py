@@ -2,9 +2,10 @@
 
 All replicas start a scrub at the same entry: the first whose log time falls in a new interval. Each node then:
 
-1. Hashes its records and access keys as of that entry, and compares the digest with its peers (`raft/divergence.py`).
-   A mismatch raises an alarm but is not repaired, because snapshots may have spread it to a majority long ago.
-2. Reads its state and log from disk and verifies their checksums (`raft/integrity.py`).
+1. Hashes its records and access keys as of that entry, and compares the digest with its peers
+   (`raft/health/divergence.py`). A mismatch raises an alarm but is not repaired, because snapshots may have spread it
+   to a majority long ago.
+2. Reads its state and log from disk and verifies their checksums (`raft/health/integrity.py`).
 """
 
 from __future__ import annotations

@@ -1,10 +1,11 @@
-"""A running checksum of the logical effects of all applied entries, which replicas compare (`raft/divergence.py`).
+"""A running checksum of the logical effects of all applied entries, which replicas compare.
 
 It omits whatever may differ between correct replicas, such as the bytes of the write batch, and the counted work.
 Changing what it covers requires a new cluster version (`versions.py`).
 
 A CRC is sufficient, because it has to detect bugs rather than attacks. Once two checksums differ, extending them with
-the same effects never makes them equal again, so any later comparison reveals the difference.
+the same effects never makes them equal again, so any later comparison (`raft/health/divergence.py`) reveals the
+difference.
 """
 
 from __future__ import annotations

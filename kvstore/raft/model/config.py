@@ -16,7 +16,7 @@ class RaftConfig(msgspec.Struct, frozen=True, kw_only=True):
     - `founders`: the node ids of the initial members, if this node was one (see `membership/bootstrap.py`).
     - `listen_address`: empty for a single-node cluster that accepts no peers.
     - `version`: the highest version that the state machine supports, which is advertised to peers.
-    - `repairs_divergence`: whether this node stops for a repair when it is outvoted (`divergence.py`).
+    - `repairs_divergence`: whether this node stops for a repair when it is outvoted (`health/divergence.py`).
     """
 
     name: str
@@ -37,7 +37,7 @@ class RaftStatus(msgspec.Struct, frozen=True, kw_only=True):
     """The current status of a Raft node.
 
     - `role`: leader, candidate, follower, learner, removed or failed.
-    - `behind`: a description of this node's lag (`lag.py`), or "" if it is up to date.
+    - `behind`: a description of this node's lag (`health/lag.py`), or "" if it is up to date.
     - `storage_error`: why the storage failed, or "".
     - `common_version`: the highest version that all members support, or 0 until all have reported theirs.
     - `receiving_bytes`: the (received, total) bytes of an incoming snapshot, or (0, 0).

@@ -1,4 +1,4 @@
-"""Replaces a damaged or outvoted (`divergence.py`) state with a snapshot from another voter.
+"""Replaces a damaged or outvoted (`health/divergence.py`) state with a snapshot from another voter.
 
 A node that can still apply entries keeps serving while its `SnapshotRequester` asks for a snapshot. Any other node runs
 a `Repair` instead of consensus.

@@ -163,7 +163,7 @@ class StateDigest(Struct, array_like=True, forbid_unknown_fields=True, frozen=Tr
 
 
 class StateReport(StateDigest, frozen=True, tag=17):
-    """Replaces `StateDigest` from `CHECKSUM_VERSION` on. See `divergence.py`.
+    """Replaces `StateDigest` from `CHECKSUM_VERSION` on. See `health/divergence.py`.
 
     `index` is 0 if there has been no scrub. `checksums` is keyed by log index.
     """

@@ -23,7 +23,7 @@ listener disconnects a client that stops reading altogether.
 Before a watch opens, this node must have applied every acknowledged write, so pending watches share a `read_index`
 barrier. A watch that starts in the past, or is allowed to start in the future, does not depend on the latest revision
 and skips the barrier. A watch ends with a `Failure` if its history is gone, the node stops, or the node is too far
-behind (`raft/lag.py`), which the client could not otherwise distinguish from inactivity.
+behind (`raft/health/lag.py`), which the client could not otherwise distinguish from inactivity.
 
 A watch requires read permission on its range. This is checked when it opens and whenever access keys change, before any
 event from that entry or a later one is sent.

@@ -2,7 +2,7 @@
 
 - `/livez`: always 200. Restart the process if it does not respond.
 - `/readyz`: 200 if the node can serve requests, otherwise 503 with the reason. The node must be a running member with a
-  known leader, a working disk and no expired certificate, and must not be lagging (`raft/lag.py`).
+  known leader, a working disk and no expired certificate, and must not be lagging (`raft/health/lag.py`).
 - `/health`: the same in etcd's format, `{"health": "true", "reason": ""}`. It also fails while the quota is exceeded or
   the disk is stalled.
 - `/metrics`: Prometheus metrics.

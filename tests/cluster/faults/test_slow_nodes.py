@@ -21,7 +21,7 @@ import kvstore
 from demo.shoppers.accounts import ADDRESS
 from demo.shoppers.command import create_staff_account
 from demo.shoppers.simulation import Options, Simulation, StaffCredentials
-from kvstore.raft.lag import LAG_MAX_S
+from kvstore.raft.health.lag import LAG_MAX_S
 from services.shared.store.owners import Service
 from tests.campaigns.chaos.cluster import ProxiedCluster
 from tests.campaigns.chaos.proxy import CLIENTS, DROP, HOLD, Rule

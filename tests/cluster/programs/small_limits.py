@@ -11,8 +11,9 @@ from types import ModuleType
 from typing import Any, NoReturn
 
 from kvstore.cli import main as command
-from kvstore.raft import flush, preflight
+from kvstore.raft import flush
 from kvstore.raft import node as raft_node
+from kvstore.raft.health import preflight
 from kvstore.raft.log import wal
 from kvstore.raft.log.wal import Wal
 from kvstore.raft.snapshot import repair

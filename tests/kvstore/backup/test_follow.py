@@ -23,7 +23,7 @@ from kvstore.backup.format import BackupWriter, Header
 from kvstore.cli.main import run
 from kvstore.protocol import model
 from kvstore.protocol.errors import StartupError
-from kvstore.raft.preflight import open_checked
+from kvstore.raft.health.preflight import open_checked
 from kvstore.redis.node.counts import recount
 from kvstore.redis.storage.database import REDIS_ROOT, Kind
 from kvstore.server.assembly import open_read_only

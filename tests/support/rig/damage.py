@@ -11,8 +11,8 @@ from functools import partial
 from pathlib import Path
 from random import Random
 
+from kvstore.raft.health.preflight import open_checked
 from kvstore.raft.log.record_format import RECORD_HEADER_BYTES, RESET_PAYLOAD, decode_segment_header
-from kvstore.raft.preflight import open_checked
 from kvstore.server.assembly import open_read_only
 from kvstore.state.storage.storage import RocksStorage
 from kvstore.system.env import SystemFiles

@@ -30,8 +30,9 @@ from kvstore.client.transport.url import Credentials
 from kvstore.protocol import model
 from kvstore.protocol.errors import KvError
 from kvstore.protocol.model import Member
-from kvstore.raft import engine, flush, preflight
+from kvstore.raft import engine, flush
 from kvstore.raft import node as raft_node
+from kvstore.raft.health import preflight
 from kvstore.raft.log import wal as write_ahead_log
 from kvstore.raft.log.storage_failure import StorageFailure
 from kvstore.raft.log.wal import Wal

@@ -5,11 +5,11 @@ from __future__ import annotations
 from kvstore.raft.elections import Elections
 from kvstore.raft.engine import Engine
 from kvstore.raft.guard import Guard
+from kvstore.raft.health.stall_monitor import StallMonitor
 from kvstore.raft.membership.changes import MembershipChanges
 from kvstore.raft.membership.roster import Roster
 from kvstore.raft.model.members import Configuration
 from kvstore.raft.node import RaftNode
-from kvstore.raft.stall_monitor import StallMonitor
 from tests.campaigns.simulation.faults.mutants.mutant import Catalogue, Patches
 
 catalogue = Catalogue()

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from kvstore.raft.flush import StateFlusher
-from kvstore.raft.health import StateHealth
+from kvstore.raft.health.health import StateHealth
 from kvstore.raft.membership.roster import Roster
 from kvstore.raft.node import RaftNode
 from kvstore.raft.snapshot.receiver import SnapshotReceiver

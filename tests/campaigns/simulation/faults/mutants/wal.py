@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from kvstore.raft.engine import _WalJournal
-from kvstore.raft.integrity import IntegrityChecker
+from kvstore.raft.health.integrity import IntegrityChecker
 from kvstore.raft.log import record_format
 from kvstore.raft.log import wal as wal_module
 from kvstore.raft.log.wal import Wal

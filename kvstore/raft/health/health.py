@@ -15,9 +15,9 @@ from contextlib import suppress
 
 from kvstore.protocol.alarms import REPLICAS_DIFFER, STATE_DAMAGED
 from kvstore.protocol.errors import KvError, StartupError
-from kvstore.raft.divergence import DivergenceDetector
 from kvstore.raft.flush import StateFlusher
-from kvstore.raft.integrity import IntegrityChecker
+from kvstore.raft.health.divergence import DivergenceDetector
+from kvstore.raft.health.integrity import IntegrityChecker
 from kvstore.raft.log.storage_failure import StateDamaged
 from kvstore.raft.log.wal import Wal
 from kvstore.raft.membership.roster import Roster

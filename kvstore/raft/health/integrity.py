@@ -15,8 +15,8 @@ from collections.abc import Callable
 
 from kvstore.protocol.alarms import STATE_DAMAGED
 from kvstore.protocol.errors import StartupError
-from kvstore.raft.damage_record import DamageRecord
 from kvstore.raft.flush import StateFlusher
+from kvstore.raft.health.damage_record import DamageRecord
 from kvstore.raft.log.storage_failure import HEADROOM_BYTES, is_damage_confirmed
 from kvstore.raft.log.wal import Wal
 from kvstore.raft.model.fsm import StateMachine

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from kvstore.cli import cluster as commands
 from kvstore.protocol.model import Member, NodeStatus
-from kvstore.raft.lag import LAG_MAX_S, LATE_PROBES_MAX, PROBE_INTERVAL_S
+from kvstore.raft.health.lag import LAG_MAX_S, LATE_PROBES_MAX, PROBE_INTERVAL_S
 from kvstore.raft.node import RaftNode
 from kvstore.raft.wire.messages import AppendEntries, AppendReply, ReadReply
 from kvstore.server.telemetry.http import HttpListener

@@ -9,7 +9,7 @@ import pytest
 
 from kvstore.protocol.errors import StartupError
 from kvstore.protocol.versions import CHECKSUM_VERSION
-from kvstore.raft import divergence
+from kvstore.raft.health import divergence
 from kvstore.raft.snapshot.state_directory import DIVERGED_NOTE, StateDirectory
 from kvstore.raft.wire import messages
 from tests.kvstore.raft.cluster import Cluster

@@ -1,0 +1,1 @@
+"""Watches over a node: damaged or diverged state, stalled disks and lag. Start with `health.py`."""
