@@ -11,8 +11,7 @@ import asyncio
 import itertools
 import secrets
 import time
-from collections import Counter
-from collections.abc import Awaitable, Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import AsyncExitStack, ExitStack, closing, contextmanager
 from pathlib import Path
 
@@ -119,6 +118,19 @@ async def count_webhooks(provider: ConnectionPool, auth_header: bytes) -> Webhoo
     return msgspec.json.decode(counts, type=_Counts).webhooks
 
 
+def describe_retries(requests_by_code: Mapping[str, int], webhooks: int) -> str:
+    """Return a phrase that says how many requests and webhooks were retried, and why."""
+    parts = []
+    for code, count in requests_by_code.items():
+        if code == "overloaded":
+            parts.append(f"{count:,} requests that the shop's admission control deferred (normal at full load)")
+        else:
+            parts.append(f"{count:,} requests that failed with {code}")
+    if webhooks:
+        parts.append(f"{webhooks:,} webhooks")
+    return f"retried {', '.join(parts) or 'nothing'}"
+
+
 def measure(system: SaleSystem, run: Run, demand: Demand, directory: Path, log: Callable[[str], None]) -> Measurement:
     with running(system, run, demand.products, directory) as (setup, provider):
 
@@ -206,12 +218,12 @@ class Load:
         delivered = self._webhooks.delivered - earlier.delivered
         if delivered < sales:
             raise BenchError(f"the shop accepted only {delivered:,} webhooks for {sales:,} sales")
-        retries = self._shop.retries + Counter(webhook=self._webhooks.failed_attempts - earlier.failed_attempts)
+        failed_webhooks = self._webhooks.failed_attempts - earlier.failed_attempts
         backlog_name = "webhooks and documents" if self._run.has_documents else "webhooks"
         self._log(
             f"{sales:,} sales in {elapsed_s:.1f} s on {sum(total_cpu.values()) / elapsed_s:.2f} cores; per sale, "
             f"{self.buyers.read_count / sales:.2f} reads and {delivered / sales:.2f} webhooks; "
-            f"retried: {', '.join(f'{count:,} ({reason})' for reason, count in retries.items()) or 'nothing'}; "
+            f"{describe_retries(self._shop.retries, failed_webhooks)}; "
             f"buyers waited for {backlog_name} {self._paused_ticks / self._ticks:.0%} of the time"
         )
         operations, seconds, window_cpu = window or (sales, elapsed_s, total_cpu)

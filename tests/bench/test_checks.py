@@ -12,6 +12,7 @@ from bench.common.results import ROUNDS_MIN, BenchError, Measurement
 from bench.failover.trial import Fault
 from bench.peers import etcd
 from bench.peers.web import sale as web_sale
+from bench.sale.measure import describe_retries
 from bench.sale.shop import check_counts
 from services.admin.audit.run import Report
 
@@ -104,3 +105,11 @@ def test_misleading_results_are_not_published(
     shops: dict[str, Comparison] = {"sale-whole": sales, "sale-bare": sales}
     with pytest.raises(BenchError, match=message):
         list(tables.published_tables(tables.Summary(store=store, slow_disk=store, failover=failovers, shops=shops)))
+
+
+def test_retries_distinguish_admission_control_from_failures() -> None:
+    assert describe_retries({}, webhooks=0) == "retried nothing"
+    assert describe_retries({"overloaded": 1352, "store_unavailable": 2}, webhooks=3) == (
+        "retried 1,352 requests that the shop's admission control deferred (normal at full load), "
+        "2 requests that failed with store_unavailable, 3 webhooks"
+    )
