@@ -33,6 +33,7 @@ from demo.shoppers.client import Refused, RetryTimeout, ServiceClient, Unexpecte
 from demo.shoppers.tally import Tally
 from services.contracts.states import OrderState
 from services.shared.auth.tokens import Role
+from services.shared.command_line import describe_error
 from services.shared.private_files import load_secret
 from services.shared.problems import Problem
 from services.users.service import create_staff
@@ -278,4 +279,4 @@ def reconcile(sale: Sale, orders: Sequence[Any], acknowledged: dict[int, int], b
 def _first_error_message(error: BaseException) -> str:
     while isinstance(error, BaseExceptionGroup):
         error = error.exceptions[0]
-    return error.detail if isinstance(error, Problem) else str(error)
+    return error.detail if isinstance(error, Problem) else describe_error(error)

@@ -17,7 +17,7 @@ import click
 import kvstore
 from services.shared.http.cors import parse_origin
 from services.shared.http.limits import Allowance
-from services.shared.local_shop import EXAMPLES_KEY, MAIN_STORE, local_store
+from services.shared.local_shop import CLUSTER_FILE, EXAMPLES_KEY, MAIN_STORE, local_store
 from services.shared.options import CALLER_DIRECTORY, CallerPath, check_options, drop_output
 from services.shared.problems import Problem
 from services.shared.serving.serve import WORKERS_MAX, BuildApp, CannotServe, ServeOptions, run_service
@@ -43,7 +43,17 @@ class Command(click.Command):
             raise click.ClickException(f"{problem.kind.title}: {problem.detail} [{problem.code}]") from None
         except (kvstore.KvError, CannotServe, ValueError, OSError) as error:
             drop_output()
-            raise click.ClickException(str(error)) from None
+            raise click.ClickException(describe_error(error)) from None
+
+
+def describe_error(error: BaseException) -> str:
+    """Return the error's message, preceded by advice if the command defaulted to a demo that is not running."""
+    ctx = click.get_current_context(silent=True)
+    uses_demo = ctx is not None and _IS_LOCAL in ctx.meta and CALLER_DIRECTORY not in ctx.meta
+    if uses_demo and isinstance(error, kvstore.Unavailable) and not (MAIN_STORE.directory / CLUSTER_FILE).exists():
+        advice = "Start it with `make run`, or select another store with --endpoints."
+        return f"The demo is not running in this folder. {advice}\nCause: {error}"
+    return str(error)
 
 
 class ServiceCommand(Command, click.Group):

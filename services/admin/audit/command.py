@@ -21,6 +21,7 @@ from services.admin.audit.findings import CODES
 from services.admin.audit.run import CannotAudit, Report, audit
 from services.orders.providers.loading import ProviderFactory
 from services.orders.providers.provider import Books, Provider, ProviderUnknown
+from services.shared.command_line import describe_error
 from services.shared.http.connections import create_connector
 from services.shared.store.connecting import connect_service
 from services.shared.store.owners import Service
@@ -56,7 +57,7 @@ async def run_audit(
                     declined_cards=declined_cards,
                 )
     except (kvstore.KvError, CannotAudit, ProviderUnknown, ValueError) as error:
-        click.echo(f"Cannot audit: {error}", err=True)
+        click.echo(f"Cannot audit: {describe_error(error)}", err=True)
         return EXIT_ERROR
     if as_json:
         click.echo(msgspec.json.format(msgspec.json.encode(report)).decode())

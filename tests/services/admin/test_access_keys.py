@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import re
 from pathlib import Path
+from unittest.mock import Mock
 
 import click
 import pytest
@@ -12,6 +13,7 @@ from click.testing import CliRunner
 
 import kvstore
 from demo.command import seed
+from demo.scenario.flash_sale_command import flash_sale
 from services.admin.access_keys import provision_access_keys
 from services.admin.command import access, audit
 from services.shared.local_shop import EXAMPLES_KEY, MAIN_STORE, SEPARATE_USERS_STORE
@@ -63,6 +65,25 @@ def test_commands_default_to_the_make_run_store(tmp_path: Path, monkeypatch: pyt
         (MAIN_STORE.url("audit"), SEPARATE_USERS_STORE.url("audit")),
     )
     assert both_endpoints(audit, "--endpoints", "127.0.0.1:1") == ("127.0.0.1:1", "")
+
+
+@pytest.mark.parametrize("command", [seed, flash_sale, audit], ids=lambda command: command.name)
+def test_command_says_when_the_demo_is_not_running(
+    command: click.Command, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def output(*arguments: str) -> str:
+        result = CliRunner().invoke(command, arguments)
+        assert result.exit_code != 0
+        assert "nothing is listening" in result.output
+        return result.output
+
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(kvstore, "connect", Mock(side_effect=kvstore.Unavailable("nothing is listening")))
+    assert "The demo is not running in this folder. Start it with `make run`" in output()
+    assert "make run" not in output("--endpoints", "127.0.0.1:1")
+    MAIN_STORE.directory.mkdir(exist_ok=True)
+    (MAIN_STORE.directory / "cluster.json").write_text('{"endpoints": "127.0.0.1:1"}')
+    assert "make run" not in output()
 
 
 async def test_examples_key_cannot_access_shop_records(tmp_path: Path) -> None:
