@@ -93,7 +93,7 @@ from kvstore.protocol.model import (
 if TYPE_CHECKING:
     from opentelemetry.trace import TracerProvider
 
-__version__ = "3.5.0"
+__version__ = "3.6.0"
 
 __all__ = [
     "AccessDenied",

@@ -27,6 +27,7 @@ from services.admin.audit.run import audit
 from services.contracts.catalogue.products import quote_segment
 from services.orders.api.queue import COUNTERS_KEY
 from services.orders.invoices.issuing import issue_all
+from services.orders.order.contacts import replace_link_key
 from services.orders.order.order_store import OrderStore
 from services.orders.payments.reconciliation_rounds import ensure_reconciliation_jobs
 from services.orders.privacy.erasure import FORGET_CUSTOMER_JOB
@@ -129,6 +130,7 @@ async def _populate(directory: Path, keys: dict[str, str]) -> Manifest:
         key = await paid_shop.post_ok(paid_shop.staff, "/v1/api-keys", {"name": "Warehouse", "scopes": ["orders:read"]})
         paths += await _add_store_alarm(paid_shop)
         await _add_served_queue(store)
+        await replace_link_key(store)
         paths += await _add_announced_release(paid_shop)
         await store.put(BACKUP_KEY, encode(StoredBackup(has_failed=True, has_check_failed=True)))
         stuck_order = await paid_shop.place_paid_order({"cup": 1})

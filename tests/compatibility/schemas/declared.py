@@ -4,14 +4,10 @@ from __future__ import annotations
 
 from typing import Final
 
-from services.orders.records.software_releases import RELEASE_3_6
 from services.shared.store.migrations import Release
 
 # Written only once the gate is enabled. For example: "orders.records.orders.Order.gift_note": RELEASE_3_6
-GATED: Final[dict[str, Release]] = {
-    "orders.records.restores.Restore.link_key": RELEASE_3_6,
-    "orders.records.restores.Restore.link_key_ms": RELEASE_3_6,
-}
+GATED: Final[dict[str, Release]] = {}
 
 # Written immediately. Say what the last release does with each, and why that does no harm.
 HARMLESS: Final[dict[str, str]] = {}
