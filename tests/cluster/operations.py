@@ -6,6 +6,9 @@ from tests.support import patience
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import Cluster, run_command, until
 
+# Several appends' worth of log, so that a joining node pauses in the configuration of that time.
+MEGABYTES_WHILE_ALONE = 12
+
 
 async def startup_error(*arguments: str) -> str:
     code, _, err = await run_command(*arguments)

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import shutil
 from pathlib import Path
 from random import Random
 from typing import get_args
@@ -18,10 +19,17 @@ from kvstore.backup.format import FORMAT, BackupWriter, Header
 from kvstore.protocol import model, versions
 from kvstore.protocol.model import Record
 from tests.cluster.load import WRITE_INTERVAL_S, Load
-from tests.cluster.operations import cluster_versions, wait_for_version
+from tests.cluster.operations import (
+    MEGABYTES_WHILE_ALONE,
+    cluster_versions,
+    join_as_voter,
+    run_cli,
+    wait_for_exit,
+    wait_for_version,
+)
 from tests.support import patience
 from tests.support.patience import PATIENCE_S
-from tests.support.rig.cluster import CLI_MODULE, Cluster, run_command, until
+from tests.support.rig.cluster import CLI_MODULE, ROOT, Cluster, run_command, until
 from tests.support.rig.damage import TableDamage
 
 NEXT_MAIN = "tests.cluster.programs.next_version"
@@ -39,12 +47,12 @@ EXPECTED_ERRORS = {
 class MixedCluster(Cluster):
     """A cluster whose `upgraded` nodes run the next version, while the rest run the current one."""
 
-    def __init__(self, path: Path) -> None:
-        super().__init__(path)
+    def __init__(self, path: Path, nodes: int = 3) -> None:
+        super().__init__(path, nodes)
         self.upgraded: set[str] = set()
 
-    def start(self, name: str) -> None:
-        self.nodes[name].run(NEXT_MAIN if name in self.upgraded else CLI_MODULE, self.serve_arguments(name), {})
+    def run(self, name: str, arguments: list[str]) -> None:
+        self.nodes[name].run(NEXT_MAIN if name in self.upgraded else CLI_MODULE, arguments, {})
 
     async def restart_as(self, name: str, *, new: bool) -> None:
         assert self.stop(name) == 0
@@ -109,6 +117,14 @@ class ReleaseCluster(MixedCluster):
 
         # Retry, because the leader may change on a busy machine.
         await until(is_installed, PATIENCE_S, f"{name} to install a snapshot from {sender}")
+
+
+class GrownCluster(MixedCluster):
+    """A cluster whose nodes start and join with 3.5.0, unless they are `upgraded`. All keep their whole log."""
+
+    def run(self, name: str, arguments: list[str]) -> None:
+        root = ROOT if name in self.upgraded else Path(os.environ["KVSTORE_3_5_0"])
+        self.nodes[name].run(CLI_MODULE, arguments, {}, root)
 
 
 def build_writes(revision: int) -> list[model.Mutation]:
@@ -305,6 +321,36 @@ async def test_rolling_upgrade_from_version_3_under_load(tmp_path: Path, release
         await cluster.converged()
         for error in ("malformed", "replicas_differ"):
             assert not any(error in node.log() for node in cluster.nodes.values())
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(not CHECKOUT_2_0_0, reason="run with `make verify NAME=upgrade`")
+async def test_grown_3_5_0_cluster_upgrades_and_replaces_its_first_node(tmp_path: Path) -> None:
+    cluster = GrownCluster(tmp_path, nodes=1)
+    async with cluster:
+        async with cluster.client() as kv:
+            for number in range(MEGABYTES_WHILE_ALONE):
+                await kv.put(b"%d" % number, bytes(1_000_000))
+        for name in ("n2", "n3"):
+            await join_as_voter(cluster, name)
+        async with cluster.client() as kv:
+            load = UpgradeLoad(cluster, kv)
+            for name in cluster.nodes:
+                await cluster.restart_as(name, new=True)
+                await load.wait_for_round()
+
+            await run_cli(cluster, "leave", "n1")
+            removed = cluster.nodes["n1"]
+            await wait_for_exit(cluster, "n1")
+            shutil.rmtree(removed.data_dir)
+            node = cluster.join("n1")
+            await patience.until(lambda: '"joined"' in node.log() or not node.running)
+            assert "became leader" not in node.log().rpartition("raft started")[2]
+            await load.wait_for_round()
+            await load.stop()
+            await load.check()
+        await run_cli(cluster, "health")
+        await cluster.converged()
 
 
 async def test_older_version_cannot_join(tmp_path: Path) -> None:

@@ -35,6 +35,7 @@ from tests.campaigns.upgrade.deployment import (
     ProxyResolver,
     Release,
 )
+from tests.campaigns.upgrade.guest_links import GuestLinks
 from tests.campaigns.upgrade.limited_release import BUYERS, LimitedSale
 from tests.campaigns.upgrade.progress import (
     count_orders,
@@ -65,6 +66,7 @@ class ShopUpgrade(Campaign[Options]):
     _store: kvstore.Client
     _simulation: Simulation
     _limited_sale: LimitedSale
+    _guest_links: GuestLinks
 
     def __init__(self, options: Options, out: Path) -> None:
         super().__init__(options, out)
@@ -153,6 +155,8 @@ class ShopUpgrade(Campaign[Options]):
     # --- the operator -------------------------------------------------------------------------------------------------
 
     async def _upgrade_twice(self) -> None:
+        self._guest_links = GuestLinks(self._deployment, self._visitors)
+        await self._guest_links.collect()
         for old, new, finish in ((PREVIOUS, CURRENT, self._finish), (CURRENT, NEXT, self._interrupt_migration)):
             position = await read_position(self._store)
             await self._roll_out(new, UPGRADE_ORDER)
@@ -170,7 +174,8 @@ class ShopUpgrade(Campaign[Options]):
                 await run_concurrently(
                     finish(), self._run(new, "users", "finish-upgrade"), self._check_stops(worker, position.done)
                 )
-            self.log(f"finished the upgrade to {new.name}")
+            await self._guest_links.check()
+            self.log(f"finished the upgrade to {new.name}, and the guests' links from {PREVIOUS.name} still work")
 
     async def _roll_out(self, release: Release, programs: tuple[str, ...]) -> None:
         """Replace every process in turn, while one guest leaves a checkout open throughout."""
@@ -179,6 +184,7 @@ class ShopUpgrade(Campaign[Options]):
         for program in programs:
             for replica in self._deployment.replicas[program]:
                 await self._deployment.replace(replica, release)
+                await self._guest_links.check()
                 if self._limited_sale.is_open:
                     await self._limited_sale.sell_one()
         await self._visitors.pay(guest)

@@ -28,6 +28,7 @@ from tests.support.rig.shop import SandboxProcess, ServiceProcess, Shop, ShopPro
 
 UPGRADE_ORDER: Final = ("orders", "worker", "users", "pages")
 DECLINED_CARDS_OPTION: Final = "--declined-cards=1000"  # a few accounts make all payments
+_EMAILS: Final = "mail"  # within a machine's directory
 _DRAIN_S: Final = 0.5  # the pods' preStop delay, shortened because these balancers react immediately
 
 
@@ -65,6 +66,7 @@ class Deployment:
     def __init__(self, path: Path) -> None:
         self.path = path
         self.cluster = Cluster(path)
+        self.email_directories: list[Path] = []
         self.replicas: dict[str, list[Replica]] = {program: [] for program in UPGRADE_ORDER}
         self._balancer_ports = dict(zip(("users", "orders"), free_ports(2), strict=True))
         provider = SandboxProcess(path, orders_port=self._balancer_ports["orders"])
@@ -79,6 +81,7 @@ class Deployment:
             for number, proxy_port in enumerate(free_ports(2), 1):
                 directory = self.path / f"machine-{number}"
                 directory.mkdir()
+                self.email_directories.append(directory / _EMAILS)
                 ports = dict(zip(UPGRADE_ORDER, free_ports(len(UPGRADE_ORDER)), strict=True))
                 for program, port in ports.items():
                     name = f"{program} {number}"
@@ -98,7 +101,7 @@ class Deployment:
             return WorkerProcess(self.cluster.endpoints, directory)
         users_url = f"--users-url=http://127.0.0.1:{self._balancer_ports['users']}"
         orders_url = f"--orders-url=http://127.0.0.1:{self._balancer_ports['orders']}"
-        email_directory = f"--email-directory={directory / 'mail'}"
+        email_directory = f"--email-directory={directory / _EMAILS}"
         # A few visitors stand for many, so they would exceed the limits for one customer.
         options = {
             "users": [orders_url],

@@ -7,12 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.cluster.operations import join_as_voter, run_cli, wait_for_exit
+from tests.cluster.operations import MEGABYTES_WHILE_ALONE, join_as_voter, run_cli, wait_for_exit
 from tests.support import patience
 from tests.support.rig.cluster import Cluster
-
-# Several appends' worth, so that a joining node pauses in the configuration of that time.
-MEGABYTES_WHILE_ALONE = 12
 
 
 async def test_first_node_is_replaced_under_its_own_name(tmp_path: Path) -> None:

@@ -222,7 +222,11 @@ class Cluster:
         return ["serve", *options, *self.arguments]
 
     def start(self, name: str) -> None:
-        self.nodes[name].run(self._main, self.serve_arguments(name), self._environment)
+        self.run(name, self.serve_arguments(name))
+
+    def run(self, name: str, arguments: list[str]) -> None:
+        """Start a node's process with the arguments of `serve` or `join`."""
+        self.nodes[name].run(self._main, arguments, self._environment)
 
     def join(self, name: str, *options: str) -> NodeProcess:
         peer_port, client_port = free_ports(2)
@@ -232,7 +236,7 @@ class Cluster:
             "join", "--name", name, "--data-dir", str(node.data_dir), "--listen", node.peer_address,
             "--client-listen", node.client_address, "--endpoints", endpoints, *options,
         ]  # fmt: skip
-        node.run(self._main, arguments, self._environment)
+        self.run(name, arguments)
         return node
 
     def kill(self, name: str) -> None:
