@@ -307,10 +307,8 @@ _CART_CHANGED: Final = N_("Your cart or a price has changed. Please review the n
 _OUTDATED: Final = N_("This page was out of date. Please review it and try again.")
 REFUSALS: Final = {
     # Raised by the storefront
-    "users_unavailable": N_("Accounts are temporarily unavailable. You can still place an order."),
-    "orders_unavailable": N_(
-        "Products, carts and orders are temporarily unavailable. You can still sign in and manage your account."
-    ),
+    "users_unavailable": N_("Accounts are temporarily unavailable."),
+    "orders_unavailable": N_("Products, carts and orders are temporarily unavailable."),
     "foreign_form": N_("This form has expired. Please make sure cookies are enabled and reload the page."),
     "waited_form": N_("Thank you for waiting. Please enter your password and submit the form again."),
     "stale_form": N_("Your session changed, so we did not save this form. Please review it and submit it again."),
