@@ -141,7 +141,7 @@ class Load:
         self._log(
             f"{visits:,} visits in {seconds:.1f} s on {sum(cpu_s.values()) / seconds:.2f} cores; per visit, "
             f"{len(page_latencies) / visits:.1f} pages and {len(by_kind[IMAGE]) / visits:.1f} images; "
-            f"{self._retries} requests were shed and retried"
+            f"retried {self._retries} requests that the shop's admission control deferred"
         )
         return Measurement(
             system="",

@@ -17,7 +17,7 @@ import click
 import kvstore
 from services.shared.http.cors import parse_origin
 from services.shared.http.limits import Allowance
-from services.shared.local_shop import CLUSTER_FILE, EXAMPLES_KEY, MAIN_STORE, local_store
+from services.shared.local_shop import EXAMPLES_KEY, MAIN_STORE, local_store
 from services.shared.options import CALLER_DIRECTORY, CallerPath, check_options, drop_output
 from services.shared.problems import Problem
 from services.shared.serving.serve import WORKERS_MAX, BuildApp, CannotServe, ServeOptions, run_service
@@ -47,13 +47,15 @@ class Command(click.Command):
 
 
 def describe_error(error: BaseException) -> str:
-    """Return the error's message, preceded by advice if the command defaulted to a demo that is not running."""
+    """Return the error's message. If the store is unavailable, say that first, because the cause lists every node."""
+    if not isinstance(error, kvstore.Unavailable):
+        return str(error)
+    summary = "The store is unavailable."
     ctx = click.get_current_context(silent=True)
-    uses_demo = ctx is not None and _IS_LOCAL in ctx.meta and CALLER_DIRECTORY not in ctx.meta
-    if uses_demo and isinstance(error, kvstore.Unavailable) and not (MAIN_STORE.directory / CLUSTER_FILE).exists():
-        advice = "Start it with `make run`, or select another store with --endpoints."
-        return f"The demo is not running in this folder. {advice}\nCause: {error}"
-    return str(error)
+    if ctx is not None and _IS_LOCAL in ctx.meta and CALLER_DIRECTORY not in ctx.meta:
+        summary += " Check that `make run` is running in this folder, or pass --endpoints."
+        summary += " For your own shop, use `python -m services --shop DIR`."
+    return f"{summary}\nCause: {error}"
 
 
 class ServiceCommand(Command, click.Group):

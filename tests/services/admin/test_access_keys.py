@@ -68,22 +68,19 @@ def test_commands_default_to_the_make_run_store(tmp_path: Path, monkeypatch: pyt
 
 
 @pytest.mark.parametrize("command", [seed, flash_sale, audit], ids=lambda command: command.name)
-def test_command_says_when_the_demo_is_not_running(
+def test_command_says_plainly_that_the_store_is_down(
     command: click.Command, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def output(*arguments: str) -> str:
         result = CliRunner().invoke(command, arguments)
         assert result.exit_code != 0
-        assert "nothing is listening" in result.output
+        assert re.search("(?s)The store is unavailable.+Cause: nothing is listening", result.output)
         return result.output
 
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(kvstore, "connect", Mock(side_effect=kvstore.Unavailable("nothing is listening")))
-    assert "The demo is not running in this folder. Start it with `make run`" in output()
+    assert "Check that `make run` is running in this folder" in output()
     assert "make run" not in output("--endpoints", "127.0.0.1:1")
-    MAIN_STORE.directory.mkdir(exist_ok=True)
-    (MAIN_STORE.directory / "cluster.json").write_text('{"endpoints": "127.0.0.1:1"}')
-    assert "make run" not in output()
 
 
 async def test_examples_key_cannot_access_shop_records(tmp_path: Path) -> None:
