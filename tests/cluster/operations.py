@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import shutil
+
 from tests.support import patience
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import Cluster, run_command, until
@@ -32,6 +34,21 @@ async def wait_for_exit(cluster: Cluster, name: str) -> None:
     await patience.until(lambda: not node.running)
     assert node.reap() == 0
     del cluster.nodes[name]
+
+
+async def replace_first_node(cluster: Cluster) -> None:
+    """Replace n1 under its own name, and check that it replays its time as the sole voter without electing itself."""
+    await run_cli(cluster, "leave", "n1")
+    removed = cluster.nodes["n1"]
+    await wait_for_exit(cluster, "n1")
+    assert "Unless you removed it yourself, keep its data directory" in removed.log()
+    shutil.rmtree(removed.data_dir)
+
+    node = cluster.join("n1")
+    await patience.until(lambda: '"joined"' in node.log() or not node.running)
+    join_log = node.log().rpartition("raft started")[2]
+    assert "installing a snapshot" not in join_log
+    assert "became leader" not in join_log
 
 
 async def cluster_versions(cluster: Cluster) -> set[int]:

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import asyncio
 import os
-import shutil
 from pathlib import Path
 from random import Random
 from typing import get_args
@@ -23,8 +22,8 @@ from tests.cluster.operations import (
     MEGABYTES_WHILE_ALONE,
     cluster_versions,
     join_as_voter,
+    replace_first_node,
     run_cli,
-    wait_for_exit,
     wait_for_version,
 )
 from tests.support import patience
@@ -339,13 +338,7 @@ async def test_grown_3_5_0_cluster_upgrades_and_replaces_its_first_node(tmp_path
                 await cluster.restart_as(name, new=True)
                 await load.wait_for_round()
 
-            await run_cli(cluster, "leave", "n1")
-            removed = cluster.nodes["n1"]
-            await wait_for_exit(cluster, "n1")
-            shutil.rmtree(removed.data_dir)
-            node = cluster.join("n1")
-            await patience.until(lambda: '"joined"' in node.log() or not node.running)
-            assert "became leader" not in node.log().rpartition("raft started")[2]
+            await replace_first_node(cluster)
             await load.wait_for_round()
             await load.stop()
             await load.check()

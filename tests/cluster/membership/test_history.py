@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.cluster.operations import MEGABYTES_WHILE_ALONE, join_as_voter, run_cli, wait_for_exit
+from tests.cluster.operations import MEGABYTES_WHILE_ALONE, join_as_voter, replace_first_node, run_cli
 from tests.support import patience
 from tests.support.rig.cluster import Cluster
 
@@ -18,15 +18,7 @@ async def test_first_node_is_replaced_under_its_own_name(tmp_path: Path) -> None
             for number in range(MEGABYTES_WHILE_ALONE):
                 await kv.put(b"%d" % number, bytes(1_000_000))
         await join_as_voter(cluster, "n2")
-        await run_cli(cluster, "leave", "n1")
-        removed = cluster.nodes["n1"]
-        await wait_for_exit(cluster, "n1")
-        assert "Unless you removed it yourself, keep its data directory" in removed.log()
-        shutil.rmtree(removed.data_dir)
-
-        node = cluster.join("n1")
-        await patience.until(lambda: '"joined"' in node.log() or not node.running)
-        assert "became leader" not in node.log().rpartition("raft started")[2]
+        await replace_first_node(cluster)
         await run_cli(cluster, "health")
         await cluster.converged()
 
