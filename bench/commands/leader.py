@@ -86,7 +86,10 @@ def warnings(result: LeaderReport) -> Iterator[str]:
             if count and workload is not Workload.VISITS:
                 yield f"{prefix} the leader was not the bottleneck in {count} of {len(rounds)} rounds. Lower --share."
             if retries := sum(samples[workload].retries for samples in rounds):
-                yield f"{prefix} admission control deferred {retries:,} requests, and the cost includes their retries."
+                yield (
+                    f"{prefix} {retries:,} requests were rejected, usually by admission control, "
+                    "and the cost includes their retries."
+                )
 
 
 def _ratio(ours: float | None, theirs: float | None) -> float | None:

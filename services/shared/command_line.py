@@ -54,7 +54,7 @@ def describe_error(error: BaseException) -> str:
     ctx = click.get_current_context(silent=True)
     if ctx is not None and _IS_LOCAL in ctx.meta and CALLER_DIRECTORY not in ctx.meta:
         summary += " Check that `make run` is running in this folder, or pass --endpoints."
-        summary += " For your own shop, use `python -m services --shop DIR`."
+        summary += " Operators' commands reach your own shop with `python -m services --shop DIR`."
     return f"{summary}\nCause: {error}"
 
 
