@@ -34,7 +34,7 @@ SYSTEMS: dict[str, System] = {
 # The default, and the minimum to publish. Random election timeouts make a pause vary twofold, so it takes 20 trials to
 # compare ours with a tuned etcd's. A trial of Patroni takes a minute.
 ROUNDS = {"kvstore": 20, "kvstore-400": 20, "shop": ROUNDS_MIN, "etcd": ROUNDS_MIN, "etcd-tuned": 20, "patroni": 3}
-_OURS = ("kvstore", "kvstore-400", "shop")
+OURS = ("kvstore", "kvstore-400", "shop")
 
 
 class FailoverReport(Struct, frozen=True, kw_only=True):
@@ -99,7 +99,7 @@ def measure_rounds(rounds: Mapping[str, int], scratch: Path | None, log: Callabl
 
 
 def check_our_writes(outcomes: Mapping[str, Mapping[Fault, Sequence[Outcome]]]) -> None:
-    for name in _OURS:
+    for name in OURS:
         for fault, rounds in outcomes.get(name, {}).items():
             if any(outcome.lost or outcome.repeated for outcome in rounds):
                 raise BenchError(f"{name} lost or repeated a write after a {fault}")

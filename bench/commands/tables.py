@@ -145,7 +145,9 @@ def overview(summary: Summary, rounds_min: int = 1) -> str:
 
 
 def _format_failover(result: FailoverReport) -> str:
-    caption = f"Commit {result.commit}: {', '.join(dict.fromkeys(result.versions.values()))}."
+    # Omit our own version number, which between releases still names the previous one.
+    peers = dict.fromkeys(version for name, version in result.versions.items() if name not in failover.OURS)
+    caption = f"Commit {result.commit}, against {', '.join(peers)}."
     return f"{_wrap(caption)}\n\n{failover.format_outcomes(result.outcomes)}"
 
 

@@ -113,3 +113,9 @@ def test_retries_distinguish_admission_control_from_failures() -> None:
         "retried 1,352 requests that the shop's admission control deferred (normal at full load), "
         "2 requests that failed with store_unavailable, 3 webhooks"
     )
+
+
+def test_failover_caption_identifies_our_code_only_by_its_commit() -> None:
+    versions = {"kvstore": "kvstore 3.5.0", "etcd": "etcd 3.5.30", "etcd-tuned": "etcd 3.5.30"}
+    table = tables._format_failover(Mock(commit="abc", versions=versions, outcomes={}))
+    assert table.startswith("Commit abc, against etcd 3.5.30.\n")
