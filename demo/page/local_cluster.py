@@ -71,7 +71,8 @@ def _read_cluster_file(path: Path) -> DevCluster:
     try:
         return msgspec.json.decode(path.read_bytes(), type=DevCluster)
     except OSError as error:
-        raise DemoFailed(f"{path}: {error.strerror}. Is `kvstore dev` running with this --data-dir?") from None
+        advice = "Start the store with `make run`, or with `kvstore dev` in this data directory"
+        raise DemoFailed(f"{path}: {error.strerror}. {advice}") from None
     except msgspec.MsgspecError as error:
         raise DemoFailed(f"{path} was not written by `kvstore dev`: {error}") from None
 
