@@ -17,6 +17,7 @@ import re
 import shutil
 import signal
 import time
+from collections.abc import Container
 from contextlib import suppress
 from pathlib import Path
 from random import Random
@@ -28,7 +29,7 @@ from kvstore.protocol import codec, model
 from kvstore.raft.log.wal import Wal
 from kvstore.system.env import SystemFiles
 from tests.campaigns.damage.cases import FILES, Case, damage
-from tests.campaigns.damage.nodes import ForkedCluster
+from tests.campaigns.damage.nodes import ForkedCluster, ForkedNode
 from tests.campaigns.damage.template import GROUPS, Template
 from tests.support.rig.cluster import until
 from tests.support.rig.supervisor import FINAL_EXIT_CODES, supervised
@@ -191,7 +192,7 @@ class Trial:
         for name in self._in_state("exited", "waiting", "alarmed"):
             assert name in self._victims, f"outage: {name} was not damaged, but is {self._states[name]}"
             if not await self._read(name):
-                self._check_files(name)
+                check_files(self._nodes[name], self.damaged)
 
     async def _observe(self, name: str) -> str:
         """Return the node's state: intact, alarmed (but serving), waiting (for a snapshot), exited, or busy."""
@@ -213,17 +214,6 @@ class Trial:
         if f"state_damaged:{name}" in status.alarms:
             return "alarmed"
         return "intact" if is_readable else "busy"
-
-    def _check_files(self, name: str) -> None:
-        node = self._nodes[name]
-        has_served = "raft started" in node.output()
-        for path, content in node.files_at_start.items():
-            is_checkpoint = path.parent.name.startswith("checkpoint-")
-            if has_served and is_checkpoint and any(node.data_dir.glob(f"state/state-*/{path.name}")):
-                continue  # a temporary hard link to a table that the state still contains
-            if not has_served or (path.suffix == ".sst" and path not in self.damaged):
-                assert path.exists(), f"lost file: {path} was deleted"
-                assert path.read_bytes() == content, f"lost file: {path} was changed"
 
     def _advice(self, name: str) -> str:
         node = self._nodes[name]
@@ -303,6 +293,18 @@ class Trial:
     async def _command(self, *arguments: str | Path) -> None:
         code, output = await self._cluster.command(*arguments)
         assert code == 0, f"advice: `kvstore {arguments[0]}` exited with {code}: {output}"
+
+
+def check_files(node: ForkedNode, damaged: Container[Path]) -> None:
+    """Raise AssertionError if the node lost an intact table since it started, or changed any file without serving."""
+    has_served = "raft started" in node.output()
+    for path, content in node.files_at_start.items():
+        is_in_checkpoint = any(part.startswith("checkpoint-") for part in path.relative_to(node.data_dir).parts)
+        if has_served and is_in_checkpoint and any(node.data_dir.glob(f"state/state-*/{path.name}")):
+            continue  # a temporary link to a table that the state still contains
+        if not has_served or (path.suffix == ".sst" and path not in damaged):
+            assert path.exists(), f"lost file: {path} was deleted"
+            assert path.read_bytes() == content, f"lost file: {path} was changed"
 
 
 def _values(result: model.RangeResult) -> dict[bytes, bytes]:

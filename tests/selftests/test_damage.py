@@ -1,0 +1,31 @@
+"""The damage campaign's check for lost files."""
+
+from __future__ import annotations
+
+import shutil
+from pathlib import Path
+from unittest.mock import Mock
+
+import pytest
+
+from tests.campaigns.damage.nodes import read_files
+from tests.campaigns.damage.trial import check_files
+
+
+def test_node_may_delete_an_interrupted_verification_but_not_its_table(tmp_path: Path) -> None:
+    table = tmp_path / "state/state-0/000009.sst"
+    checkpoint = tmp_path / "state/checkpoint-2"
+    single_table = checkpoint / "tmp7fnox9er"
+    table.parent.mkdir(parents=True)
+    single_table.mkdir(parents=True)
+    table.write_bytes(b"records")
+    (checkpoint / table.name).hardlink_to(table)
+    (single_table / table.name).symlink_to(f"../{table.name}")
+    node = Mock(data_dir=tmp_path, files_at_start=read_files(tmp_path), output=lambda: "raft started")
+
+    shutil.rmtree(checkpoint)
+    check_files(node, damaged=())
+
+    table.unlink()
+    with pytest.raises(AssertionError, match="lost file"):
+        check_files(node, damaged=())
