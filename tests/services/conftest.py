@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 from collections.abc import AsyncIterator, Iterator
 from contextlib import nullcontext
 from datetime import UTC, datetime
 from pathlib import Path
+from types import SimpleNamespace
 from unittest.mock import patch
 
 import pytest
@@ -69,6 +71,15 @@ def target_cluster(request: pytest.FixtureRequest) -> Cluster | None:
 def _short_invoice_window(monkeypatch: pytest.MonkeyPatch) -> None:
     """Shorten the invoice batch window, because many tests wait for the job queue to drain."""
     monkeypatch.setattr("services.orders.records.invoices._BATCH_WINDOW_MS", 250)
+
+
+@pytest.fixture(autouse=True)
+def _ordered_audit_entries(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Give audit entries descending ids, because random ones would shuffle the entries of the same millisecond."""
+    ids = itertools.count(2**63, -1)
+    monkeypatch.setattr(
+        "services.shared.store.audit_log.secrets", SimpleNamespace(token_hex=lambda _size: f"{next(ids):016x}")
+    )
 
 
 @pytest.fixture(scope="session", autouse=True)

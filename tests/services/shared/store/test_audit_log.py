@@ -119,9 +119,9 @@ async def test_log_filters_can_be_combined(shop: Shop) -> None:
     assert prices(await read_audit_log(shop, admin, action="put_product")) == [1, 2, 3, 4, 5]
     assert await read_audit_log(shop, admin, about=f"staff/{sam.id}", action="adjust_stock") == []
     third_at = cup_entries[2]["at"]
-    assert 3 in prices(await read_audit_log(shop, admin, about=cup, since=third_at))
-    assert 1 not in prices(await read_audit_log(shop, admin, about=cup, since=third_at))
-    assert prices(await read_audit_log(shop, admin, action="put_product", until=third_at))[:2] == [1, 2]
+    earlier = [entry for entry in cup_entries if entry["at"] < third_at]
+    assert await read_audit_log(shop, admin, about=cup, since=third_at) == cup_entries[len(earlier) :]
+    assert await read_audit_log(shop, admin, action="put_product", until=third_at) == earlier
     assert await read_audit_log(shop, admin, since="2050-01-01T00:00:00Z") == []
     # Paginate one entry at a time, with a filter that skips some entries.
     seen = []
