@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import ClassVar, Final
+from typing import Annotated, ClassVar, Final
 
 from aiohttp import web
+from msgspec import Meta
 
 import kvstore
-from services.contracts.email_addresses import clean_email
+from services.contracts.email_addresses import EMAIL_SCHEMA, clean_email
 from services.contracts.orders import LINES_BYTES_MAX, WithdrawalBody
 from services.contracts.shop import ShopBody, ShopCache
 from services.contracts.withdrawals import UnmatchedWithdrawalBody, WithdrawalReceipt
@@ -47,7 +48,7 @@ class DeclarationInput(RequestBody, frozen=True):
 
     order: Name
     name: Name
-    email: Name
+    email: Annotated[Name, Meta(examples=["ada@example.com"], extra_json_schema=EMAIL_SCHEMA)]
     items: Text | None = None
 
 

@@ -117,6 +117,18 @@ def test_field_name_resembling_an_error_message_is_rejected_quickly(text: str, s
     assert error.code == "invalid_body"
 
 
+def test_request_schemas_declare_the_format_of_email_addresses() -> None:
+    undeclared = {
+        name
+        for document in documents()
+        for name, schema in document["components"]["schemas"].items()
+        if schema.get("additionalProperties") is False  # only requests reject unknown fields
+        and (email := schema["properties"].get("email"))
+        and email.get("anyOf", [email])[0].get("format") != "email"
+    }
+    assert undeclared == {"Credentials", "ResetRequest"}  # these treat a malformed address like an unknown one
+
+
 def test_api_patterns_do_not_backtrack_catastrophically() -> None:
     """These patterns run on untrusted input, where backtracking could block the process for minutes."""
     patterns = {
