@@ -236,8 +236,12 @@ def kill_each_unit(machine: Machine, visitors: Visitors) -> None:
 
 def install_after_crash_loop(machine: Machine, visitors: Visitors) -> None:
     drop_in = "/etc/systemd/system/kvstore-shop-worker.service.d/crash.conf"
-    machine.run(f"sudo install -D /dev/stdin {drop_in}", "[Service]\nExecStart=\nExecStart=/bin/false\n")
-    assert "kvstore-shop-worker stopped" in machine.run(INSTALL, fails=True)
+    start_failed = "Job for kvstore-shop-worker.service failed"
+    # If a process exits before systemd has noticed its start, systemctl reports it before the installer can.
+    for program, pattern in ("/missing", start_failed), ("/bin/false", f"kvstore-shop-worker stopped|{start_failed}"):
+        machine.run(f"sudo install -D /dev/stdin {drop_in}", f"[Service]\nExecStart=\nExecStart={program}\n")
+        output = machine.run(INSTALL, fails=True)
+        assert re.search(pattern, output), output
     machine.run(f"sudo rm {drop_in}")
     machine.run(INSTALL)
     visitors.buy()
