@@ -40,6 +40,7 @@ from services.orders.records.software_releases import (
     RELEASE_3_4,
     RELEASE_3_5,
     RELEASE_3_6,
+    RELEASE_4_0,
 )
 from services.orders.records.unpaid_counts import LONG_RESERVATION_LINES_MAX, reservation_counts
 from services.orders.rules import refund_rules
@@ -231,6 +232,7 @@ MIGRATIONS: Final = Migrations(
     RELEASE_3_4,
     RELEASE_3_5,
     RELEASE_3_6,
+    RELEASE_4_0,
     *(migration.as_step() for migration in ORDER_MIGRATIONS),
     report=report_damage,
 )

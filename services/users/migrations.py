@@ -28,6 +28,7 @@ RELEASE_3_3: Final = Release(Service.USERS, 3, "3.3.0")
 RELEASE_3_4: Final = Release(Service.USERS, 4, "3.4.0")
 RELEASE_3_5: Final = Release(Service.USERS, 5, "3.5.0")
 RELEASE_3_6: Final = Release(Service.USERS, 6, "3.6.0")
+RELEASE_4_0: Final = Release(Service.USERS, 7, "4.0.0")
 
 MIGRATIONS: Final = Migrations(
     Service.USERS,
@@ -37,4 +38,5 @@ MIGRATIONS: Final = Migrations(
     RELEASE_3_4,
     RELEASE_3_5,
     RELEASE_3_6,
+    RELEASE_4_0,
 )

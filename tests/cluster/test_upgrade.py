@@ -293,7 +293,7 @@ async def test_rolling_upgrade_from_2_0_0_under_load(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 @pytest.mark.skipif(not CHECKOUT_2_0_0, reason="run with `make verify NAME=upgrade`")
-@pytest.mark.parametrize("release", ["3_0_0", "3_1_0", "3_2_0", "3_3_0", "3_4_0", "3_5_0"])
+@pytest.mark.parametrize("release", ["3_0_0", "3_1_0", "3_2_0", "3_3_0", "3_4_0", "3_5_0", "3_6_0"])
 async def test_rolling_upgrade_from_version_3_under_load(tmp_path: Path, release: str) -> None:
     cluster = ReleaseCluster(tmp_path)
     cluster.checkout = os.environ[f"KVSTORE_{release}"]

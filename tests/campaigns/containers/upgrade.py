@@ -13,7 +13,7 @@ from tests.campaigns.drill.servers import code_blocks
 from tests.campaigns.one_machine.machine import shell
 from tests.support.imports import ROOT
 
-_PREVIOUS_RELEASE: Final = "0515a5839"  # 3.5.0
+_PREVIOUS_RELEASE: Final = "3737e4d6e"  # 3.6.0
 
 
 def _unpack_previous_release() -> None:

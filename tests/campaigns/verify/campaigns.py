@@ -71,10 +71,13 @@ GROUPS: Final = {
             " && mkdir build/previous/3.4.0"
             " && git archive 248b1bb4b kvstore tests | tar -x -C build/previous/3.4.0"
             " && mkdir build/previous/3.5.0"
-            " && git archive 0515a5839 kvstore services demo bench tests | tar -x -C build/previous/3.5.0"
+            " && git archive 0515a5839 kvstore tests | tar -x -C build/previous/3.5.0"
+            " && mkdir build/previous/3.6.0"
+            " && git archive 3737e4d6e kvstore services demo bench tests | tar -x -C build/previous/3.6.0"
             ' && export KVSTORE_3_0_0="$PWD/build/previous/3.0.0" KVSTORE_3_1_0="$PWD/build/previous/3.1.0"'
             ' KVSTORE_3_2_0="$PWD/build/previous/3.2.0" KVSTORE_3_3_0="$PWD/build/previous/3.3.0"'
             ' KVSTORE_3_4_0="$PWD/build/previous/3.4.0" KVSTORE_3_5_0="$PWD/build/previous/3.5.0"'
+            ' KVSTORE_3_6_0="$PWD/build/previous/3.6.0"'
             ' && KVSTORE_PREVIOUS="$PWD/build/previous/1.0.0" KVSTORE_2_0_0="$PWD/build/previous/2.0.0"'
             f" {_PYTEST} tests/cluster/test_earlier_release.py tests/cluster/test_upgrade.py"
             f" && {_RUN}.upgrade --seed {{seed}}",

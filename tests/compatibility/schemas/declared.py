@@ -6,7 +6,7 @@ from typing import Final
 
 from services.shared.store.migrations import Release
 
-# Written only once the gate is enabled. For example: "orders.records.orders.Order.gift_note": RELEASE_3_6
+# Written only once the gate is enabled. For example: "orders.records.orders.Order.gift_note": RELEASE_4_0
 GATED: Final[dict[str, Release]] = {}
 
 # Written immediately. Say what the last release does with each, and why that does no harm.
