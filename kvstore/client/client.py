@@ -22,7 +22,7 @@ from collections.abc import (
 )
 from contextlib import aclosing, suppress
 from functools import partial
-from typing import TYPE_CHECKING, Any, TypeVar, cast, overload
+from typing import TYPE_CHECKING, Any, Never, TypeVar, cast, overload
 
 from msgspec.structs import replace
 
@@ -288,30 +288,32 @@ class Client(Traceable):
         return expect(await self._write(Put(key, value, resolve_lease(lease, ttl), prev), timeout), PutResult)
 
     async def delete(
-        self, key: Key, end: Key | None = None, *, prev: bool = False, timeout: float | None = None
+        self, key: Key, *_: Never, end: Key | None = None, prev: bool = False, timeout: float | None = None
     ) -> DeleteResult:
         """Delete one key, or all keys from `key` up to `end` (exclusive). Returns how many were `deleted`.
 
             await kv.delete(b"user/1")
-            await kv.delete(b"user/1", b"user/5")
-            await kv.delete(b"user/1", b"")  # an empty `end` means no upper bound
+            await kv.delete(b"user/1", end=b"user/5")
+            await kv.delete(b"user/1", end=b"")  # an empty `end` means no upper bound
 
         Deleting a missing key is not an error. With `prev`, the result includes the deleted records.
 
         All keys are deleted atomically. A range of more than 25,000 records or 32 MiB raises `Refused` with the code
         `range_too_large`, and must be deleted in parts.
         """
+        if _:
+            raise model.unnamed_end_error("delete")
         check_not_in_transaction(self)
-        return expect(await self._write(Delete(key, end, prev), timeout), DeleteResult)
+        return expect(await self._write(Delete(key, end=end, prev=prev), timeout), DeleteResult)
 
     async def delete_prefix(self, prefix: Key, *, prev: bool = False, timeout: float | None = None) -> DeleteResult:
         """Delete every key that starts with `prefix`. See `delete` for the result and the limits.
 
-        An empty prefix raises `ValueError`. To delete all keys, call `delete("", "")`.
+        An empty prefix raises `ValueError`. To delete all keys, call `delete("", end="")`.
         """
         prefix = encode_delete_prefix(prefix)
         check_not_in_transaction(self)
-        return expect(await self._write(Delete(prefix, prefix_end(prefix), prev), timeout), DeleteResult)
+        return expect(await self._write(Delete(prefix, end=prefix_end(prefix), prev=prev), timeout), DeleteResult)
 
     async def add(
         self,

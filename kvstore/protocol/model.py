@@ -19,10 +19,12 @@ The **revision** is a store-wide counter, incremented by every transaction that 
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from enum import IntEnum
+from functools import partial
 from typing import TYPE_CHECKING, NamedTuple, Union, get_args
 
-from msgspec import Struct
+from msgspec import Struct, StructMeta
 from msgspec.structs import force_setattr
 
 from kvstore.protocol.keys import (
@@ -241,8 +243,25 @@ class Put(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=F
             force_setattr(self, "value", value_bytes(self.value))
 
 
-class Delete(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False, tag=2):
-    """Delete a key or a range. With `prev`, the result includes the deleted records."""
+def unnamed_end_error(call: str) -> TypeError:
+    """Return the error for a second positional key, which could mean two keys or everything between them."""
+    return TypeError(
+        f"{call} takes one key, and nothing was deleted. To delete every key from a up to b, name the end: "
+        f"{call}(a, end=b). To delete both a and b, delete each: kv.txn(success=[kvstore.Delete(a), kvstore.Delete(b)])"
+    )
+
+
+class _NamedEnd(StructMeta):
+    """Makes the constructor reject a positional `end`. Decoding bypasses it."""
+
+    def __call__(cls, *args: object, **kwargs: object) -> object:
+        if len(args) > 1:
+            raise unnamed_end_error(cls.__name__)
+        return super().__call__(*args, **kwargs)
+
+
+class Delete(Struct, metaclass=_NamedEnd, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False, tag=2):
+    """Delete a key, or with `end=` a range. With `prev=True`, the result includes the deleted records."""
 
     start: bytes
     end: bytes | None = None
@@ -250,11 +269,15 @@ class Delete(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, g
 
     if TYPE_CHECKING:
 
-        def __init__(self, start: Key, end: Key | None = None, prev: bool = False) -> None: ...
+        def __init__(self, start: Key, *, end: Key | None = None, prev: bool = False) -> None: ...
 
     def __post_init__(self) -> None:
         if type(self.start) is not bytes or self.end is not None:
             _encode_range(self, "start")
+
+    def __reduce__(self) -> tuple[Callable[[bytes], Delete], tuple[bytes]]:
+        """Support `pickle` and `deepcopy`, which would pass `end` by position."""
+        return partial(Delete, end=self.end, prev=self.prev), (self.start,)
 
 
 class SortBy(IntEnum):

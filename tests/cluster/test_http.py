@@ -105,7 +105,7 @@ async def test_full_store_accepts_writes_after_delete_and_compaction(tmp_path: P
         assert status.alarms == ("quota",)
         assert (await kv.get(b"0", level="linearizable")) is not None
         # Deleted records remain in the history, and count towards the quota, until they are compacted.
-        deleted = await kv.delete(b"", b"")
+        deleted = await kv.delete(b"", end=b"")
         with pytest.raises(Refused):
             await kv.put(b"still", value)
         await kv.compact(deleted.revision)

@@ -150,7 +150,7 @@ def test_cheap_block_still_runs_after_costly_ones_in_an_entry() -> None:
 def test_native_requests_are_subject_to_the_work_limit() -> None:
     node = Node()
     puts = tuple(Put(b"%d" % number, b"") for number in range(500))
-    quadratic = Txn(success=(Delete(b"", b""),) * 500, failure=puts)  # each range is compared with each key
+    quadratic = Txn(success=(Delete(b"", end=b""),) * 500, failure=puts)  # each range is compared with each key
     for _ in range(3):
         quadratic = Txn(success=(quadratic,))
     assert node.execute(quadratic).code == "range_too_large"

@@ -108,7 +108,7 @@ async def store(target_cluster: Cluster | None, tmp_path: Path, cheap_hashes: No
     """Yield a client for an empty embedded store, or for the emptied cluster under attack."""
     if target_cluster is not None:
         async with target_cluster.client() as client:
-            await client.delete(b"", b"")
+            await client.delete(b"", end=b"")
             yield client
         return
     async with embedded_store(tmp_path / "store") as client, service_clients(client):

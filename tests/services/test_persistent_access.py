@@ -202,5 +202,5 @@ async def test_documented_breach_cleanup_removes_hidden_subscription(shop: Shop,
 
     prefix = subscriptions_prefix(service)
     assert prefix.decode() in page
-    await shop.store.delete(prefix, kvstore.prefix_end(prefix))
+    await shop.store.delete(prefix, end=kvstore.prefix_end(prefix))
     assert await api.statuses(planted, await api.create(admin)) == [401, 200]

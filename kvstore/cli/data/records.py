@@ -213,7 +213,7 @@ async def delete_paged(client: Client, start: bytes, end: bytes | None) -> model
             if not page.records:
                 return model.DeleteResult(page.revision, deleted_count)
             page_end = key_after(page.records[-1].key)
-            result = await client.delete(start, page_end)
+            result = await client.delete(start, end=page_end)
         except KvError as error:
             if not deleted_count:
                 raise

@@ -54,7 +54,7 @@ def encode_delete_prefix(prefix: Key) -> bytes:
     """Encode a prefix for deletion. An empty prefix is rejected, because it often comes from an unset variable."""
     prefix = key_bytes(prefix, "prefix")
     if not prefix:
-        raise ValueError('an empty prefix would delete every key; if this is intended, pass "" as both start and end')
+        raise ValueError('an empty prefix would delete every key; if this is intended, pass "" and end=""')
     return prefix
 
 

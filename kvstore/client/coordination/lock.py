@@ -11,7 +11,7 @@ of the lock's keys, which limits them to `SCANNED_MAX`.
 Guarantees and limitations:
 
 - While `lock.valid_for_s` is positive (see `lease.py`), no other client holds the lock, unless it is broken externally.
-  The holder's key is an ordinary record, and deleting it, even with `delete("", "")`, passes the lock on. The old
+  The holder's key is an ordinary record, and deleting it, even with `delete("", end="")`, passes the lock on. The old
   holder finds out when it next uses `lock.held`. It notices a revoked lease within a third of the TTL.
 - As with any expiring lock, a paused, partitioned or slow holder may lose it without noticing. Use `lock.held` or
   `lock.token` to prevent late writes.

@@ -92,7 +92,7 @@ class Marks:
 
     async def release(self, store: Store) -> None:
         """Release the partition cleanly if we still own it. Safe to retry. Raises `KvError`."""
-        writes: list[Operation] = [Delete(self._key, prefix_end(self._key))]
+        writes: list[Operation] = [Delete(self._key, end=prefix_end(self._key))]
         if self._crash_cutoff_ms >= 0:
             end = self._jobs_prefix + position_after(self._crash_cutoff_ms)
             if (await store.range(self._jobs_prefix, end, limit=1)).records:  # the next owner continues the search

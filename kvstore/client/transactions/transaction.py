@@ -29,7 +29,7 @@ from collections.abc import Awaitable, Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from types import TracebackType
-from typing import NamedTuple, overload
+from typing import NamedTuple, Never, overload
 
 from msgspec.structs import replace
 
@@ -64,6 +64,7 @@ from kvstore.protocol.model import (
     TxnResult,
     key_after,
     unchanged,
+    unnamed_end_error,
 )
 
 Read = Callable[[Range, "float | None"], Awaitable[RangeResult]]
@@ -219,12 +220,16 @@ class Transaction(AsyncOnlyContext):
         self._check_can_write()
         self._write(Delete(key))
 
-    async def delete_range(self, start: Key | None = None, end: Key | None = None, *, prefix: Key | None = None) -> int:
+    async def delete_range(
+        self, start: Key | None = None, *_: Never, end: Key | None = None, prefix: Key | None = None
+    ) -> int:
         """Delete every key in a range or prefix on commit. Returns the number of keys.
 
         The keys are read now, and the commit checks the range. Each key counts as one operation. An empty prefix
         raises `ValueError`.
         """
+        if _:
+            raise unnamed_end_error("delete_range")
         if prefix is not None or (start is None and end is None):
             prefix = encode_delete_prefix(b"" if prefix is None else prefix)
         result = await self.range(start, end, prefix=prefix, keys_only=True)

@@ -178,7 +178,7 @@ def _write_images(write: ProductWrite, old: Product | None, files: Sequence[Resi
     for image_hash in sorted(old_hashes - new_hashes):
         refs, records = image_users_prefix(image_hash), image_prefix(image_hash)
         is_last = kvstore.Compare(refs, kvstore.Target.COUNT, kvstore.Relation.EQUAL, 1, kvstore.prefix_end(refs))
-        delete_all = kvstore.Delete(records, kvstore.prefix_end(records))
+        delete_all = kvstore.Delete(records, end=kvstore.prefix_end(records))
         write.operations.append(
             kvstore.Txn((is_last,), (delete_all,), (kvstore.Delete(image_user_key(image_hash, product.id)),))
         )

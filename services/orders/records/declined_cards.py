@@ -24,7 +24,7 @@ def window_start_key(now_ms: int) -> bytes:
 def record_decline(payment: Payment) -> tuple[kvstore.Delete, kvstore.Put]:
     """Return the writes that log a newly declined payment and prune expired entries."""
     fields = (payment.updated_ms, payment.order_id, payment.attempt, payment.user_id, payment.network)
-    prune = kvstore.Delete(DECLINES, window_start_key(payment.updated_ms))
+    prune = kvstore.Delete(DECLINES, end=window_start_key(payment.updated_ms))
     return prune, kvstore.Put(DECLINES + b"%016d/%d/%d/%d/%d" % fields, b"")
 
 

@@ -318,7 +318,7 @@ class Delivery:
 
     async def _delete(self, start: bytes, end: bytes) -> None:
         while records := (await self._store.range(start, end, limit=_DELETES_MAX, keys_only=True)).records:
-            await self._store.txn(success=[kvstore.Delete(start, kvstore.key_after(records[-1].key))])
+            await self._store.txn(success=[kvstore.Delete(start, end=kvstore.key_after(records[-1].key))])
 
 
 def _parse_progress(record: kvstore.Record | None) -> Progress:

@@ -265,7 +265,11 @@ class EventLog:
                 return sequence_of(last_swept_id)
             await store.txn(
                 [kvstore.unchanged(self.swept_key, marker.mod_revision if marker is not None else 0)],
-                [kvstore.Delete(self.prefix, end), kvstore.Put(self.swept_key, last_swept_id.encode()), *archive_puts],
+                [
+                    kvstore.Delete(self.prefix, end=end),
+                    kvstore.Put(self.swept_key, last_swept_id.encode()),
+                    *archive_puts,
+                ],
             )
 
     async def _next_correctly_dated(self, store: kvstore.Client, start: bytes, now: int) -> tuple[bytes, int]:

@@ -263,7 +263,9 @@ def _delete(genome: _Genome) -> Callable[[], Delete]:
     key = _key(genome)
     single_key = genome.pick(False, True)
     prev = genome.pick(False, False, True)
-    return lambda: Delete(*((genome.numbered(key), None) if single_key else span), prev)
+    if single_key:
+        return lambda: Delete(genome.numbered(key), prev=prev)
+    return lambda: Delete(span[0], end=span[1], prev=prev)
 
 
 def _add(genome: _Genome) -> Callable[[], model.Add]:
@@ -288,7 +290,7 @@ def _txn(genome: _Genome) -> Txn:
     compare = Compare(start, genome.pick(Target.NUMBER, Target.COUNT, Target.VERSION), Relation.NOT_EQUAL, -1, end)
     txn = Txn((compare,) * genome.pick(0, 0, 16), tuple(factories[index * 2 // count]() for index in range(count)))
     if genome.pick(False, False, False, True):  # each deleted range is compared with each key of the other branch
-        txn = Txn(success=(Delete(b"", b""),) * (count // 2), failure=txn.success[: count // 2])
+        txn = Txn(success=(Delete(b"", end=b""),) * (count // 2), failure=txn.success[: count // 2])
     for _ in range(depth):
         txn = Txn(success=(txn,))
     return txn
@@ -371,7 +373,7 @@ def initial_entries(scale: float) -> Iterator[list[Any]]:
     yield from puts(b"leased/", scaled(model.LEASE_KEYS_MAX - 1000), lease=LEASE_ID)
     for _ in range(3):
         yield from puts(b"gone/", scaled(20_000))
-        yield [Delete(b"gone/", b"gone0")]
+        yield [Delete(b"gone/", end=b"gone0")]
     rng = Random(1)
     yield run((b"SET", b"mega", rng.randbytes(_MEGA)), (b"SET", b"digits", b"0." + b"1" * 400_000))
     yield run((b"SET", b"letters", rng.randbytes(11_000)), _add_members("set", b"sparse", 0, 90))

@@ -27,7 +27,7 @@ async def test_oversized_deletion_succeeds_in_pages(tmp_path: Path, monkeypatch:
     async with embedded_store(tmp_path) as store:
         await fill(store, 30, 1000)
         monkeypatch.setattr(model, "REPLACED_MAX", 29)
-        for delete in (store.delete(*ALL), store.txn(success=[Delete(*ALL)])):
+        for delete in (store.delete(b"", end=b""), store.txn(success=[Delete(b"", end=b"")])):
             with pytest.raises(Refused, match="smaller ranges") as caught:
                 await delete
             assert caught.value.code == "range_too_large"
@@ -45,7 +45,7 @@ async def test_paged_deletion_of_largest_records_fits_default_limits(tmp_path: P
     async with embedded_store(tmp_path) as store:
         await fill(store, 40, model.VALUE_BYTES_MAX)
         with pytest.raises(Refused, match="smaller ranges"):
-            await store.delete(*ALL)
+            await store.delete(b"", end=b"")
         # Overwriting the same records individually in one transaction is rejected too.
         with pytest.raises(Refused, match="smaller ranges"):
             await store.txn(success=[Put(b"%03d" % number, b"") for number in range(40)])
@@ -81,8 +81,8 @@ async def test_failure_after_first_page_reports_partial_deletion(
         monkeypatch.setattr(model, "RESULT_BYTES_MAX", 10_000)
         delete = store.delete
 
-        async def delete_and_close(start: bytes, end: bytes) -> DeleteResult:
-            deleted = await delete(start, end)
+        async def delete_and_close(start: bytes, *, end: bytes) -> DeleteResult:
+            deleted = await delete(start, end=end)
             await store.close()
             return deleted
 

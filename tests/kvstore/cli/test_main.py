@@ -132,7 +132,7 @@ def test_transaction_is_parsed_from_json() -> None:
         (
             model.Put(b"a", b"\x00\x01", prev=True),
             model.Add(b"n", -1, min=0),
-            model.Delete(b"x", b""),
+            model.Delete(b"x", end=b""),
             model.Txn(success=(model.Range(b"a", limit=5),)),
         ),
         (model.Range(b"a", b"b", reverse=True),),

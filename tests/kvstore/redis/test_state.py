@@ -230,7 +230,7 @@ def test_junk_under_the_redis_prefix_does_not_crash_a_node(node: Node, junk: byt
     node.apply(Put(ROOT + b"0/a", junk), Put(ROOT + b"*settings", junk))
     for reply in (*node.run_read(block("GET a")), *node.run(block("SET b 1", "INCR a"), block("DEL a"))):
         assert reply.startswith(block_replies.REFUSED + b"ERR the records of a key are damaged"), reply
-    node.apply(model.Delete(ROOT, model.prefix_end(ROOT)))
+    node.apply(model.Delete(ROOT, end=model.prefix_end(ROOT)))
     assert node.run(block("INCR a")) == [b":1\r\n"]
 
 

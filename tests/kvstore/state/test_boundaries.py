@@ -163,7 +163,7 @@ def test_lease_size_is_tracked_after_each_kind_of_change(restarts: bool, monkeyp
 def test_revoking_lease_uses_entry_budget(monkeypatch: pytest.MonkeyPatch) -> None:
     for limit, expected in ((3 * STORED_BYTES, "overloaded"), (3 * STORED_BYTES + 1, "")):
         monkeypatch.setattr(model, "REPLACED_BYTES_MAX", limit)
-        assert error_code(populated_node(LEASE).apply(RevokeLease(LEASE), Delete(b"x", b"y"))[1]) == expected
+        assert error_code(populated_node(LEASE).apply(RevokeLease(LEASE), Delete(b"x", end=b"y"))[1]) == expected
 
 
 def test_lease_and_key_listings_respect_limits(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -208,8 +208,8 @@ def test_denial_names_permission_keys_and_operation() -> None:
         (Put(b"w", b"", prev=True), "read b'w'"),
         (Add(b"r", 1), "write b'r'"),
         (Add(b"w", 1), "read b'w'"),
-        (Delete(b"r", b"s"), "write all keys from b'r' up to b's'"),
-        (Delete(b"w", b"x"), "read all keys from b'w' up to b'x'"),
+        (Delete(b"r", end=b"s"), "write all keys from b'r' up to b's'"),
+        (Delete(b"w", end=b"x"), "read all keys from b'w' up to b'x'"),
         (Range(b"r", b""), "read all keys from b'r' on"),
         (Range(b"", b"s"), "read all keys from b'' up to b's'"),
         (Range(b"", b""), "read all keys"),

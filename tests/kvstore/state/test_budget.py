@@ -77,8 +77,8 @@ SCAN_COSTS = {
     "pages": (Txn((), (PAGE_REQUEST, PAGE_REQUEST)), 20),
     "compares": (Txn((COMPARE_REVISIONS, COMPARE_COUNT)), 20),
     "nested": (Txn((COMPARE_COUNT,), (Txn((COMPARE_REVISIONS,), (COUNT_REQUEST,)),)), 30),
-    "deletes": (Txn((), (Delete(b"0", b"5"), Delete(b"5", b""))), 10),
-    "deleted records hide others": (Txn((), (Delete(*FULL_RANGE), COUNT_REQUEST)), 20),
+    "deletes": (Txn((), (Delete(b"0", end=b"5"), Delete(b"5", end=b""))), 10),
+    "deleted records hide others": (Txn((), (Delete(b"", end=b""), COUNT_REQUEST)), 20),
 }
 
 
@@ -153,12 +153,12 @@ def test_count_ahead_does_not_fail_its_own_range(store: Store, limits: Any) -> N
 @pytest.mark.parametrize(("name", "needed"), [("REPLACED_MAX", 6), ("REPLACED_BYTES_MAX", 600)])
 def test_deletion_size_is_limited(store: Store, limits: Any, name: str, needed: int) -> None:
     limits(**{name: needed - 1})
-    for request in (Delete(b"0", b"6"), Txn((), (Delete(b"0", b"3"), Txn((), (Delete(b"3", b"6"),))))):
+    for request in (Delete(b"0", end=b"6"), Txn((), (Delete(b"0", end=b"3"), Txn((), (Delete(b"3", end=b"6"),))))):
         error = store.execute(request)
         assert error_code(error) == "range_too_large"
         assert "delete smaller ranges" in error.message
         assert store.machine.revision == 1
-    assert store.execute(Delete(b"0", b"5")).deleted == 5
+    assert store.execute(Delete(b"0", end=b"5")).deleted == 5
 
 
 def test_replacing_large_record_uses_budget_in_every_operation(store: Store, limits: Any) -> None:
@@ -166,7 +166,7 @@ def test_replacing_large_record_uses_budget_in_every_operation(store: Store, lim
     store.apply(*[Put(b"l%d" % number, large) for number in range(4)], Put(b"n", b"1"))
     limits(REPLACED_BYTES_MAX=3 * (LARGE_RECORD_BYTES + 2))
     replacements = (Put(b"l0", b""), Delete(b"l1"), Put(b"l2", b""))
-    error = store.txn(*replacements, Delete(b"l3", b"m"))
+    error = store.txn(*replacements, Delete(b"l3", end=b"m"))
     assert (error_code(error), error.operation) == ("range_too_large", (3,))
     assert error_code(store.txn(*replacements, Put(b"l3", b""))) == "range_too_large"
     assert error_code(store.txn(*replacements, Delete(b"l3"))) == "range_too_large"
@@ -196,14 +196,14 @@ EXHAUSTING_REQUESTS: dict[str, tuple[tuple[Any, ...], dict[str, int]]] = {
     "scanned": ((COUNT_REQUEST, COUNT_REQUEST), {"SCANNED_MAX": 15}),
     "scanned bytes": ((Txn((COMPARE_COUNT,)), SORTED_REQUEST), {"SCANNED_BYTES_MAX": 1500}),
     "refused": ((Txn((), (COUNT_REQUEST, COUNT_REQUEST)),), {"SCANNED_MAX": 15}),
-    "replaced": ((Delete(b"0", b"5"), Delete(b"5", b"9")), {"REPLACED_MAX": 6}),
-    "replaced bytes": ((Delete(b"0", b"5"), Delete(b"5", b"9")), {"REPLACED_BYTES_MAX": 600}),
+    "replaced": ((Delete(b"0", end=b"5"), Delete(b"5", end=b"9")), {"REPLACED_MAX": 6}),
+    "replaced bytes": ((Delete(b"0", end=b"5"), Delete(b"5", end=b"9")), {"REPLACED_BYTES_MAX": 600}),
     "ended leases": ((RevokeLease(1),), {"REPLACED_MAX": 3}),
     "large records": ((Put(b"l0", b""), Put(b"l1", b"")), {"REPLACED_BYTES_MAX": LARGE_RECORD_BYTES + 100}),
 }
 BUDGETED_REQUESTS = {
     "counting": COUNT_REQUEST,
-    "deleting": Delete(b"9", b"a"),
+    "deleting": Delete(b"9", end=b"a"),
     "comparing": Txn((COMPARE_COUNT,), (Put(b"x", b""),)),
     "reading": Txn((), (Put(b"x", b""), Add(b"n", 1), Range(b"x", b"y"))),
     "replacing": Put(b"l2", b""),
@@ -229,13 +229,15 @@ def test_exhausted_entry_rejects_requests_that_need_budget(store: Store, limits:
     else:
         session = populate(store)
     limits(**limit)
-    responses = store.apply(*requests, Call(Delete(b"9", b"\xff"), session, 1, 1), Call(Put(b"a", b""), session, 2, 1))
+    responses = store.apply(
+        *requests, Call(Delete(b"9", end=b"\xff"), session, 1, 1), Call(Put(b"a", b""), session, 2, 1)
+    )
     assert [error_code(response) for response in responses[-2:]] == ["overloaded", ""]
     assert "overloaded" not in [error_code(response) for response in responses[:-2]]
     assert store.read(Range(b"9")).records
     store.restart()
     # The rejected request was not executed, so it can be retried.
-    assert store.apply(Call(Delete(b"9", b"a"), session, 1, 1))[0].deleted == 1
+    assert store.apply(Call(Delete(b"9", end=b"a"), session, 1, 1))[0].deleted == 1
 
 
 @pytest.mark.parametrize("case", BUDGETED_REQUESTS)
@@ -244,7 +246,9 @@ def test_request_over_entry_budget_changes_nothing(store: Store, limits: Any, ca
     request = BUDGETED_REQUESTS[case]
     limits(REPLACED_MAX=5)
     # The rejected request still renews its session, and the renewal survives a restart.
-    responses = store.apply(Delete(b"0", b"5"), Call(request, session, 1, 1), Put(b"l3", b""), KeepLease(2), at_ms=500)
+    responses = store.apply(
+        Delete(b"0", end=b"5"), Call(request, session, 1, 1), Put(b"l3", b""), KeepLease(2), at_ms=500
+    )
     assert [error_code(response) for response in responses] == ["", "overloaded", "", ""]
     assert not store.read(Range(b"x")).records
     store.restart()
@@ -283,7 +287,7 @@ def test_lease_expiry_stops_when_budget_runs_out(store: Store, limits: Any) -> N
 
 def test_scanning_records_deleted_in_same_entry_uses_budget(store: Store, limits: Any) -> None:
     limits(SCANNED_MAX=29)
-    requests = (Delete(*FULL_RANGE), Put(b"a", b""), Txn((), (COUNT_REQUEST, COUNT_REQUEST)))
+    requests = (Delete(b"", end=b""), Put(b"a", b""), Txn((), (COUNT_REQUEST, COUNT_REQUEST)))
     assert [error_code(response) for response in store.apply(*requests)] == ["", "", ""]
     store.apply(*[Put(b"%d" % number, b"") for number in range(10)])
     limits(SCANNED_MAX=21)
@@ -380,9 +384,9 @@ def test_feed_memory_for_replaced_records_is_bounded(store: Store, monkeypatch: 
 
     store.apply(*[Put(b"l%d" % number, value) for number in range(6)])
     assert oldest_revision() == 1
-    store.execute(Delete(b"l0", b"l3"))
+    store.execute(Delete(b"l0", end=b"l3"))
     assert oldest_revision() == 1
-    store.execute(Delete(b"l3", b"m"))
+    store.execute(Delete(b"l3", end=b"m"))
     assert oldest_revision() == store.machine.revision, "only the latest revision should be kept"
     for number in range(feed._RECENT_BATCHES_MAX - 1):
         store.execute(Put(b"a", b"%d" % number))
@@ -413,7 +417,7 @@ def test_delete_that_exceeds_budget_of_entry_has_no_effect_until_retried(
 ) -> None:
     monkeypatch.setattr(budget, name, limit)
     session = store.execute(OpenSession()).session
-    delete = Call(Delete(b"5", b""), session, 1, 1)
-    assert store.apply_raw(Delete(b"0", b"5"), delete)[1] == txn.RETRY_LATER
+    delete = Call(Delete(b"5", end=b""), session, 1, 1)
+    assert store.apply_raw(Delete(b"0", end=b"5"), delete)[1] == txn.RETRY_LATER
     assert len(store.keys()) == 5
     assert store.execute(delete).deleted == 5

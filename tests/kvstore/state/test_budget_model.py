@@ -34,7 +34,7 @@ Sizes = dict[bytes, int]  # key -> record size, including the key
 keys = st.sampled_from(KEYS)
 ends = keys | st.just(b"")
 puts = st.builds(Put, keys, st.sampled_from([b"", b"x" * 10, b"x" * 30]))
-deletes = st.builds(Delete, keys, st.none() | ends)
+deletes = st.builds(Delete, keys, end=st.none() | ends)
 counts = st.builds(lambda start, end: Range(start, end, count_only=True), keys, ends)
 sorted_ranges = st.builds(
     lambda start, end, sort: Range(start, end, keys_only=True, sort=sort),

@@ -85,7 +85,7 @@ async def test_reads_return_own_writes_with_original_revisions() -> None:
         assert await txn.range(b"a", b"f", limit=4) == RangeResult(1, (a, b, c, d), 4)
         assert await txn.range(b"a", b"f", limit=3, reverse=True) == RangeResult(1, (d, c, b), 3, True)
         assert (await txn.range(b"d", keys_only=True)).records == (Record(b"d", b"", 1, 1, 1),)
-        assert await txn.delete_range(b"d", b"h") == 2
+        assert await txn.delete_range(b"d", end=b"h") == 2
         assert store.sent[-1].keys_only, "a deletion must not fetch values"
         txn.put(b"x", b"", lease=9)
         assert await txn.get(b"x") == Record(b"x", b"", 0, 0, 0, 9)

@@ -60,7 +60,7 @@ def apply_random_batches(machine: Machine, rng: Random) -> None:
         for _ in range(rng.randint(1, 5)):
             keys = sorted({b"%d" % rng.randrange(8) for _ in range(rng.randint(1, 4))})
             if rng.random() < 0.3:
-                requests.append(Delete(keys[0], keys[-1]))
+                requests.append(Delete(keys[0], end=keys[-1]))
             else:
                 requests.append(Txn((), tuple(Put(key, b"%f" % rng.random()) for key in keys)))
         apply(machine, *requests)
@@ -114,7 +114,7 @@ def test_batch_of_small_requests_has_no_large_revision(machine: Machine) -> None
 def test_batch_read_in_parts_is_decoded_once(machine: Machine, monkeypatch: pytest.MonkeyPatch) -> None:
     """Each key changes twice, so that the previous record comes from the same batch."""
     keys = [b"%04d" % number for number in range(1000)]
-    apply(machine, Txn((), tuple(Put(key, key) for key in keys)), Delete(b"", b""))
+    apply(machine, Txn((), tuple(Put(key, key) for key in keys)), Delete(b"", end=b""))
     decode_count = 0
     decode = layout.decode_batch_record
 

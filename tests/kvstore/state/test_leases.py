@@ -95,7 +95,7 @@ def test_put_replaces_lease_and_add_keeps_it(node: StateNode) -> None:
 
 def test_delete_detaches_key_from_lease(node: StateNode) -> None:
     node.apply(GrantLease(TTL_MS, 1), Put(b"a", b"1", 1), Put(b"b", b"1", 1))
-    node.execute(Delete(b"a", b""))
+    node.execute(Delete(b"a", end=b""))
     node.execute(Put(b"a", b"again"))
     assert node.read(DescribeLease(1)).key_count == 0
     node.execute(RevokeLease(1))
@@ -136,7 +136,7 @@ def test_keys_of_full_lease_can_be_replaced(node: StateNode, monkeypatch: pytest
     overwrite_in_txn = Txn((), (Put(b"x", b""), Put(b"y", b""), overwrite))
     delete_then_put = Txn((), (Delete(b"a"), Put(b"o", b"", 1)))
     move_then_put = Txn((), (Put(b"b", b"", 2), Put(b"d", b"", 1)))
-    delete_range_then_put = Txn((), (Delete(b"c", b"z"), Put(b"a", b"", 1), Put(b"b", b"", 1)))
+    delete_range_then_put = Txn((), (Delete(b"c", end=b"z"), Put(b"a", b"", 1), Put(b"b", b"", 1)))
     put_then_delete = Txn((), (Put(b"e", b"", 1), Delete(b"a")))
     for request, keys in (
         (overwrite, (b"a", b"b")),

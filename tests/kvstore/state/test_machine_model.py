@@ -71,7 +71,7 @@ leases = st.sampled_from(LEASES)
 puts = st.builds(Put, keys, values, st.sampled_from([0, 0, 0, *LEASES, *TTLS]), st.booleans())
 adds = st.builds(Add, keys, numbers, bounds, bounds)
 appends = st.builds(Append, keys, values, st.sampled_from([0, 0, *LEASES, *TTLS]))
-deletes = st.builds(Delete, keys, ends, st.booleans())
+deletes = st.builds(Delete, keys, end=ends, prev=st.booleans())
 ranges = st.builds(
     Range,
     keys | st.just(b""),

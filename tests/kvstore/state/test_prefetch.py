@@ -66,7 +66,7 @@ def test_predict_keys_returns_only_likely_point_reads() -> None:
         Add(b"2", 1),
         Txn((absent(b"c"), absent(b"no", b"")), branch, (Put(b"no", b""),)),
         Delete(b"7"),
-        Delete(b"no", b""),
+        Delete(b"no", end=b""),
         Range(b"8"),
         Range(b"no", b""),
         Range(b"no", revision=1),

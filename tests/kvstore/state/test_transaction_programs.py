@@ -68,7 +68,7 @@ async def run_call(txn: Transaction, call: Call) -> object:
         case "delete":
             return txn.delete(key)
         case "delete_range":
-            return await txn.delete_range(key, b"z")
+            return await txn.delete_range(key, end=b"z")
         case "add":
             return txn.add(key, amount - 6, min=0, max=12)
         case "transfer":

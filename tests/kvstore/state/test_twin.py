@@ -133,7 +133,7 @@ class Workload:
             self.put(),
             model.Add(key, 9),
             model.Append(key, b"", self.pick(0, -1000, *LEASES)),
-            model.Delete(key, end, prev=True),
+            model.Delete(key, end=end, prev=True),
             Range(key, end, self.pick(0, 2), self.revision(), reverse=self.pick(False, True)),
             Range(key, end, count_only=self.pick(False, True), sort=self.pick(*model.SortBy)),
         )
@@ -160,7 +160,7 @@ class Workload:
             model.RevokeCertificates(self.pick("a", "b"), self.pick(0, 1)),
             model.NoteBackup(self.revision(), 0, True, clock_ms=self.leader.now_ms),
             model.Compact(self.revision()),
-            self.pick(model.SkipRevisions(), model.Delete(REDIS_ROOT + b"*members/", REDIS_ROOT + b"*members0")),
+            self.pick(model.SkipRevisions(), model.Delete(REDIS_ROOT + b"*members/", end=REDIS_ROOT + b"*members0")),
         )
         return Call(request, credential_id=NODE)
 

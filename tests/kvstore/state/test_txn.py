@@ -65,9 +65,9 @@ def test_recreated_key_starts_at_version_1(store: Store) -> None:
 
 def test_range_delete_uses_one_revision(store: Store) -> None:
     store.apply(*[Put(key, b"") for key in (b"a", b"b", b"b\x00", b"c")])
-    assert store.execute(Delete(b"a", b"c")) == DeleteResult(5, 3)
+    assert store.execute(Delete(b"a", end=b"c")) == DeleteResult(5, 3)
     assert [record.key for record in store.read(Range(b"", b"")).records] == [b"c"]
-    assert store.execute(Delete(b"c", b"a")) == DeleteResult(5, 0)
+    assert store.execute(Delete(b"c", end=b"a")) == DeleteResult(5, 0)
 
 
 def test_put_with_unknown_lease_is_rejected(store: Store) -> None:
@@ -233,7 +233,7 @@ def test_compare_with_wrong_operand_type_is_rejected(store: Store, compare: Comp
 
 
 A, B = Put(b"a", b""), Put(b"b", b"")
-DELETE_ALL = Delete(b"", b"")
+DELETE_ALL = Delete(b"", end=b"")
 
 
 @pytest.mark.parametrize(
@@ -244,7 +244,7 @@ DELETE_ALL = Delete(b"", b"")
         (A, Delete(b"a")),
         (Delete(b"a"), A),
         (DELETE_ALL, A),
-        (B, Delete(b"b", b"c")),
+        (B, Delete(b"b", end=b"c")),
         (A, Txn(success=(A,))),
         (A, Txn(failure=(A,))),
         (Txn(success=(A,)), Txn(failure=(A,))),
@@ -282,7 +282,7 @@ def test_duplicate_key_message_is_deterministic(store: Store) -> None:
         (DELETE_ALL, DELETE_ALL),
         (Txn(success=(A,), failure=(A,)),),
         (Txn(success=(A,), failure=(DELETE_ALL,)),),
-        (A, Delete(b"b", b"a")),
+        (A, Delete(b"b", end=b"a")),
     ],
 )
 def test_non_conflicting_operations_are_accepted(store: Store, operations: tuple[Any, ...]) -> None:
@@ -360,8 +360,8 @@ def test_oversized_range_is_truncated_alone_but_fails_transaction(store: Store) 
     halves = (Range(b"big/", b"big/2"), Range(b"big/2", b"big/4"))
     assert error_code(store.txn(halves[0])) == ""
     assert error_code(store.txn(*halves)) == "result_too_large"
-    assert error_code(store.execute(Delete(b"big/", b"big0", prev=True))) == "result_too_large"
-    assert store.execute(Delete(b"big/", b"big0")).deleted == 6
+    assert error_code(store.execute(Delete(b"big/", end=b"big0", prev=True))) == "result_too_large"
+    assert store.execute(Delete(b"big/", end=b"big0")).deleted == 6
 
 
 def test_records_scanned_per_operation_are_limited(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -370,7 +370,7 @@ def test_records_scanned_per_operation_are_limited(store: Store, monkeypatch: py
     everything = (b"", b"")
     for request in (
         Range(*everything, sort=SortBy.VERSION),
-        Delete(*everything),
+        Delete(b"", end=b""),
         Txn(compare=(Compare(b"", Target.VERSION, Relation.EQUAL, 1, b""),)),
     ):
         assert error_code(store.execute(request)) == "range_too_large"
@@ -378,7 +378,7 @@ def test_records_scanned_per_operation_are_limited(store: Store, monkeypatch: py
     assert (result.count, result.more, [record.key for record in result.records]) == (5, True, [b"4"])
     assert store.execute(Delete(b"0")).deleted == 1
     assert store.read(Range(*everything, count_only=True)) == RangeResult(7, (), 5)
-    assert store.execute(Delete(*everything)).deleted == 5
+    assert store.execute(Delete(b"", end=b"")).deleted == 5
 
 
 def test_single_record_always_fits_in_result(store: Store) -> None:

@@ -21,7 +21,7 @@ appends = st.builds(Append, st.sampled_from([b"b", b"b", b"c"]), st.just(b"1"))
 ends = st.none() | keys | st.just(b"")
 puts = st.builds(Put, keys, st.sampled_from([b"1", b"2", b"x"]), st.just(0), st.booleans())
 adds = st.builds(Add, keys, st.sampled_from([-1, 1, 2]), st.sampled_from([None, 0]), st.sampled_from([None, 2]))
-deletes = st.builds(Delete, keys, ends, st.booleans())
+deletes = st.builds(Delete, keys, end=ends, prev=st.booleans())
 ranges = st.builds(
     Range,
     keys,

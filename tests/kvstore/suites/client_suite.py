@@ -98,7 +98,7 @@ class ClientSuite:
     async def test_delete_removes_range_or_prefix(self, kv: Client, prefix: bytes) -> None:
         for letter in b"abcde":
             await kv.put(prefix + bytes([letter]), b"x")
-        assert (await kv.delete(prefix + b"b", prefix + b"d")).deleted == 2
+        assert (await kv.delete(prefix + b"b", end=prefix + b"d")).deleted == 2
         assert [record.key[-1:] for record in (await kv.range(prefix=prefix)).records] == [b"a", b"d", b"e"]
         assert (await kv.delete_prefix(prefix)).deleted == 3
         assert (await kv.range(prefix=prefix)).count == 0
@@ -343,7 +343,7 @@ class ClientSuite:
             lambda: kv.add(b"k", 1.5),  # type: ignore[arg-type]
             lambda: kv.add(b"k", True),
             lambda: kv.range(prefix=["p"]),  # type: ignore[arg-type]
-            lambda: kv.delete(b"k", ("end", 1.5)),  # type: ignore[arg-type]
+            lambda: kv.delete(b"k", end=("end", 1.5)),  # type: ignore[arg-type]
         ):
             with pytest.raises(TypeError):
                 await call()

@@ -184,7 +184,7 @@ class Imports:
     async def _delete(self, start: bytes, end: bytes, guard: kvstore.Compare) -> None:
         """Delete a range in batches, because a large file exceeds the limit for one request."""
         while records := (await self._store.range(start, end, limit=_DELETE_BATCH_SIZE, keys_only=True)).records:
-            if not (await self._store.txn([guard], [kvstore.Delete(start, records[-1].key + b"\0")])).succeeded:
+            if not (await self._store.txn([guard], [kvstore.Delete(start, end=records[-1].key + b"\0")])).succeeded:
                 return
 
     async def run(self, job: unstable.JobRun) -> None:

@@ -68,7 +68,7 @@ async def test_handler_writes_nothing_after_losing_job_or_partition(store: kvsto
     async def handler(txn: Transaction, job: TypedJob[int]) -> None:
         calls.append(job.value)
         txn.add("effects", 1)
-        await store.txn(success=[kvstore.Delete(f"q/{lost}", f"q/{lost}~")])
+        await store.txn(success=[kvstore.Delete(f"q/{lost}", end=f"q/{lost}~")])
 
     await queue.put(1)
     (record,) = (await store.range(prefix="q/job/")).records

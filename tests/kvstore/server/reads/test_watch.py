@@ -562,7 +562,7 @@ def test_large_revision_is_read_once_in_slices(setup: Setup, monkeypatch: pytest
     if starts == "before":
         setup.watch(1, b"k", b"l", prev=True)
     spy = HistorySpy(monkeypatch)
-    setup.apply(Delete(b"k", b"l"))
+    setup.apply(Delete(b"k", end=b"l"))
     if starts == "after":
         setup.watch(1, b"k", b"l", first=revision, prev=True)
     assert setup.connection.received_changes(1) == [], "a large revision should be deferred"
@@ -592,7 +592,7 @@ def test_large_revision_does_not_delay_unrelated_watches(setup: Setup) -> None:
     for number, (start, end) in ranges.items():
         setup.watch(number, start, end, prev=True)
     later_keys = [b"k", keys[500], b"kx", b"k00300y", b"m"]
-    setup.apply(Put(b"k", b""), Delete(b"k0", b"k1"), *(Put(key, b"") for key in later_keys))
+    setup.apply(Put(b"k", b""), Delete(b"k0", end=b"k1"), *(Put(key, b"") for key in later_keys))
     changes = [(base_revision, b"k"), *((base_revision + 1, key) for key in keys)]
     changes += [(base_revision + 2 + number, key) for number, key in enumerate(later_keys)]
 
@@ -635,7 +635,7 @@ def test_slice_ends_at_time_limit(setup: Setup, monkeypatch: pytest.MonkeyPatch)
         return event(machine, change, prev)
 
     monkeypatch.setattr(Machine, "event", slow_event)
-    setup.apply(Delete(b"k", b"l"))
+    setup.apply(Delete(b"k", end=b"l"))
     setup.world.advance(PROGRESS_INTERVAL_S)
     assert setup.connection.received_changes(1) == [(601, key) for key in keys]
     assert max(spy.slice_sizes) <= 11
@@ -651,7 +651,7 @@ def test_partial_revision_is_completed_even_if_rest_does_not_match(
     setup.watch(1, b"k", end)
     setup.watch(2, b"k", b"l", window=model.WATCH_WINDOW_BYTES_MAX)
     spy = HistorySpy(monkeypatch)
-    setup.apply(Delete(b"k", b"l"))
+    setup.apply(Delete(b"k", end=b"l"))
     setup.world.run_pending()
     assert setup.hub.lagging == 0
     assert max(spy.slice_sizes) == hub_module.SLICE_CHANGES
@@ -678,7 +678,7 @@ def test_compaction_ends_watch_paused_within_large_revision(setup: Setup) -> Non
     for key in many_keys(2000):
         setup.apply(Put(key, bytes(100)))
     setup.watch(1, b"k", b"l", prev=True)
-    setup.apply(Delete(b"k", b"l"))
+    setup.apply(Delete(b"k", end=b"l"))
     setup.world.run_pending()
     assert 0 < len(setup.connection.received_changes(1)) < 2000
     setup.put(b"other")

@@ -53,7 +53,7 @@ ALWAYS_ALLOWED = [
     model.OpenSession(),
     model.KeepSession(),
     model.CloseSession(),
-    model.Txn(success=(model.Delete(b"a", b"b"), model.Range(b"k"))),
+    model.Txn(success=(model.Delete(b"a", end=b"b"), model.Range(b"k"))),
 ]
 
 

@@ -110,7 +110,8 @@ class RequestGenerator:
         if kind == 2:
             return rng.choice([Add(self.key(1), 1), Append(self.key(), b"1")])
         if kind == 3:
-            return Delete(*self.range())
+            start, end = self.range()
+            return Delete(start, end=end)
         if kind < 6:
             return Range(*self.range())
         start, end = self.range()

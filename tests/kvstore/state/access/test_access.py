@@ -93,7 +93,7 @@ def test_first_key_must_be_admin_and_takes_effect_immediately() -> None:
         (Put(b"u" * 65, b""), "may not write b'" + "u" * 64 + "'…"),
         (Range(b"order/", b""), "may not read all keys from b'order/' on"),
         (Range(b"order/", b"p"), "may not read all keys from b'order/' up to b'p'"),
-        (Delete(b"", b""), "may not write all keys"),
+        (Delete(b"", end=b""), "may not write all keys"),
         (model.Compact(1), "needs an admin key"),
         (SetAccess("shop", False, admin=True), "needs an admin key"),
         (Txn((Compare(b"user/1", Target.VERSION, Relation.EQUAL, 0),)), "may not read b'user/1'"),

@@ -68,8 +68,8 @@ def test_existing_entry_cannot_be_modified(node: AccessNode) -> None:
         (Append(LOG, b"", SHORT_LEASE), "access_denied"),
         (Add(ENTRY, 1), "access_denied"),
         (Delete(ENTRY), "access_denied"),
-        (Delete(b"order/", b"order0"), "access_denied"),
-        (Delete(b"", b""), "access_denied"),
+        (Delete(b"order/", end=b"order0"), "access_denied"),
+        (Delete(b"", end=b""), "access_denied"),
     ]
     nested = [(Txn((), (Put(b"order/1", b""), Txn((), (operation,)))), code) for operation, code in operations]
     others = [(request, "access_denied") for request in (RevokeLease(LONG_LEASE), KeepLease(LONG_LEASE), Compact(1))]
@@ -82,8 +82,8 @@ def test_existing_entry_cannot_be_modified(node: AccessNode) -> None:
     assert b"NOPERM" in node.send(flush_all, node.shop).answers[0]
     assert (entries(node), node.machine.revision) == (before, revision)
     for allowed in (
-        Delete(b"", LOG),
-        Delete(b"order/audit0", b""),
+        Delete(b"", end=LOG),
+        Delete(b"order/audit0", end=b""),
         Put(b"order/audit", b"", SHORT_LEASE),
         Put(NEW_ENTRY, b""),
     ):

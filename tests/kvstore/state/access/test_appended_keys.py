@@ -35,7 +35,9 @@ def test_append_position_rejects_other_keys(key: bytes) -> None:
         append_position(key)
 
 
-@pytest.mark.parametrize("operation", [Put(FIRST_KEY, b""), Add(FIRST_KEY, 1), Delete(FIRST_KEY), Delete(b"log/", b"")])
+@pytest.mark.parametrize(
+    "operation", [Put(FIRST_KEY, b""), Add(FIRST_KEY, 1), Delete(FIRST_KEY), Delete(b"log/", end=b"")]
+)
 def test_transaction_cannot_modify_record_it_appended(operation: Any) -> None:
     store = StateNode()
     error = store.execute(Txn(success=(APPEND, Txn(success=(operation,)))))
@@ -57,7 +59,7 @@ def test_append_never_overwrites() -> None:
 
 def test_transaction_can_clear_log_and_then_append() -> None:
     store = StateNode()
-    store.apply(APPEND, Txn(success=(Delete(b"log/", b""), APPEND)))
+    store.apply(APPEND, Txn(success=(Delete(b"log/", end=b""), APPEND)))
     assert store.keys() == [append_key(b"log/", 2)]
 
 

@@ -292,7 +292,7 @@ def test_disk_usage_shrinks_after_history_is_compacted(tmp_path: Path, monkeypat
             node.execute(Put(b"large/%d" % number, os.urandom(512 * 1024)))
         node.execute(Put(b"stays", b"1"))
         node.machine.flush()
-        node.execute(Delete(b"large/", b"large0"))
+        node.execute(Delete(b"large/", end=b"large0"))
         node.execute(Compact(node.machine.revision))
         eventually(lambda: sst_bytes(tmp_path) < 100_000)
         assert node.keys() == [b"stays"]

@@ -33,7 +33,7 @@ def generate_entry(seed: int, index: int) -> bytes:
             [
                 Put(key, rng.randbytes(rng.randrange(300))),
                 Put(key, b"%d" % rng.randrange(1000), prev=True),
-                Delete(key, key + b"5"),
+                Delete(key, end=key + b"5"),
                 Txn(success=(Add(b"stock", rng.choice([-1, 5]), min=0), Put(key, rng.randbytes(50)))),
                 Range(b"key/1", b"key/2", limit=5),
             ]

@@ -66,5 +66,5 @@ async def pop_summaries(store: kvstore.Client) -> list[dict[str, object]]:
     """Run two followers concurrently, then remove the queued email jobs and return their arguments."""
     await asyncio.gather(*(follower.NotificationFollower(store, has_mailer=True).catch_up() for _ in range(2)))
     queued = [QUEUE.read(record) async for record in store.scan(prefix=QUEUE.jobs_prefix)]
-    await store.txn(success=[kvstore.Delete(QUEUE.jobs_prefix, kvstore.prefix_end(QUEUE.jobs_prefix))])
+    await store.txn(success=[kvstore.Delete(QUEUE.jobs_prefix, end=kvstore.prefix_end(QUEUE.jobs_prefix))])
     return [dict(job.arguments) for job in queued if job is not None]

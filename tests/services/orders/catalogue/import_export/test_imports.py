@@ -65,7 +65,7 @@ async def test_import_after_restoring_an_old_backup_does_not_double_stock(store:
     await upload(shop, staff)
     await run_import_jobs(store)
     await upload(shop, staff)
-    delete_counters = kvstore.Delete(b"orders/units/s0/", kvstore.prefix_end(b"orders/units/s0/"))
+    delete_counters = kvstore.Delete(b"orders/units/s0/", end=kvstore.prefix_end(b"orders/units/s0/"))
     put_legacy_stock = kvstore.Put(b"orders/stock/s0/on_hand", b"5")
     await store.txn(success=[delete_counters, put_legacy_stock, kvstore.Delete(MIGRATIONS.position_key)])
     await run_import_jobs(store)
