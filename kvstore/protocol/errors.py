@@ -184,6 +184,7 @@ REFUSED_CODES = frozenset(
         "certificate_mismatch",  # issued for a different name
         "certificate_revoked",
         "certificate_wrong_purpose",  # issued for the wrong role (node, client or server)
+        "certificate_unknown",  # `kvstore certs revoke` found no sign of a certificate with this name
         "too_many_revocations",
         "certificate_refused",  # rejected by the peer without a specific reason
         "unauthenticated",  # the access key is missing, unknown or removed, or the secret is wrong
@@ -193,6 +194,7 @@ REFUSED_CODES = frozenset(
         "access_key_rotating",  # the key already has two valid secrets
         "too_many_access_keys",
         "admin_key_needed",  # the change would leave the cluster without an admin key
+        "append_only_weakened",  # `kvstore access` would let a key change or expire append-only records
         "key_too_large",
         "key_empty",
         "value_too_large",
