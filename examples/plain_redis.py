@@ -18,7 +18,12 @@ from flask.typing import ResponseReturnValue
 from redis import Redis
 
 app = Flask(__name__)
-redis = Redis(port=int(os.environ.get("REDIS_PORT", "6379")), decode_responses=True)
+redis = Redis(
+    port=int(os.environ.get("REDIS_PORT", "6379")),
+    username=os.environ.get("REDIS_USERNAME"),
+    password=os.environ.get("REDIS_PASSWORD"),
+    decode_responses=True,
+)
 
 
 @app.get("/user/<number>")

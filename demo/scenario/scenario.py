@@ -101,9 +101,8 @@ async def run_demo(
         staff_password = await steps
         if redis:
             report.print_markup("[bold]Redis clients can use the store too[/]")
-            report.print_plain(
-                f"  {redis}    for example, `redis-cli -p {redis.rpartition(':')[2]} SET greeting hello`"
-            )
+            report.print_plain(f"  export REDISCLI_AUTH=$(cut -d: -f2 {data_dir}/access/redis)")
+            report.print_plain(f"  redis-cli -p {redis.rpartition(':')[2]} --user redis SET greeting hello")
             report.print_markup()
         if console_url:
             report.print_markup("[bold]The console shows the nodes and the records[/]")

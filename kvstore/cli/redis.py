@@ -40,7 +40,13 @@ from kvstore.system.tls.https import accept_tls
 @click.option(
     "--key", type=AbsolutePath(), help="The TLS private key. Default: the certificate's path with a .key extension."
 )
-@click.option("--auth", "needs_auth", is_flag=True, help="Require an access key from local clients too.")
+@click.option(
+    "--auth/--no-auth",
+    "needs_auth",
+    default=None,
+    help="Require an access key from local clients too, or give them the gateway's own permissions, even if they "
+    "arrive through a local proxy. Default: --auth if the gateway has an access key or a certificate.",
+)
 @click.option("--http-listen", metavar="HOST:PORT", help="The address for /livez, /readyz and /metrics (plain HTTP).")
 @click.pass_context
 def redis(
@@ -49,7 +55,7 @@ def redis(
     endpoints: str,
     certificate: str | None,
     key: str | None,
-    needs_auth: bool,
+    needs_auth: bool | None,
     http_listen: str | None,
 ) -> None:
     """Run a Redis-compatible gateway to the cluster.
@@ -70,6 +76,9 @@ def redis(
         host, _ = split_address(listen, port_min=0)
         if http_listen is not None:
             split_address(http_listen)
+        if needs_auth is None:
+            # Behind a load balancer or a sidecar on this machine, every client appears to be local.
+            needs_auth = bool(cluster.credentials or cluster.certificate or certificate)
         gateway = Gateway(connect_to(cluster), cluster.credentials, needs_auth=needs_auth)
     except ValueError as error:
         raise click.UsageError(str(error)) from None
@@ -78,6 +87,8 @@ def redis(
             f"{listen} can be reached from other machines: pass --certificate to encrypt the traffic",
             code="address_not_loopback",
         )
+    if needs_auth:
+        echo("Clients must log in with the name and secret of an access key: see `kvstore access add --help`", err=True)
     raise_limit()
     wrap_tls = None
     if certificate is not None:

@@ -96,6 +96,8 @@ class Backend:
 
     async def authenticate(self, name: str, secret: str, host: str) -> Store:
         """Verify an access key presented by `host` and return its store. Raises `KvError` or `ValueError`."""
+        if not name:  # the cluster would identify the client by the gateway's own certificate
+            raise ValueError("an access key must have a name")
         credentials = Credentials(name, secret)
         store = self._stores.get(credentials)
         if store is not None:
