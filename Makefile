@@ -21,7 +21,7 @@ help:
 	@echo "  make test             run ruff and the quick tests of every part (a few minutes)"
 	@echo "  make test-integration run mypy and the remaining tests, except those marked slow"
 	@echo "  make docs             regenerate docs/reference, and build the documentation in build/site"
-	@echo "  make clean            remove .venv, caches and ./data"
+	@echo "  make clean            remove .venv, caches, ./build and ./dist"
 	@echo
 	@echo "More ways to run and test"
 	@echo "  make run STORES=2     like make run, with a cluster of three nodes for each service"
@@ -250,8 +250,9 @@ bench-deps: $(VENV)/installed-for-peers $(PEER_ENVIRONMENTS:%=build/%/installed)
 	$(call apt_install,$(BENCH_PACKAGES))
 	@echo "Debian may have started these as services. Stop them before benchmarking: they are not used, but compete for CPU"
 
+# Remove only what a command can rebuild. ./data holds a database, and .benchmarks holds saved measurements.
 clean:
 	@sh deploy/venv.sh clean $(VENV)
-	@echo "Removing caches, ./build, ./dist and ./data"
-	@rm -rf data build dist *.egg-info .mypy_cache .ruff_cache .pytest_cache .hypothesis .benchmarks
+	@echo "Removing caches, ./build and ./dist"
+	@rm -rf build dist *.egg-info .mypy_cache .ruff_cache .pytest_cache .hypothesis
 	@find . -name __pycache__ -type d -prune -exec rm -rf {} +

@@ -203,6 +203,16 @@ def test_own_environment_repairs_itself(missing: str) -> None:
     assert not Path(".venv").exists()
 
 
+def test_clean_deletes_only_what_can_be_rebuilt() -> None:
+    kept = [Path(name, "file") for name in ("data/n1", "cluster.data", "my-shop/data", "certs", ".benchmarks")]
+    deleted = [Path(name, "file") for name in ("build/site", "dist", ".mypy_cache", "kvstore/__pycache__")]
+    for path in kept + deleted:
+        path.parent.mkdir(parents=True)
+        path.touch()
+    install(goal="clean")
+    assert [path for path in kept + deleted if path.exists()] == kept
+
+
 @pytest.mark.skipif(not shutil.which("flock"), reason="needs flock")
 @pytest.mark.parametrize(("lock", "is_link"), [("my-shop.lock", False), ("data/dev.lock", True)])
 def test_container_keeps_the_environment_of_a_running_shop(lock: str, is_link: bool) -> None:
