@@ -63,7 +63,7 @@ _LENGTH_BIAS = 0x80
 _END_OF_PART, _SEPARATOR = re.compile(b"\0"), re.compile(b"[/:]")
 POSITION_FORMAT = b"%019d-%04d"
 POSITION_PATTERN = re.compile(rb"([0-9]{19})-([0-9]{4})")
-_LITERAL_STARTS = ("(", 'b"', "b'")
+LITERAL_STARTS = ("(", 'b"', "b'")
 # Matches one tuple element and its trailing comma. Only the escapes that `repr` produces are allowed.
 _ESCAPE = r"""\\[\\'"nrt]|\\x[0-9a-fA-F]{2}"""
 _WIDE_ESCAPE = rf"{_ESCAPE}|\\u[0-9a-fA-F]{{4}}|\\U[0-9a-fA-F]{{8}}"
@@ -131,7 +131,7 @@ def show_key(key: bytes) -> str:
     if parts := _decode_tuple(key):
         return f"({', '.join(map(_format_part, parts))}{',' if len(parts) == 1 else ''})"
     text = key.decode("utf-8", "surrogateescape")
-    is_plain = text and text.isprintable() and text == text.strip() and not text.startswith(_LITERAL_STARTS)
+    is_plain = text and text.isprintable() and text == text.strip() and not text.startswith(LITERAL_STARTS)
     return text if is_plain else _format_part(key)
 
 
@@ -141,7 +141,7 @@ def parse_key(text: str) -> bytes:
     Text that starts with `(` is parsed as a Python tuple, and text that starts with `b"` or `b'` as a bytes literal.
     Anything else is taken literally. Raises `ValueError`.
     """
-    if not text.startswith(_LITERAL_STARTS):
+    if not text.startswith(LITERAL_STARTS):
         return text.encode("utf-8", "surrogateescape")  # preserves command-line bytes in any locale
     is_tuple = text.startswith("(")
     parts = _parse_parts(text[1:-1] if is_tuple else text)

@@ -169,28 +169,45 @@ def add(
 
 @click.command(name="del", cls=DataCommand)
 @click.argument("key")
-@click.argument("end", required=False)
+@click.argument("other_keys", nargs=-1, metavar="")
+@click.option("--end", type=BYTES, metavar="END", help="Delete every key from KEY up to, not including, END.")
 @click.option("--prefix", is_flag=True, help="Delete every key that starts with KEY.")
 @click.option("--paged", is_flag=True, help="Delete in batches. Not atomic, but has no size limit.")
 @encoding_option
 @output_option
 @connection_options
 def delete(
-    key: str, end: str | None, prefix: bool, paged: bool, encoding: str, output: str, connection: Connection
+    key: str,
+    other_keys: tuple[str, ...],
+    end: str | None,
+    prefix: bool,
+    paged: bool,
+    encoding: str,
+    output: str,
+    connection: Connection,
 ) -> None:
     """Delete a key, a range of keys, or a prefix.
 
     \b
       kvstore del user/1                     one key
-      kvstore del user/1 user/5              from user/1 up to, not including, user/5
-      kvstore del user/1 ""                  from user/1 on
+      kvstore del user/1 --end user/5        from user/1 up to, not including, user/5
+      kvstore del user/1 --end ""            from user/1 on
       kvstore del user/ --prefix             all keys that start with user/
 
     At most 25,000 records or 32 MiB are deleted, atomically. For more, add --paged.
     """
+    if other_keys:
+        first, last = shlex.quote(key), shlex.quote(other_keys[-1])
+        raise click.UsageError(
+            "`kvstore del` takes one key, so nothing was deleted. Choose a form below, and keep any options.\n"
+            f"To delete each key, run it once per key:\n  kvstore del {first}\n  kvstore del {last}\n"
+            f"To delete the whole range between them, name its end:\n  kvstore del {first} --end {last}"
+        )
     start, stop = parse_range(key, end, prefix, encoding)
     try:
-        result = connection.call(lambda client: (delete_paged if paged else Client.delete)(client, start, stop))
+        result = connection.call(
+            lambda client: delete_paged(client, start, stop) if paged else client.delete(start, end=stop)
+        )
     except Refused as error:
         if error.code != "range_too_large":
             raise
@@ -319,8 +336,7 @@ def _remaining_range(start: bytes, stop: bytes | None, after: bytes, reverse: bo
 @output_option
 @connection_options
 def txn(file: BinaryIO, encoding: str, output: str, connection: Connection) -> None:
-    # Keys and values in the input are JSON strings or {"base64": "…"}. --encoding is only for the output.
-    request = txn_text.parse(file.read(8 * model.REQUEST_BYTES_MAX))
+    request = txn_text.parse(file.read(8 * model.REQUEST_BYTES_MAX), encoding)
 
     async def commit(client: Client) -> model.TxnResult:
         return await client.txn(request.compare, request.success, request.failure)

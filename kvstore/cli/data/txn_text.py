@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import base64
-import binascii
 import json
 from typing import Any, Union, assert_never
 from uuid import UUID
@@ -13,7 +11,7 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import asdict
 
-from kvstore.cli.shared.text import as_json, format_bytes, format_key
+from kvstore.cli.shared.text import as_json, format_bytes, format_key, to_bytes, to_key
 from kvstore.client.checks.arguments import resolve_lease
 from kvstore.protocol import model
 
@@ -53,8 +51,8 @@ A condition has these fields:
   relation   ==, !=, < or >
   operand    a value for the target "value", otherwise a number
 
-Keys and values are strings, or {"base64": "…"} for other bytes. A key that is a tuple is a list: ["order", 7].
-A UUID in such a list is {"uuid": "…"}.
+Keys and values are strings, written as in the arguments and output of other commands, or {"base64": "…"}. A key that
+is a tuple may also be a list: ["order", 7]. A UUID in such a list is {"uuid": "…"}.
 Without "end", "start" is one key. An "end" of "" means no upper bound. "ttl" is in seconds.
 """
 
@@ -155,15 +153,19 @@ _OPERATIONS: dict[str, type[model.Operation]] = {
     "append": model.Append,
 }
 _TARGETS = {target.name.lower(): target for target in model.Target}
+_KEY_FIELDS = frozenset({"key", "start", "end", "prefix"})
 
 
-def parse(text: bytes) -> model.Txn:
-    """Parse a transaction from JSON. Raises `click.UsageError` if it is invalid."""
+def parse(data: bytes, encoding: str = "utf8") -> model.Txn:
+    """Parse a transaction from JSON whose keys and values are in `encoding`. Raises `click.UsageError`."""
     try:
+        text = data.decode("utf-8-sig")
         spec = msgspec.json.decode(text, type=_Txn)
         json.loads(text, object_pairs_hook=_reject_duplicate_fields)
-        return _build_txn(spec)
-    except (msgspec.DecodeError, RecursionError, ValueError) as error:
+        return _build_txn(spec, encoding)
+    except UnicodeDecodeError:
+        raise click.UsageError("the transaction is not UTF-8 text: save it as UTF-8") from None
+    except (msgspec.DecodeError, RecursionError, ValueError, click.BadParameter) as error:
         raise click.UsageError(f"not a valid transaction: {error}") from None
 
 
@@ -173,38 +175,44 @@ def _reject_duplicate_fields(members: list[tuple[str, object]]) -> None:
         raise msgspec.DecodeError("duplicate field in an object")
 
 
-def _build_txn(spec: _Txn) -> model.Txn:
+def _build_txn(spec: _Txn, encoding: str) -> model.Txn:
     return model.Txn(
-        tuple(_build_compare(compare) for compare in spec.compare),
-        tuple(_build_operation(operation) for operation in spec.success),
-        tuple(_build_operation(operation) for operation in spec.failure),
+        tuple(_build_compare(compare, encoding) for compare in spec.compare),
+        tuple(_build_operation(operation, encoding) for operation in spec.success),
+        tuple(_build_operation(operation, encoding) for operation in spec.failure),
     )
 
 
-def _build_operation(spec: _Operation) -> model.Operation:
+def _build_operation(spec: _Operation, encoding: str) -> model.Operation:
     set_fields = {field: value for field, value in asdict(spec).items() if value is not None}
     if len(set_fields) != 1:
         actual = " and ".join(set_fields) or "nothing"
         raise click.UsageError(f"expected exactly one of put, delete, range, add, append or txn; got {actual}")
     ((name, fields),) = set_fields.items()
     if isinstance(fields, _Txn):
-        return _build_txn(fields)
-    arguments = {field: _decode_value(value) for field, value in asdict(fields).items()}
+        return _build_txn(fields, encoding)
+    arguments = {field: _decode_field(field, value, encoding) for field, value in asdict(fields).items()}
     if "ttl" in arguments:
         arguments["lease"] = resolve_lease(arguments["lease"], arguments.pop("ttl"))
     return _OPERATIONS[name](**arguments)
 
 
-def _build_compare(spec: _Compare) -> model.Compare:
+def _build_compare(spec: _Compare, encoding: str) -> model.Compare:
     target = _TARGETS.get(spec.target)
     relation = _RELATIONS.get(spec.relation)
     if target is None:
         raise click.UsageError(f"unknown target {spec.target!r}; use one of {', '.join(_TARGETS)}")
     if relation is None:
         raise click.UsageError(f"unknown relation {spec.relation!r}; use one of {' '.join(_RELATIONS)}")
-    return model.Compare(
-        _decode_value(spec.key), target, relation, _decode_value(spec.operand), _decode_value(spec.end)
-    )
+    key, operand, end = (_decode_field(field, getattr(spec, field), encoding) for field in ("key", "operand", "end"))
+    return model.Compare(key, target, relation, operand, end)
+
+
+def _decode_field(field: str, value: object, encoding: str) -> Any:
+    """Decode a string like a command's argument, and any other value by its JSON type."""
+    if isinstance(value, str):
+        return to_key(value, encoding) if field in _KEY_FIELDS else to_bytes(value, encoding)
+    return _decode_value(value)
 
 
 def _decode_value(value: Any) -> Any:
@@ -212,12 +220,7 @@ def _decode_value(value: Any) -> Any:
         return tuple(map(_decode_value, value))
     if isinstance(value, _Part):
         return value.uuid if value.base64 is None else _decode_value(Base64(value.base64))
-    if not isinstance(value, Base64):
-        return value
-    try:
-        return base64.b64decode(value.base64, validate=True)
-    except (ValueError, binascii.Error) as error:
-        raise click.UsageError(f"{value.base64!r} is not base64: {error}") from None
+    return to_bytes(value.base64, "base64") if isinstance(value, Base64) else value
 
 
 def result_json(result: model.OperationResult, encoding: str) -> dict[str, Any]:

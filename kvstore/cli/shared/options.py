@@ -293,5 +293,5 @@ def encoding_option(command: F) -> F:
         default="utf8",
         show_default=True,
         help="The encoding of keys and values in arguments and output. With utf8, a key may also be a tuple, as in "
-        '("user", 1), or bytes, as in b"\\xff". Other bytes are printed as \\xff, and as base64 in JSON.',
+        '("user", 1), or bytes, as in b"\\xff". Other bytes in values are printed as \\xff, and as base64 in JSON.',
     )(command)

@@ -22,7 +22,7 @@ import click
 from msgspec import Struct
 from msgspec.structs import asdict
 
-from kvstore.protocol.keys import parse_key, show_key
+from kvstore.protocol.keys import LITERAL_STARTS, parse_key, show_key
 from kvstore.protocol.model import Record
 
 # Unicode categories to escape: control and format characters (Cc, Cf), including escape sequences and bidirectional
@@ -102,9 +102,16 @@ def format_key(key: bytes, encoding: str) -> str:
 
 
 def _key_to_text(key: bytes, encoding: str) -> tuple[str, str]:
-    """Convert a key like `to_text`. With UTF-8, return a tuple in its display form, with the encoding `tuple`."""
-    text = format_key(key, encoding)
-    return (text, "tuple") if text.startswith("(") else to_text(key, encoding)
+    """Return `(text, encoding)` for a key in JSON, in a form that `to_key` can parse.
+
+    With UTF-8, a key that plain text cannot express as an argument gets its display form, with the encoding `tuple` or
+    `bytes`.
+    """
+    text, actual_encoding = to_text(key, encoding)
+    if actual_encoding == encoding and not text.startswith(LITERAL_STARTS) and "\0" not in text:
+        return text, encoding
+    text = show_key(key)
+    return text, "tuple" if text.startswith("(") else "bytes"
 
 
 def to_text(data: bytes, encoding: str) -> tuple[str, str]:

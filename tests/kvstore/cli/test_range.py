@@ -1,4 +1,4 @@
-"""Tests for the bounds, pagination and key syntax of `kvstore range`, using an embedded store."""
+"""Tests for the bounds, pagination and key syntax of `kvstore range` and related commands, on an embedded store."""
 
 from __future__ import annotations
 
@@ -7,16 +7,28 @@ import json
 import shlex
 from collections.abc import Callable, Iterator
 from pathlib import Path
+from typing import Any
 
 import pytest
+from hypothesis import example, given
+from hypothesis import strategies as st
 
 import kvstore
-from kvstore import Client
+from kvstore import Client, Position, key_bytes, show_key
+from kvstore.cli.data import txn_text
 from kvstore.cli.main import run
 from kvstore.cli.shared.options import Connection
+from kvstore.cli.shared.text import as_json, escape_controls, format_key, to_key
+from kvstore.protocol import model
 
 KEYS = ["a/1", "a/2 'b' c", "a/3", "a/4"]
 Command = Callable[..., tuple[str, str]]
+
+TEXTS = st.text("ab1 ,()\"'\\\n\0é\u202e")
+PARTS = st.lists(TEXTS | st.binary() | st.integers() | st.uuids(), min_size=1, max_size=3)
+POSITIONS = st.lists(st.builds(Position, st.integers(0, 2**62), st.integers(0, 9999)), max_size=1)
+RAW_KEYS = (TEXTS | st.binary() | st.builds(lambda parts, last: (*parts, *last), PARTS, POSITIONS)).map(key_bytes)
+LOOK_ALIKES = RAW_KEYS.map(lambda key: show_key(key).encode())
 
 
 @pytest.fixture
@@ -102,3 +114,68 @@ def test_uuid_keys_use_python_syntax(kv: Command, tmp_path: Path) -> None:
 def test_reverse_range_after_empty_key_is_empty(kv: Command) -> None:
     kv("put", "a", "1")
     assert kv("range", "", "--prefix", "--keys-only", "--reverse", "--after", "")[0] == ""
+
+
+def test_del_removes_a_range_only_if_its_end_is_named(kv: Command, capfd: pytest.CaptureFixture[str]) -> None:
+    assert run(["del", "a/1", "a/3"]) == 2
+    advice = [line.strip() for line in capfd.readouterr().err.splitlines()]
+    assert {"kvstore del a/1", "kvstore del a/3", "kvstore del a/1 --end a/3"} <= set(advice)
+    for arguments in (["a/1", ""], ["a/1", "a/3", "--paged"], ["a/1", "a/3", "a/4"], ["a/", "--prefix", "--end", "b"]):
+        assert run(["del", *arguments]) == 2
+    assert kv("range", "--keys-only")[0].splitlines() == KEYS
+    kv("del", "a/1", "--end", "a/3")
+    kv("del", "a/4", "--end", "", "--paged")
+    assert kv("range", "--keys-only")[0] == "a/3\n"
+
+
+@given(RAW_KEYS | LOOK_ALIKES)
+@example(key_bytes(("acct", 1)))
+@example(b'("acct", 1)')
+@example(b'b"a"')
+@example(b"a\0")
+@example(b"\xff")
+def test_every_printed_form_of_a_key_is_read_back(key: bytes) -> None:
+    for encoding in ("utf8", "hex", "base64"):
+        for text in (
+            escape_controls(format_key(key, encoding)),
+            as_json(model.Record(key, b"", 1, 1, 1), encoding)["key"],
+            as_json(model.AccessKey("shop", 1, (key,), (), False), encoding)["read"][0],
+        ):
+            assert "\0" not in text, "an argument cannot contain a NUL"
+            assert to_key(text, encoding) == key
+            document = {
+                "compare": [{"key": text, "end": text, "target": "count", "relation": "==", "operand": 0}],
+                "success": [{"put": {"key": text, "value": ""}}, {"append": {"prefix": text, "value": ""}}],
+                "failure": [{"txn": {"success": [{"delete": {"start": text, "end": text}}]}}],
+            }
+            assert txn_text.parse(json.dumps(document).encode(), encoding) == model.Txn(
+                (model.Compare(key, model.Target.COUNT, model.Relation.EQUAL, 0, key),),
+                (model.Put(key, b""), model.Append(key, b"")),
+                (model.Txn(success=(model.Delete(key, end=key),)),),
+            )
+
+
+@pytest.mark.parametrize("encoding", ["utf8", "hex"])
+def test_listed_keys_address_their_own_records(kv: Command, tmp_path: Path, encoding: str) -> None:
+    def query(*arguments: str) -> Any:
+        return json.loads(kv(*arguments, "--encoding", encoding, "-o", "json")[0])
+
+    kv("del", "a/", "--prefix")
+    for key in (("acct", 1), '("acct", 1)', b"\xff", "/w=="):
+        kv("put", show_key(key_bytes(key)), show_key(key_bytes(key)))
+    records = query("range")["records"]
+    assert [query("get", record["key"]) for record in records] == records
+    conditions = [{"key": r["key"], "target": "value", "relation": "==", "operand": r["value"]} for r in records]
+    deletions = [{"delete": {"start": record["key"]}} for record in records]
+    (tmp_path / "txn").write_text(json.dumps({"compare": conditions, "success": deletions}))
+    assert [part["delete"]["deleted"] for part in query("txn", str(tmp_path / "txn"))["txn"]["results"]] == [1] * 4
+
+
+def test_txn_file_may_have_a_byte_order_mark(kv: Command, tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:
+    text = '{"success": [{"put": {"key": "é", "value": "ü"}}]}'
+    (tmp_path / "txn").write_text(text, encoding="utf-8-sig")
+    kv("txn", str(tmp_path / "txn"))
+    assert kv("get", "é")[0] == "ü"
+    (tmp_path / "txn").write_text(text, encoding="utf-16")
+    assert run(["txn", str(tmp_path / "txn")]) == 2
+    assert "save it as UTF-8" in capfd.readouterr().err
