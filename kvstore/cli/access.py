@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import math
 import secrets
+import shlex
 import time
 from collections.abc import Awaitable, Callable
 from functools import partial
@@ -34,7 +36,7 @@ from kvstore.cli.shared.text import (
 )
 from kvstore.client.client import Client
 from kvstore.client.transport.url import URL_VARIABLES, Cluster, Credentials, parse_cluster
-from kvstore.protocol.errors import KvError, OutcomeUnknown, Refused
+from kvstore.protocol.errors import AccessDenied, KvError, OutcomeUnknown, Refused
 from kvstore.protocol.model import ANYBODY, LEASE_TTL_MS_MAX, AccessKey
 from kvstore.protocol.secret import hash_secret, new_secret
 
@@ -71,6 +73,7 @@ def permission_options(command: F) -> F:
             help="With --append: the minimum remaining TTL of a lease attached to a new record. By default, "
             "leases are not allowed.",
         ),
+        prefix_option("--unprotect", help="Grant the permissions even if they weaken this append-only prefix."),
         prefix_option(
             "--append", help="Allow creating these records, but not changing or deleting them. Overrides --write."
         ),
@@ -90,6 +93,8 @@ class _Permissions:
         read_write: tuple[str, ...],
         append: tuple[str, ...],
         retention_s: float | None,
+        unprotect: tuple[str, ...],
+        admin: bool,
         encoding: str,
     ) -> None:
         self.read = [to_key(prefix, encoding) for prefix in (*read, *read_write)]
@@ -98,6 +103,50 @@ class _Permissions:
         self.retention_s = retention_s or 0
         if retention_s and not append:
             raise click.UsageError("--retention requires --append")
+        self._unprotect = [to_key(prefix, encoding) for prefix in unprotect]
+        self._admin = admin
+        self._encoding = encoding
+
+    async def check_protection(self, client: Client, name: str) -> None:
+        """Raise `Refused` if these permissions would let the key `name` end append-only records sooner than it can now.
+
+        The prefixes of other keys count too, unless the key is to be an admin key.
+        """
+        try:
+            keys = await client.access_list()
+        except AccessDenied:
+            return  # the change will be denied too, with an error that asks for an admin key
+        old = next((key for key in keys if key.name == name), AccessKey(name, 0, (), (), admin=False))
+        new = AccessKey(
+            name, 0, (), tuple(self.write), self._admin, (), tuple(self.append), round(self.retention_s * 1000)
+        )
+        for owner in [old] if new.admin else [old, *keys]:
+            for prefix in owner.append:
+                required_ms = min(_protected_ms(owner, prefix), _protected_ms(old, prefix))
+                if _protected_ms(new, prefix) < required_ms and prefix not in self._unprotect:
+                    raise self._weakened_error(name, owner, prefix)
+
+    def _weakened_error(self, name: str, owner: AccessKey, prefix: bytes) -> Refused:
+        text = shlex.quote(format_key(prefix, self._encoding))
+        retention = f"--retention {owner.retention_ms / 1000:.15g}" if owner.retention_ms else "no --retention"
+        remedy = "omit --admin, and pass" if self._admin else "pass"
+        return Refused(
+            f"{text} is append-only for {owner.name}, but these permissions would let {name} change its records or "
+            f"expire them early, so nothing was changed. To protect them, {remedy} --append {text} with {retention}. "
+            f"To allow it, add --unprotect {text}",
+            code="append_only_weakened",
+        )
+
+
+def _protected_ms(key: AccessKey, prefix: bytes) -> float:
+    """Return the shortest lifetime that `key` can give a record under `prefix`, which is 0 if it can overwrite one."""
+
+    def overlaps(grants: tuple[bytes, ...]) -> list[bytes]:
+        return [max(grant, prefix) for grant in grants if grant.startswith(prefix) or prefix.startswith(grant)]
+
+    if key.admin or not all(writable.startswith(key.append) for writable in overlaps(key.write)):
+        return 0
+    return key.retention_ms if key.retention_ms and overlaps(key.append) else math.inf
 
 
 @group.command()
@@ -117,6 +166,7 @@ def add(
     read_write: tuple[str, ...],
     append: tuple[str, ...],
     retention_s: float | None,
+    unprotect: tuple[str, ...],
     admin: bool,
     certificate: bool,
     encoding: str,
@@ -140,10 +190,11 @@ def add(
       kvstore access add ops --admin                       add a key for each program, and restart it
       KVSTORE_URL=… kvstore access remove anybody          finally, using the URL for `ops`
     """
-    permissions = _Permissions(read, write, read_write, append, retention_s, encoding)
+    permissions = _Permissions(read, write, read_write, append, retention_s, unprotect, admin, encoding)
     secret = "" if certificate or name == ANYBODY else new_secret()
 
     async def create(client: Client) -> Cluster:
+        await permissions.check_protection(client, name)
         cluster = await _discover_cluster(client, connection)
         request = client.access_add(
             name,
@@ -215,6 +266,7 @@ def change(
     read_write: tuple[str, ...],
     append: tuple[str, ...],
     retention_s: float | None,
+    unprotect: tuple[str, ...],
     admin: bool,
     encoding: str,
     output: str,
@@ -225,11 +277,13 @@ def change(
     \b
       kvstore access change shop --read-write order/
 
-    The change applies to every later request, and cancels watches that need a revoked permission.
+    The change applies to every later request, and cancels watches that need a revoked permission. It is refused
+    if it would weaken an append-only prefix, unless you name that prefix with --unprotect.
     """
-    permissions = _Permissions(read, write, read_write, append, retention_s, encoding)
+    permissions = _Permissions(read, write, read_write, append, retention_s, unprotect, admin, encoding)
 
     async def replace_permissions(client: Client) -> None:
+        await permissions.check_protection(client, name)
         await client.access_change(
             name,
             read=permissions.read,
@@ -332,7 +386,7 @@ def _key_row(key: AccessKey, encoding: str) -> tuple[str, ...]:
     def format_prefixes(prefixes: tuple[bytes, ...]) -> str:
         if key.admin or b"" in prefixes:
             return "everything"
-        return " ".join(format_key(prefix, encoding) for prefix in prefixes) or "nothing"
+        return shlex.join(format_key(prefix, encoding) for prefix in prefixes) or "nothing"
 
     if expiry_ms := max((secret.until_ms for secret in key.secrets), default=0):
         credentials = f"2, old one valid until {time.strftime('%Y-%m-%d %H:%M', time.localtime(expiry_ms / 1000))}"

@@ -55,6 +55,44 @@ async def test_access_key_lifecycle(
         assert "[admin_key_needed]" in await shell("access", "remove", "ops", code=1)
 
 
+async def test_append_only_prefix_is_weakened_only_by_name(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    async with running_cluster(tmp_path) as cluster:
+        shell = Shell(monkeypatch, capsys, cluster.address)
+        await shell("access", "add", "anybody", "--admin")
+        await shell("access", "add", "older", "--write", "shop/")
+        await shell("access", "add", "shop", "--write", "shop/", "--append", "shop/log/", "--retention", "60")
+        before = await shell("access", "list")
+        for command in (
+            "change shop --read-write shop/",
+            "change shop --write shop/log/1",
+            "change shop --write shop/ --append shop/lgo/ --retention 60",
+            "change shop --write shop/ --append shop/log/1 --retention 60",
+            "change shop --append shop/log/ --retention 59",
+            "change shop --write shop/ --unprotect shop/",
+            "change shop --admin",
+            "add second --write s",
+        ):
+            error = await shell("access", *command.split(), code=1)
+            assert "[append_only_weakened]" in error
+            assert "--append shop/log/ with --retention 60" in error
+        assert await shell("access", "list") == before
+        for command in (
+            "add ops --admin",
+            "add second --read shop/ --write shop/cart/",
+            "change older --read-write shop/",
+            "change second --write s --append shop/ --retention 60",
+            "remove second",
+            "change shop --write shop/ --append shop/log/",
+            "change shop --write shop/ --read a --unprotect shop/log/",
+        ):
+            await shell("access", *command.split())
+        assert "append" not in await shell("access", "list")
+        await shell("access", "change", "shop", "--read", "a b", "--read", "c")
+        assert "'a b' c" in await shell("access", "list")
+
+
 async def test_first_key_is_printed_even_if_the_response_is_lost(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
