@@ -40,6 +40,7 @@ from kvstore.client.transport.url import parse_cluster
 from kvstore.protocol.addresses import check_address, split_address
 from kvstore.protocol.errors import KvError, Refused, StartupError
 from kvstore.protocol.limits import is_node_name
+from kvstore.protocol.model import ANYBODY
 from kvstore.system.files import disk
 from kvstore.system.files.private import make_private_directories, private_opener
 from kvstore.system.tls.transport import HANDSHAKE_TIMEOUT_S
@@ -410,13 +411,21 @@ def show(directory: str, output: str) -> None:
 @click.option("--older", is_flag=True, help="Keep the certificate NAME.pem in --certs, and revoke all earlier ones.")
 @click.option("--undo", is_flag=True, help="Make all revoked certificates with this name valid again.")
 @click.option("--force", is_flag=True, help="Revoke even if a member may still be using the certificate.")
+@click.option("--allow-unknown", is_flag=True, help="Revoke even if neither --certs nor the cluster knows the name.")
 @directory_option
 @output_option
 @connection_options
 def revoke(
-    name: str, older: bool, undo: bool, force: bool, directory: str, output: str, connection: Connection
+    name: str,
+    older: bool,
+    undo: bool,
+    force: bool,
+    allow_unknown: bool,
+    directory: str,
+    output: str,
+    connection: Connection,
 ) -> None:
-    """Revoke all existing certificates with this name. Their files are not needed.
+    """Revoke all existing certificates with this name.
 
     \b
       kvstore certs revoke n3
@@ -424,11 +433,13 @@ def revoke(
 
     Every node rejects them on all ports and closes their connections. Certificates created afterwards are valid. This
     needs an admin key.
+
+    NAME must have a file in --certs, or be a member, an access key without a secret, or a name that was revoked before.
     """
     if undo:
         if older:
             raise click.UsageError("--older and --undo are mutually exclusive")
-        connection.call(lambda client: client.certificates_revoke(name, 0))
+        connection.call(lambda client: _undo_revocation(client, name))
         print_result(output, {"name": name, "before": None}, f"all revocations for {name} were undone")
         return
     path = Path(directory) / f"{name}.pem"
@@ -454,6 +465,8 @@ def revoke(
                 f"{client_path} is the certificate that this command is using: renew it first, and use --older"
             )
         status = await client.status()
+        if not (allow_unknown or path.exists() or any(member.name == name for member in status.members)):
+            await _check_known(client, name, path)
         for member in status.members:
             if member.name == name and not force and not await _has_newer_certificate(member.client_address, cutoff):
                 raise Refused(
@@ -466,9 +479,28 @@ def revoke(
     if not older:  # wait, because a certificate issued within this second would be revoked too
         time.sleep(max(0.0, next_second.timestamp() - time.time()))
     text = f"revoked all certificates for {name} issued before {cutoff:%Y-%m-%d %H:%M:%S} UTC"
-    if not path.exists():  # the cluster accepts any name, including a mistyped one
-        text += f". There is no {path}, so check the name against `kvstore certs show`"
     print_result(output, {"name": name, "before": cutoff.isoformat()}, text)
+
+
+async def _check_known(client: Client, name: str, path: Path) -> None:
+    """Raise `Refused` unless `name` was revoked before, or is an access key that authenticates by certificate."""
+    key_names = {key.name for key in await client.access_list() if not key.secrets} - {ANYBODY}
+    if name not in key_names and name not in await client.certificates_revoked():
+        raise Refused(
+            f"there is no {path}, and the cluster knows no certificate named {name!r}, so nothing was revoked. Check "
+            "the name with `kvstore certs show`, or pass the right directory with --certs. If the name is correct, "
+            "add --allow-unknown",
+            code="certificate_unknown",
+        )
+
+
+async def _undo_revocation(client: Client, name: str) -> None:
+    if name not in await client.certificates_revoked():
+        raise Refused(
+            f"no certificate named {name!r} is revoked: check the name with `kvstore certs revoked`",
+            code="certificate_unknown",
+        )
+    await client.certificates_revoke(name, 0)
 
 
 async def _has_newer_certificate(address: str, cutoff: datetime) -> bool:

@@ -11,6 +11,7 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
+from unittest.mock import Mock
 
 import aiohttp
 import pytest
@@ -161,7 +162,7 @@ async def test_revocation_is_immediate_and_survives_restart_and_restore(
     ):
         async with client(cluster.node, stolen_pki.files("new")) as attacker:
             page = await attacker.export(address="")
-            assert await run_certs(cluster, fresh_pki, "revoke", "backup") == 0
+            assert await run_certs(cluster, fresh_pki, "revoke", "backup", "--allow-unknown") == 0
             await wait_for_close(reader)
             assert await rejection_code(attacker.export(page.export, 0, address="")) == "certificate_revoked"
         assert await run_certs(cluster, fresh_pki, "client", "backup") == 0
@@ -201,9 +202,24 @@ async def test_revoke_supports_older_option_and_prevents_lockout(
         assert await run_certs(cluster, fresh_pki, "revoke", "shop", "--older") == 0
         assert await error_code_for(cluster, fresh_pki.files("stolen")) == "certificate_revoked"
         assert await error_code_for(cluster, fresh_pki.files("shop")) == ""
-        assert "check the name" not in capsys.readouterr().out
-        assert await run_certs(cluster, fresh_pki, "revoke", "shpo") == 0
-        assert "check the name" in capsys.readouterr().out
+
+
+async def test_revoke_rejects_an_unknown_name(
+    tmp_path: Path, pki: Pki, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("kvstore.cli.certs.commands.time", Mock(time=time.time))  # skips the wait for the next second
+    async with run_node(tmp_path, pki.files("n1")) as cluster, client(cluster.node, pki.files("shop")) as kv:
+        await kv.access_add("anybody", admin=True)
+        await kv.access_add("laptop", certificate=True)
+        await kv.access_add("reports")
+        await kv.certificates_revoke("lost", 1)
+        for arguments in ("lpatop", "lpatop --force", "lpatop --undo", "reports", "anybody"):
+            assert await run_certs(cluster, pki, "revoke", *arguments.split()) == 1
+            assert "[certificate_unknown]" in capsys.readouterr().err
+        assert await kv.certificates_revoked() == {"lost": 1}
+        for name in ("laptop", "lost"):
+            assert await run_certs(cluster, pki, "revoke", name) == 0
+            assert (await kv.certificates_revoked())[name] > 1
 
 
 async def test_only_admins_can_revoke_certificates(tmp_path: Path, pki: Pki) -> None:
