@@ -29,14 +29,14 @@ class Identity:
         """Load the keys. Raises `StartupError` if the file contains none, or `OSError` if it is unreadable."""
         pyrage = _import_pyrage()
         check_private(path)
-        with open(path, encoding="ascii", errors="replace") as file:
+        with open(path, encoding="utf-8-sig", errors="replace") as file:
             lines = [line.rstrip() for line in file]
         try:
             keys = [pyrage.x25519.Identity.from_str(line) for line in lines if line.startswith("AGE-SECRET-KEY-")]
         except pyrage.IdentityError:
             keys = []
         if not keys:
-            raise _key_error(f"{path} contains no age private key (a line starting with AGE-SECRET-KEY-)")
+            raise _key_error(f"{path} contains no age private key (a line of UTF-8 text starting with AGE-SECRET-KEY-)")
         self.path = path
         self.keys = keys
         self.write_keys = [WriteKey.derive(str(key.to_public()), str(key)) for key in keys]

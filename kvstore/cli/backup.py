@@ -195,7 +195,7 @@ def backup(
             context.get_parameter_source(option.name or "") is not ParameterSource.DEFAULT
         ):
             raise click.UsageError(f"{option.opts[0]} cannot be used with {mode}")
-    keys = [WriteKey.parse(text) for text in write_keys]
+    keys = [WriteKey.parse(text.removeprefix("\ufeff")) for text in write_keys]
     if set(recipients) - {key.recipient for key in keys}:
         raise click.UsageError(
             "encrypted backups are signed, so a public key is not enough. Run `kvstore backup --print-write-key "

@@ -134,7 +134,7 @@ class Sessions:
         await asyncio.gather(*self._closing)
 
     def _parse_credentials(self, key: str) -> Credentials:
-        name, _, secret = key.strip().partition(":")
+        name, _, secret = key.removeprefix("\ufeff").strip().partition(":")
         try:
             if is_node_name(name):
                 return Credentials(name, check_secret(secret), self._loopback_only)

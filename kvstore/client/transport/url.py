@@ -101,7 +101,7 @@ def parse_cluster(text: str | None, **overrides: str) -> Cluster:
     for name, value in {"endpoints": text, **overrides}.items():
         if not isinstance(value or "", (str, os.PathLike) if name in overrides else str):
             raise TypeError(f"{name} must be a str, not {type(value).__name__}")
-    text = text.strip()
+    text = text.replace("\ufeff", "").strip()  # `$(cat FILE)` keeps the byte order mark of a URL or a secret
     explicit_settings: dict[str, Any] = {name: value for name, value in overrides.items() if value}
     if not text.startswith(SCHEME):
         return Cluster(addresses=_parse_addresses(text), **explicit_settings)

@@ -96,9 +96,11 @@ def read_private(path: str) -> str:
     """
     try:
         check_private(path)
-        with open(path, encoding="ascii") as file:
+        with open(path, encoding="utf-8-sig") as file:
             text = file.read(_SECRET_BYTES_MAX + 1)
-    except (OSError, UnicodeError) as error:
+    except UnicodeError:
+        raise ValueError(f"{path} is not UTF-8 text: save it as UTF-8") from None
+    except OSError as error:
         raise ValueError(f"cannot read {path}: {error}") from None
     if len(text) > _SECRET_BYTES_MAX:
         raise ValueError(f"{path} is too large for a secret file (more than {_SECRET_BYTES_MAX:,} bytes)")

@@ -60,3 +60,17 @@ def test_invalid_write_key_leaves_no_file(
     assert message in error
     assert "555" not in error.replace(str(tmp_path), "")
     assert list(tmp_path.iterdir()) == []
+
+
+def test_backup_keys_may_have_a_byte_order_mark(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(client_backup, "back_up", write_empty_backup)
+    monkeypatch.setattr(Client, "note_backup", AsyncMock())
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("KVSTORE_WRITE_KEYS", "\ufeff" + generate_key(Path("key")))
+    assert run(["backup", "file"]) == 0
+    monkeypatch.delenv("KVSTORE_WRITE_KEYS")
+    key_line = Path("key").read_text().splitlines()[-1]
+    Path("key").write_text(key_line, encoding="utf-8-sig")
+    assert run(["backup", "--check", "file", "--identity", "key"]) == 0
+    Path("key").write_text(f"# signed-backups-only\n{key_line}", encoding="utf-8-sig")
+    assert run(["backup", "--check", "file", "--identity", "key", "--allow-unauthenticated"]) == 1

@@ -35,7 +35,7 @@ async def test_session_has_the_key_permissions_until_key_is_removed(tmp_path: Pa
             assert (await visitor.sign_in(invalid_key)).response.status == 403
             assert secret not in str(visitor.page)
 
-        await visitor.sign_in(f"shop:{secret}")
+        await visitor.sign_in(f"\ufeffshop:{secret}")  # pasted from a file with a byte order mark
         (cookie,) = visitor.session.cookie_jar
         assert (cookie["httponly"], cookie["samesite"], secret in cookie.value) == (True, "Strict", False)
         assert "mine" in (await visitor.open("/keys?prefix=order/")).text()

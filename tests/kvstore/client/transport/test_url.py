@@ -94,6 +94,18 @@ def test_credentials_are_read_from_url_or_secret_file(tmp_path: Path) -> None:
         parse_cluster(f"kvstore://shop@10.0.0.1:7421?secret_file={file}")
 
 
+def test_access_key_may_have_a_byte_order_mark(tmp_path: Path) -> None:
+    file = tmp_path / "secret"
+    file.touch(0o600)
+    file.write_text(f"shop:{SECRET}\r\n", encoding="utf-8-sig")
+    file_url = f"kvstore://10.0.0.1:7421?secret_file={file}"
+    for url in (file_url, f"\ufeff{file_url}", f"kvstore://shop:\ufeff{SECRET}@10.0.0.1:7421"):
+        assert parse_credentials(url) == Credentials("shop", SECRET, loopback_only=True)
+    file.write_text(f"shop:{SECRET}", encoding="utf-16")
+    with pytest.raises(ValueError, match="is not UTF-8 text: save it as UTF-8"):
+        parse_cluster(file_url)
+
+
 async def test_secret_is_not_sent_to_remote_host_without_tls() -> None:
     url = f"kvstore://shop:{SECRET}@10.0.0.1:7421"
     async with kvstore.connect(url) as kv:
