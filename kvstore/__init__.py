@@ -203,13 +203,13 @@ def connect(
       client discovers the others.
     - `timeout_s`: the default `timeout` of every call, in seconds.
     - `cluster_id`: accept only this cluster. Calls to any other raise `Refused` with the code `wrong_cluster`. By
-      default, the client uses the first cluster that responds. If another cluster replaces it at the same addresses,
-      for example after a restore, the client logs a warning and switches to it.
+      default, the client uses the first cluster that responds, and follows it through restores and recoveries. It
+      raises `wrong_cluster` for an unrelated cluster at the same addresses, such as one that formed on empty disks.
     - `update_cluster_file`: if false, `cluster_file` is checked but never written. Use this in a tool that shares a
       server's file, so that running the tool on a restored copy does not pin the server to that copy.
-    - `cluster_file`: save the id of the first cluster in this file, and then accept only that cluster and those
-      restored or recovered from it. Calls to any other raise `wrong_cluster` until an operator writes its id into the
-      file. Recommended for every long-running program.
+    - `cluster_file`: remember the cluster across restarts of the program, by saving its id in this file. Only that
+      cluster and those restored or recovered from it are accepted. Calls to any other raise `wrong_cluster` until an
+      operator writes its id into the file.
     - `ca`: a PEM file containing the CA that signed the nodes' certificates. Enables TLS.
     - `certificate`, `key`: PEM files with the client's own certificate and its private key. For `shop.pem`, `key`
       defaults to `shop.key`.

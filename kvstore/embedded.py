@@ -26,6 +26,7 @@ from typing import TYPE_CHECKING, Any
 from kvstore.client.checks.forks import register_for_forks
 from kvstore.client.loop_thread import wait_for_dropped_clients
 from kvstore.client.sync import DualClient, SyncClient
+from kvstore.client.transport.cluster_pin import ClusterPin
 from kvstore.client.transport.connection import ConnectionEvents
 from kvstore.client.transport.loop_state import LoopState, at_loop_shutdown
 from kvstore.client.transport.receivers import Receiver, Receivers
@@ -144,6 +145,7 @@ class EmbeddedClient(DualClient):
         """
         if self._embedded_connector.node is None:
             self._closed = False
+            self._cluster_pin = ClusterPin()  # the program may have replaced the directory since it closed the store
             await self._open_store()
         elif self._closed:
             raise Unavailable(

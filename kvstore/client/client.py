@@ -57,7 +57,7 @@ from kvstore.client.transactions.intents import RetryState, find_changed_key
 from kvstore.client.transactions.refusals import find_rejected_key
 from kvstore.client.transactions.transaction import Transaction, check_not_in_transaction, transaction_scope
 from kvstore.client.transport.call import AdminCall, Call, ReadCall
-from kvstore.client.transport.cluster_file import ClusterFile
+from kvstore.client.transport.cluster_pin import ClusterPin, create_pin
 from kvstore.client.transport.connection import Connector
 from kvstore.client.transport.loop_state import CLOSE_TIMEOUT_S, LoopState
 from kvstore.client.transport.pool import Route
@@ -119,7 +119,6 @@ from kvstore.protocol.model import (
 )
 from kvstore.protocol.secret import check_secret, hash_secret, new_secret
 from kvstore.system.cancellation import clean_up
-from kvstore.system.files.paths import absolute_path
 from kvstore.system.installed import missing_dependency_error
 from kvstore.system.timing.backoff import backoff_s
 
@@ -186,6 +185,7 @@ class Client(Traceable):
         cluster_id: str = "",
         cluster_file: str = "",
         update_cluster_file: bool = True,
+        cluster_pin: ClusterPin | None = None,
         credentials: Credentials | None = None,
         connector: Connector | None = None,
         tls: ClientTls | None = None,
@@ -194,12 +194,13 @@ class Client(Traceable):
         """Create a client without connecting.
 
         `credentials` holds the access key, and `tls` enables encryption. `connector` and `chance` (the source of
-        backoff jitter) are for embedded stores and tests.
+        backoff jitter) are for embedded stores and tests. `cluster_pin` replaces `cluster_file` in a program whose
+        clients must all use the same cluster.
         """
         self._endpoints = tuple(endpoints)
         self._timeout_s = validate_timeout(timeout_s)
         self._cluster_id = cluster_id
-        self._cluster_file = ClusterFile(absolute_path(cluster_file), update_cluster_file) if cluster_file else None
+        self._cluster_pin = cluster_pin or create_pin(cluster_file, update_cluster_file)
         self._credentials = credentials
         self._connector = connector
         self._tls = tls
@@ -1475,7 +1476,7 @@ class Client(Traceable):
                 self._endpoints,
                 timeout_s=self._timeout_s,
                 cluster_id=self._cluster_id,
-                cluster_file=self._cluster_file,
+                cluster_pin=self._cluster_pin,
                 credentials=self._credentials,
                 connector=self._connector,
                 tls=self._tls,
@@ -1495,12 +1496,7 @@ class Client(Traceable):
             return False
         self._revision = 0
         self._freshness.reset()
-        _log.warning(
-            "cluster %s has replaced cluster %s, and this client now uses it%s",
-            cluster_id,
-            previous_id,
-            "" if self._cluster_file else "; to reject other clusters, pass cluster_id or cluster_file",
-        )
+        _log.warning("cluster %s has replaced cluster %s, and this client now uses it", cluster_id, previous_id)
         return True
 
     def _reset_after_fork(self) -> object:

@@ -314,7 +314,8 @@ def recover(
             recorded, _ = newest_configuration(wal.entries, *_members_and_position(machine), ())
         own = Identity(recorded.cluster_id if meta is None else meta.cluster_id, name, wal.node_id)
         check_peers(own, [member for member in recorded.members if member.name != name])
-        ancestors = () if meta is None else meta.lineage  # without META, the original cluster is unknown
+        # Without META, only the log can name the original cluster.
+        ancestors = tuple(filter(None, [recorded.cluster_id])) if meta is None else meta.lineage
         with _open_log_and_state(files, open_storage, data_dir) as (wal, machine):
             applied_members, applied_at = _members_and_position(machine)
             if applied_at[1] and wal.term_at(applied_at[1]) != applied_at[0]:

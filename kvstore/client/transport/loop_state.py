@@ -14,7 +14,7 @@ from contextlib import suppress
 from typing import Protocol
 
 from kvstore.client.transport.call import Dispatcher
-from kvstore.client.transport.cluster_file import ClusterFile
+from kvstore.client.transport.cluster_pin import ClusterPin
 from kvstore.client.transport.connection import Connector, TcpConnector
 from kvstore.client.transport.deadlines import Deadlines
 from kvstore.client.transport.pool import Pool
@@ -42,7 +42,7 @@ class LoopState:
         *,
         timeout_s: float,
         cluster_id: str,
-        cluster_file: ClusterFile | None,
+        cluster_pin: ClusterPin,
         credentials: Credentials | None,
         connector: Connector | None,
         tls: ClientTls | None,
@@ -64,7 +64,7 @@ class LoopState:
             connector if connector is not None else TcpConnector(loop, next_id, tls),
             endpoints,
             cluster_id,
-            cluster_file,
+            cluster_pin,
             credentials,
             self.rng,
             next_id,

@@ -19,6 +19,7 @@ from collections.abc import Callable
 from msgspec.structs import replace
 
 from kvstore.client.client import Client
+from kvstore.client.transport.cluster_pin import create_pin
 from kvstore.client.transport.tls import create_client_tls
 from kvstore.client.transport.url import Cluster, Credentials
 from kvstore.protocol.addresses import split_address
@@ -60,13 +61,14 @@ _log = logging.getLogger("kvstore")
 
 def connect_to(cluster: Cluster) -> Connect:
     """Return a client factory for `cluster` that overrides the access key in its URL."""
+    cluster_pin = create_pin(cluster.cluster_file)  # shared, so that a new login cannot reach an unrelated cluster
 
     def connect(credentials: Credentials | None) -> Client:
         if credentials is not None and not cluster.ca:
             credentials = replace(credentials, loopback_only=True)  # the connections are not encrypted
         return Client(
             cluster.addresses,
-            cluster_file=cluster.cluster_file,
+            cluster_pin=cluster_pin,
             credentials=credentials,
             tls=create_client_tls(cluster),
             timeout_s=TIMEOUT_S,

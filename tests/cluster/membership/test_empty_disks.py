@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import shutil
 from pathlib import Path
 
@@ -73,18 +74,24 @@ async def test_wiping_all_nodes_creates_new_cluster_that_clients_reject(tmp_path
     file = tmp_path / "cluster-id"
     async with Cluster(tmp_path, nodes=1) as cluster:
         original_id = cluster.cluster_id
-        async with kvstore.connect(cluster.endpoints, cluster_file=str(file), timeout_s=PATIENCE_S) as kv:
+        async with (
+            kvstore.connect(cluster.endpoints, cluster_file=str(file), timeout_s=PATIENCE_S) as kv,
+            kvstore.connect(cluster.endpoints, timeout_s=PATIENCE_S) as plain,
+        ):
             await kv.put(b"order", b"1")
+            await plain.get(b"order")
             wipe(cluster, "n1")
             cluster.start("n1")
             await cluster.leader()
             assert cluster.cluster_id != original_id
             async with kvstore.connect(cluster.endpoints, cluster_id=original_id, timeout_s=PATIENCE_S) as pinned:
-                for client in (pinned, kv):
+                for client in (pinned, plain, kv):
                     with pytest.raises(Refused) as caught:
                         await client.get(b"order")
                     assert caught.value.code == "wrong_cluster"
             assert f"echo {cluster.cluster_id} > {file}" in caught.value.message
+            with pytest.raises(Refused, match="wrong_cluster"):  # a new event loop has connections of its own
+                await asyncio.to_thread(asyncio.run, plain.get(b"order"))
 
 
 async def test_directory_without_meta_is_rejected_but_recoverable(tmp_path: Path) -> None:

@@ -12,6 +12,8 @@ import pytest
 import kvstore
 from kvstore import OutcomeUnknown, Refused
 from kvstore.client.transport.pool import Link, LinkState
+from kvstore.client.transport.url import Cluster
+from kvstore.redis.gateway.gateway import connect_to
 from tests.support.fakes.server import FakeCluster, FakeStore, apply_without_reply
 from tests.support.patience import PATIENCE_S, until
 
@@ -29,9 +31,12 @@ async def stop(cluster: FakeCluster) -> None:
         await node.stop()
 
 
-async def start_replacement(cluster: FakeCluster, cluster_id: str = "restored") -> FakeStore:
+async def start_replacement(
+    cluster: FakeCluster, cluster_id: str = "restored", ancestors: tuple[str, ...] = ("fake-cluster",)
+) -> FakeStore:
     """Start a cluster with an empty store at the same addresses."""
     cluster.cluster_id, cluster.store, cluster.term = cluster_id, FakeStore(), 1
+    cluster.ancestors = ancestors
     for node in cluster.nodes:
         node.frames.clear()
         await node.start()
@@ -93,7 +98,7 @@ async def test_client_with_cluster_id_rejects_other_clusters(cluster: FakeCluste
         assert caught.value.code == "wrong_cluster"
         assert not any(node.writes for node in cluster.nodes)
         await stop(cluster)
-        await start_replacement(cluster, "fake-cluster")
+        await start_replacement(cluster, "fake-cluster", ())
         cluster.store = original_store
         await until(lambda: all(link.retry_at < asyncio.get_running_loop().time() for link in links(kv)))
         await kv.put(b"a", b"3")
@@ -108,6 +113,7 @@ async def test_client_does_not_flap_between_clusters_during_restore(cluster: Fak
     async with FakeCluster(1, cluster_id="restored") as restored, kvstore.connect(cluster.endpoints) as kv:
         await until(lambda: all(link.state is LinkState.READY for link in links(kv)))
         first, [new] = cluster.nodes[0], restored.nodes
+        restored.ancestors = (cluster.cluster_id,)
         await first.stop()
         cluster.elect(cluster.nodes[1])
         await new.stop()
@@ -155,6 +161,7 @@ async def test_new_cluster_at_address_of_offline_member_is_accepted(cluster: Fak
         await until(lambda: links(kv)[1].seen_in_cluster)
         await stop(cluster)
         await until(lambda: links(kv)[0].state is not LinkState.READY)
+        cluster.ancestors = (cluster.cluster_id,)
         cluster.cluster_id = "restored"
         cluster.elect(offline)
         await offline.start()
@@ -192,13 +199,58 @@ async def cluster_id_or_error(kv: kvstore.Client) -> str:
         return error.message
 
 
+async def test_unrelated_cluster_is_rejected_until_the_original_returns(cluster: FakeCluster) -> None:
+    original_store = cluster.fake
+    async with kvstore.connect(cluster.endpoints, timeout_s=PATIENCE_S) as kv:
+        await kv.put(b"order", b"paid")
+        await stop(cluster)
+        await start_replacement(cluster, "empty", ())
+        for call in (kv.get(b"order"), kv.get(b"order", level="local"), kv.put(b"a", b""), kv.watch(b"a").standing()):
+            with pytest.raises(Refused, match="disks are mounted") as caught:
+                await call
+            assert caught.value.code == "wrong_cluster"
+        assert not any(node.writes or node.reads for node in cluster.nodes)
+        await stop(cluster)
+        await start_replacement(cluster, "fake-cluster", ())
+        cluster.store = original_store
+        assert await cluster_id_or_error(kv) == "fake-cluster"
+        assert await kv.get(b"order") is not None
+
+
+async def test_client_follows_related_clusters_but_never_returns_to_a_replaced_one(cluster: FakeCluster) -> None:
+    async def switch_to(cluster_id: str, *ancestors: str) -> str:
+        await stop(cluster)
+        await start_replacement(cluster, cluster_id, ancestors)
+        return await cluster_id_or_error(kv)
+
+    cluster.ancestors = ("parent",)
+    async with kvstore.connect(cluster.endpoints) as kv:
+        await kv.put(b"a", b"1")
+        assert await switch_to("sibling", "parent") == "sibling"
+        assert await switch_to("grandchild", "child", "sibling", "parent") == "grandchild"
+        assert await switch_to("from an older backup", "fake-cluster") == "from an older backup"
+        assert "has been replaced" in await switch_to("parent")
+        assert "has been replaced" in await switch_to("sibling", "parent")
+        assert "not restored from it" in await switch_to("restored elsewhere", "unrelated")
+
+
+async def test_new_login_at_a_gateway_cannot_reach_an_unrelated_cluster(cluster: FakeCluster) -> None:
+    connect = connect_to(Cluster(addresses=tuple(node.address for node in cluster.nodes)))
+    async with connect(None) as kv:
+        await kv.put(b"order", b"paid")
+    await stop(cluster)
+    await start_replacement(cluster, "empty", ())
+    async with connect(None) as kv:
+        with pytest.raises(Refused, match="wrong_cluster"):
+            await kv.get(b"order")
+
+
 async def test_cluster_file_accepts_only_descendants_until_edited(cluster: FakeCluster, tmp_path: Path) -> None:
     file = tmp_path / "new folder" / "cluster-id"
 
     async def switch_to(cluster_id: str, *ancestors: str) -> str:
         await stop(cluster)
-        cluster.ancestors = ancestors
-        await start_replacement(cluster, cluster_id)
+        await start_replacement(cluster, cluster_id, ancestors)
         return await cluster_id_or_error(kv)
 
     async with kvstore.connect(cluster.endpoints, cluster_file=str(file)) as kv:
@@ -212,7 +264,7 @@ async def test_cluster_file_accepts_only_descendants_until_edited(cluster: FakeC
         file.write_text("empty\n")
         assert await cluster_id_or_error(kv) == "empty"
     await stop(cluster)
-    await start_replacement(cluster, "after a restart")
+    await start_replacement(cluster, "after a restart", ())
     async with kvstore.connect(f"kvstore://{cluster.endpoints}?cluster_file={quote(str(file))}") as kv:
         with pytest.raises(Refused, match="echo 'after a restart' >"):
             await kv.put(b"a", b"2")
@@ -229,5 +281,5 @@ async def test_unreadable_or_unwritable_cluster_file_is_reported(
         await kv.get(b"a")
         assert "cannot write /proc/cluster-id" in caplog.text
         await stop(cluster)
-        await start_replacement(cluster, "empty")
+        await start_replacement(cluster, "empty", ())
         assert "echo empty >" in await cluster_id_or_error(kv)
