@@ -209,6 +209,7 @@ class EmbeddedClient(DualClient):
                 if store.running is None:
                     store.running = await self._start_node()
                     store.lock_inode = _lock_inode(self._real_path)
+                await store.running[0].expire_overdue_leases()
                 self._embedded_connector.node = store.running[0]
         except BaseException:
             await clean_up(store.release(self))
@@ -249,6 +250,7 @@ class EmbeddedClient(DualClient):
             election_min_ms=_ELECTION_MIN_MS,
             election_max_ms=_ELECTION_MAX_MS,
             quota_bytes=self._quota_bytes,
+            is_embedded=True,
         )
         log = LibraryLog()
         shares = allocate_shares(current_limit())
@@ -461,6 +463,9 @@ def open_embedded(
     `timeout_s` is the default `timeout` of every call, in seconds. `quota_bytes` limits the size of the store,
     including its history; 0 means no limit. A full store rejects new records (`quota_exceeded`), but still accepts
     deletes and reads.
+
+    Time keeps running while the store is closed, according to the system clock. Opening it deletes the records, leases
+    and locks that have expired in the meantime.
 
     Only one process at a time can open a directory. Opening raises `StartupError` with the code `data_dir_in_use` if
     another one has it open, `wal_damaged` or `state_damaged` if its files are damaged, and `data_format_newer` if a

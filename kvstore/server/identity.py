@@ -6,6 +6,8 @@ The server owns these files (`CONFLICT`, `KEY`, `MEMBERS`, `wal/` and `state/` b
 - `META` records the data format, node name and cluster. It is written when the cluster is bootstrapped
   (`raft/membership/bootstrap.py`), or at the end of a joining node's first start.
 - `REVOKED` is a copy of the certificate revocations, which a node with TLS uses while its state is damaged.
+- `DOWNTIME` is an empty file, which marks an embedded store that counts its downtime (`writes/log_clock.py`). The first
+  open by release 4.0.0 or later creates it, so that the upgrade itself expires nothing.
 
 A directory with `META` must also contain a log, because the node may have acknowledged entries in it. A directory
 without `META` must not contain data, because its origin would be unknown.
@@ -41,7 +43,7 @@ UNFINISHED_RESTORE_ID = "unfinished-restore"
 # Entries that may exist before the first start writes `META`. `lost+found` is created by the file system.
 _ALLOWED_WITHOUT_META = {"LOCK", "META.tmp", "wal", "state", "lost+found"}
 _ALLOWED_WITHOUT_META |= {
-    name + suffix for name in (CONFLICT_FILE, "KEY", "MEMBERS", "REVOKED") for suffix in ("", ".tmp")
+    name + suffix for name in (CONFLICT_FILE, "DOWNTIME", "KEY", "MEMBERS", "REVOKED") for suffix in ("", ".tmp")
 }
 # The first segment starts small because Raft reads it before extending it, and reading a full segment takes 100 ms.
 _FIRST_SEGMENT_BYTES = 4096
@@ -284,6 +286,14 @@ class DataDirectory:
             self._files.replace(self._meta_path, msgspec.json.encode(meta))
         except OSError as error:
             raise StartupError(f"cannot write {self._meta_path}: {error}") from error
+
+    @property
+    def counts_downtime(self) -> bool:
+        return self._files.exists(f"{self.path}/DOWNTIME")
+
+    def start_counting_downtime(self) -> None:
+        if not self.counts_downtime:
+            self._files.replace(f"{self.path}/DOWNTIME", b"")
 
     def revoked(self) -> dict[str, int]:
         """Return the saved revocations, or an empty dict if the file is missing or damaged. Raises OSError."""

@@ -113,5 +113,8 @@ class Extension(Protocol):
     def leapt_ms(self, time: Any, log_lag_ms: int) -> int:
         """Return the command time offset to store in a backup. `log_lag_ms` is how far log time lags real time."""
 
+    def wall_ms(self, time: Any) -> int:
+        """Return an upper bound on the Unix time of the entry that set this command time, or 0 if it is unknown."""
+
     def restored_time(self, leapt_ms: int) -> Any:
         """Return the command time for a state restored from a backup with this offset."""

@@ -4,7 +4,8 @@ A lease's TTL is measured in **log time** from the grant or the last keep-alive.
 its records are deleted in one revision.
 
 Only an `ExpireLeases` request expires a lease, so this happens at the same entry on every replica. A leader change
-neither shortens nor renews leases. None expire while the whole cluster is down, because log time stops.
+neither shortens nor renews leases. None expire while the whole cluster is down, because log time stops. Only an
+embedded store counts its downtime (`server/writes/log_clock.py`).
 
 - A lease id is (log index << 16) | a per-request number (`_low_id_bits` in `machine.py`). After a recovery, ids skip
   ahead like revisions, so generated ids are never reused.

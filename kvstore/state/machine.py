@@ -330,6 +330,10 @@ class Machine:
         return self._access
 
     @property
+    def has_leases(self) -> bool:
+        return bool(self._leases.by_id)
+
+    @property
     def backups(self) -> BackupNotes:
         return self._backups
 

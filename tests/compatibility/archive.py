@@ -62,14 +62,14 @@ class Manifest(Struct, frozen=True):
 def pack(directory: Path, manifest: Manifest, archive: Path) -> None:
     """Archive `manifest` and the contents of `directory`, except for RocksDB's diagnostic logs.
 
-    The store's log ends in megabytes of zeros, so trailing zeros are stripped and each file's size is saved in its
-    comment.
+    `DOWNTIME` is left out too, so that the records with a TTL survive however old the archive gets. The store's log
+    ends in megabytes of zeros, so trailing zeros are stripped and each file's size is saved in its comment.
     """
     (directory / "facts.json").write_bytes(msgspec.json.encode(manifest))
     archive.parent.mkdir(exist_ok=True)
     with zipfile.ZipFile(archive, "w") as file:
         for path in sorted(directory.rglob("*")):
-            if path.is_file() and not path.name.startswith("LOG"):
+            if path.is_file() and not path.name.startswith(("LOG", "DOWNTIME")):
                 entry, content = zipfile.ZipInfo(str(path.relative_to(directory))), path.read_bytes()
                 entry.comment = b"%d" % len(content)
                 file.writestr(entry, content.rstrip(b"\0"), zipfile.ZIP_DEFLATED, 9)

@@ -38,6 +38,7 @@ class RedisExtension:
     written_keys = staticmethod(written_records)
     clock = staticmethod(RedisClock)
     leapt_ms = staticmethod(time.max_leapt_ms)
+    wall_ms = staticmethod(time.max_wall_ms)
     restored_time = staticmethod(time.from_backup)
 
     def apply(

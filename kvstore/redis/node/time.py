@@ -49,6 +49,11 @@ def max_leapt_ms(time: RedisTime | None, log_lag_ms: int) -> int:
     return time.leapt_ms + (0 if time.is_certain else time.doubt_ms)
 
 
+def max_wall_ms(time: RedisTime | None) -> int:
+    """Return the latest Unix time at which the last entry may have been stamped, or 0 if it is unknown."""
+    return 0 if time is None else time.now_ms + time.doubt_ms
+
+
 def from_backup(leapt_ms: int) -> RedisTime:
     """Return the Redis time of a restored state. Its first entry catches up with the clocks, as after an outage."""
     return RedisTime(0, 0, leapt_ms)

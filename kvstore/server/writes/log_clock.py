@@ -14,6 +14,11 @@ own stamps may never commit, so `base` reverts to the newest applied entry.
 
 An empty store has no leases to shorten, so its first stamp is the wall clock. A state without a log time may also mean
 that the log has not been replayed yet, so the leader proposes nothing until `is_known`.
+
+An embedded store is closed as a matter of course, so it adds its downtime to log time (`counts_downtime`). Each entry
+records the wall clock along with its log time, and the downtime is measured from the last one. A crash therefore cannot
+make any time count twice. The recorded clock never goes back, so a clock that was set back adds nothing until it has
+caught up.
 """
 
 from __future__ import annotations
@@ -35,6 +40,7 @@ class LogClock:
         "_clock",
         "_floor_ms",
         "_is_empty",
+        "counts_downtime",
         "is_catching_up",
     )
 
@@ -50,11 +56,23 @@ class LogClock:
         # Set until a new leader has applied its predecessor's entries. Meanwhile it does not outrun its wall clock,
         # because they may have granted a lease long after `base`, at much the same log time.
         self.is_catching_up = False
+        self.counts_downtime = False
 
     @property
     def is_known(self) -> bool:
         """Whether there is a log time to count from, or the store is known to be empty."""
+        if self.counts_downtime and self.is_catching_up:
+            return False
         return self._is_empty or self._base_ms > 0.0
+
+    def finish_catching_up(self, applied_wall_ms: int) -> None:
+        """Note that all earlier entries are applied. The last was stamped at `applied_wall_ms`, or 0 if unknown."""
+        self.is_catching_up = False
+        if self.counts_downtime and applied_wall_ms:
+            downtime_ms = max(0, self._clock.wall_ms() - applied_wall_ms)
+            self._floor_ms = int(self._applied_ms) + downtime_ms
+            self._base_ms = float(self._floor_ms)
+            self._base_at = self._clock.monotonic()
 
     def mark_empty(self) -> None:
         """Mark the store as empty: this leader has applied all earlier entries, and none had a log time."""

@@ -10,7 +10,9 @@ On the same timer, every node polls the voters' clocks (`raft/clocks.py`).
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable
+from functools import partial
 
 from kvstore.protocol import codec, model, versions
 from kvstore.raft.node import RaftNode
@@ -28,6 +30,13 @@ _CHECK_INTERVAL_S = 1.0
 _INITIAL_DELAY_S = 0.1
 
 _RAISE_VERSION_TASK = "raising the cluster's version"
+
+
+async def _wait_for_callback(start: Callable[[Callable[[object], None]], None]) -> object:
+    """Call `start(done)`, and return the value that it passes to `done`."""
+    results: asyncio.Queue[object] = asyncio.Queue()  # unlike a future, this accepts a result after a cancellation
+    start(results.put_nowait)
+    return await results.get()
 
 
 class Maintenance:
@@ -66,6 +75,18 @@ class Maintenance:
     @property
     def is_raising_version(self) -> bool:
         return _RAISE_VERSION_TASK in self._in_flight
+
+    async def expire_overdue_leases(self) -> None:
+        """Wait until the log is replayed and no lease is overdue, or until this node turns out to be unable to write.
+
+        If there are leases, at least one entry is written, so that the next downtime is measured from no earlier.
+        """
+        if await _wait_for_callback(self._raft.read_index) is not None:
+            return
+        is_due = self._machine().has_leases
+        while is_due:
+            response = await _wait_for_callback(partial(self._batcher.submit_internal, model.ExpireLeases()))
+            is_due = isinstance(response, codec.Answer) and self._machine().lease_expiry_due(self._log_clock.now_ms())
 
     def _tick(self) -> None:
         self._countdown.start(_CHECK_INTERVAL_S, self._tick)
