@@ -531,7 +531,11 @@ class RocksStorage:
         return self._scan_down(begin, end) if reverse else self._scan_up(begin, end)
 
     def _cursor(self, end: bytes | None, skipped_max: int = 0) -> Any:
-        """Return an iterator over the keys below `end`. A `skipped_max` of 0 means no skip limit."""
+        """Return an iterator over the keys below `end`. A `skipped_max` of 0 means no skip limit.
+
+        The caller must keep a reference to `end` for as long as it uses the iterator. rocksdict gives RocksDB a pointer
+        into that object and neither copies nor retains it, so RocksDB would read a temporary bound from freed memory.
+        """
         options = ReadOptions()
         if end is not None:
             options.set_iterate_upper_bound(end)
