@@ -17,7 +17,8 @@ from kvstore.cli.shared.text import as_json, echo, format_bytes, print_json, pri
 from kvstore.protocol.model import DATABASE_COUNT
 
 if TYPE_CHECKING:
-    from kvstore.redis.importer.transfer import Server, Transfer
+    from kvstore.redis.importer.server import Server
+    from kvstore.redis.importer.transfer import ExtraKeys, Transfer
 
 # URLs that contain a password must be passed in these environment variables.
 _SOURCE_ENV = "REDIS_URL"
@@ -52,8 +53,16 @@ class Failure(Struct, frozen=True):
     "--match", type=BYTES, default="*", metavar="PATTERN", help="Copy only keys that match a pattern, such as 'user:*'."
 )
 @click.option("--replace", "replaces", is_flag=True, help="Replace keys that already exist in the store.")
+@click.option(
+    "--extra-keys",
+    type=click.Choice(["fail", "keep", "delete"]),
+    default="fail",
+    show_default=True,
+    help="What to do with the store's Redis keys and function libraries that the source does not have. Only the "
+    "imported databases and the keys that --match selects are considered.",
+)
 @output_option
-def import_(source: str, target: str, match: str, replaces: bool, output: str) -> int:
+def import_(source: str, target: str, match: str, replaces: bool, extra_keys: ExtraKeys, output: str) -> int:
     """Copy the keys of a Redis server into the store.
 
     \b
@@ -61,20 +70,22 @@ def import_(source: str, target: str, match: str, replaces: bool, output: str) -
       kvstore redis import redis://10.0.0.5:6379 --match 'user:*'     from all databases
       REDIS_URL=redis://:PASSWORD@10.0.0.5:6379/0 kvstore redis import
 
-    Keys go into the database with the same number, and keep their time to live. Existing keys are skipped, so you can
-    resume an interrupted import by running it again. The Redis server is not modified.
+    Keys go into the database with the same number, and keep their time to live. The Redis server is not modified.
+
+    To resume an interrupted import, run it again: identical keys are skipped. Keys that differ, and keys that only the
+    store has, are listed as failed. To update a trial copy, pass --replace --extra-keys delete.
 
     Programs can use the Redis server during the import, but changes to keys that were already copied are missed. Stop
     the programs before the final import.
 
     \b
     Exit code 0: all keys are in the store.
-    Exit code 1: some keys could not be copied, or a server refused to continue. The output says why.
+    Exit code 1: some keys differ or could not be copied, or a server refused to continue. The output says why.
     Exit code 3: a server cannot be reached. Run the same command again later.
     """
     transfers: list[Transfer] = []
     with _handle_redis_errors(transfers), progress("keys") as report:
-        databases = _plan_transfers(_Address(source), _Address(target), overwrite=replaces)
+        databases = _plan_transfers(_Address(source), _Address(target), overwrite=replaces, extra_keys=extra_keys)
         total = sum(size for _, size in databases) if match == "*" else 0
         done_count = 0
         for transfer, _ in databases:
@@ -110,7 +121,7 @@ class _Address:
             )
 
     def open(self, database: int) -> Server:
-        from kvstore.redis.importer.transfer import Server
+        from kvstore.redis.importer.server import Server
 
         try:
             return Server(self.url, database)
@@ -118,7 +129,9 @@ class _Address:
             raise click.UsageError(f"invalid address: expected redis://HOST:PORT/DATABASE: {error}") from None
 
 
-def _plan_transfers(source: _Address, target: _Address, *, overwrite: bool) -> list[tuple[Transfer, int]]:
+def _plan_transfers(
+    source: _Address, target: _Address, *, overwrite: bool, extra_keys: ExtraKeys
+) -> list[tuple[Transfer, int]]:
     """Return `(transfer, key_count)` for each database. Raises `redis.RedisError`."""
     import redis
 
@@ -142,7 +155,8 @@ def _plan_transfers(source: _Address, target: _Address, *, overwrite: bool) -> l
             if number == source.database or not transfers:
                 raise
             break  # this server has fewer databases
-        transfers.append((Transfer(server, target.open(number), number, overwrite=overwrite), size))
+        transfer = Transfer(server, target.open(number), number, overwrite=overwrite, extra_keys=extra_keys)
+        transfers.append((transfer, size))
     return transfers
 
 
@@ -156,8 +170,8 @@ def _handle_redis_errors(transfers: list[Transfer]) -> Iterator[None]:
         text = ": ".join([*getattr(error, "__notes__", ()), str(error)])
         if isinstance(error, redis.AuthenticationError):
             text += (
-                f" Set {_SOURCE_ENV} (for the source) or {_TARGET_ENV} (for --to) to redis://:PASSWORD@HOST:PORT, and "
-                "omit that address from the command line."
+                f" Set {_SOURCE_ENV} (for the source) or {_TARGET_ENV} (for --to) to redis://NAME:PASSWORD@HOST:PORT, "
+                "and omit that address from the command line."
             )
         if copied := sum(transfer.copied.total() for transfer in transfers):
             text += f" ({copied:,} keys were copied before the error)"
@@ -180,6 +194,8 @@ def _print_summary(transfers: list[Transfer], output: str) -> int:
         skipped += transfer.skipped
         for key, reason in transfer.failures.items():
             failures.append(Failure(transfer.database, key.name, key.kind, reason))
+    if deleted_count := sum(transfer.deleted_count for transfer in transfers):
+        echo(f"Keys and libraries that were deleted because the source does not have them: {deleted_count:,}", err=True)
     if output == "json":
         print_json({"copied": copied, "kept": skipped, "failed": as_json(tuple(failures))})
         return _EXIT_INCOMPLETE if failures else 0
@@ -199,6 +215,4 @@ def _print_summary(transfers: list[Transfer], output: str) -> int:
         ("type", "copied", "skipped", "failed"),
         [(kind, *[f"{number:,}" for number in numbers]) for kind, *numbers in rows],
     )
-    if skipped:
-        echo("Existing keys were skipped. Use --replace to overwrite them", err=True)
     return _EXIT_INCOMPLETE if failures else 0

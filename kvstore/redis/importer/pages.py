@@ -7,13 +7,25 @@ from typing import Any
 
 from msgspec import Struct
 
+from kvstore.redis.storage.database import STRING_BYTES_MAX
+
 Command = tuple[bytes | str | int, ...]
 Execute = Callable[[Command], Any]
 """Sends a command to the source server and returns its reply. Raises `redis.ResponseError`."""
 
+STAGING_SUFFIX = b"\0import"
 _PAGE_SIZE = 500
 # Well below the store's request limit of 1.5 MiB.
 _COMMAND_BYTES_MAX = 256 * 1024
+
+
+class Key(Struct, frozen=True):
+    name: bytes
+    kind: str
+
+    @property
+    def staging_name(self) -> bytes:
+        return self.name + STAGING_SUFFIX
 
 
 class CollectionType(Struct, frozen=True):
@@ -33,19 +45,26 @@ COLLECTION_TYPES = {
 
 
 def build_page_read(kind: str, name: bytes, cursor: int) -> Command:
-    """Return the command that reads a page of members. `cursor` is 0 for the first page."""
+    """Return the command that reads a page of members, or a string. `cursor` is 0 for the first page."""
+    if kind == "string":
+        return ("GETRANGE", name, 0, STRING_BYTES_MAX)  # one extra byte, to detect oversized values
     if kind == "list":
         return (COLLECTION_TYPES[kind].read, name, cursor, cursor + _PAGE_SIZE - 1)
     return (COLLECTION_TYPES[kind].read, name, cursor, "COUNT", _PAGE_SIZE)
 
 
+def parse_page(kind: str, cursor: int, reply: Any) -> tuple[list[bytes], int]:
+    """Return the items of a page, and the next cursor (0 after the last page). A string is a single item."""
+    if kind == "string":
+        return [reply], 0
+    if kind == "list":
+        return reply, cursor + len(reply) if len(reply) == _PAGE_SIZE else 0
+    return reply[1], int(reply[0])
+
+
 def build_page_writes(kind: str, cursor: int, reply: Any, target: bytes) -> tuple[list[Command], int]:
     """Return the commands that add a page of members to `target`, and the next cursor (0 after the last page)."""
-    if kind == "list":
-        members = reply
-        next_cursor = cursor + len(reply) if len(reply) == _PAGE_SIZE else 0
-    else:
-        members, next_cursor = reply[1], int(reply[0])
+    members, next_cursor = parse_page(kind, cursor, reply)
     if kind == "zset":
         members = members[::-1]  # ZADD takes each score before its member
     collection = COLLECTION_TYPES[kind]

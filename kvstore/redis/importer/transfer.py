@@ -9,157 +9,149 @@ partial key.
 
 from __future__ import annotations
 
-import re
 import time
-import weakref
 from collections import Counter
 from collections.abc import Callable, Iterator
 from itertools import chain
-from typing import Any, TypeVar
-from urllib.parse import urlsplit
+from typing import Any, Literal, TypeVar
 
 import redis
-from msgspec import Struct
-from redis.backoff import NoBackoff
-from redis.retry import Retry
+from redis.exceptions import AskError
 
+from kvstore.redis.importer.checks import (
+    DIFFERS,
+    MISSING,
+    TOO_LARGE,
+    Failures,
+    find_differences,
+    find_expiring_fields,
+    is_same_ttl,
+)
 from kvstore.redis.importer.pages import (
     COLLECTION_TYPES,
+    STAGING_SUFFIX,
     Command,
+    Key,
     build_page_read,
     build_page_writes,
     collection_commands,
     stream_commands,
 )
+from kvstore.redis.importer.server import NO_SUCH_DATABASE, Server, is_unknown_command
 from kvstore.redis.storage.database import STRING_BYTES_MAX
 
 T = TypeVar("T")
+ExtraKeys = Literal["fail", "keep", "delete"]
+"""What to do with the keys and libraries that only the target has."""
 
-STAGING_SUFFIX = b"\0import"
+_EXTRA = "only the target has it: pass --extra-keys delete or --extra-keys keep [key_not_in_source]"
 # Strings can be 1 MiB long, so a page of keys may take a few hundred MB of memory.
 _KEYS_PER_PAGE = 250
-_REPLY_TIMEOUT_S = 30.0
 # A gateway is unavailable for a few seconds during a leader failover or a restart.
 _RECONNECT_TIMEOUT_S = 60.0
 _RETRY_DELAY_S = 0.5
 _ATTEMPTS_MAX = 10
 
 
-class Server:
-    """A connection to one database on the source or target server."""
-
-    def __init__(self, url: str, database: int = 0) -> None:
-        """Create the client. A database in the URL overrides `database`. Raises `ValueError` for a malformed URL."""
-        parts = urlsplit(url)
-        self._address = parts.netloc.rpartition("@")[2] or parts.path or "localhost"  # without credentials
-        self._client = redis.Redis.from_url(
-            url,
-            db=database,
-            protocol=2,  # Redis 5 does not support RESP3
-            retry=Retry(NoBackoff(), 0),  # `Transfer` decides what is safe to retry
-            socket_timeout=_REPLY_TIMEOUT_S,
-        )
-        # A failed reply's traceback puts this object in a cycle, whose socket could be collected while still open.
-        weakref.finalize(self, self._client.close)
-        # The callbacks would lose score precision and drop repeated fields from stream entries.
-        self._client.response_callbacks.clear()
-
-    def execute_many(self, *commands: Command) -> list[Any]:
-        """Pipeline the commands and return their replies. A failed command's reply is its exception.
-
-        Raises `redis.ConnectionError` or `redis.TimeoutError` if only some commands may have run, and
-        `redis.OutOfMemoryError` if the server is full.
-        """
-        if not commands:
-            return []
-        try:
-            with self._client.pipeline(transaction=False) as pipeline:
-                for command in commands:
-                    pipeline.execute_command(*command)  # type: ignore[no-untyped-call]
-                replies = pipeline.execute(raise_on_error=False)
-            for reply in replies:
-                if isinstance(reply, redis.OutOfMemoryError):
-                    raise reply
-                if isinstance(reply, redis.ResponseError) and str(reply).startswith(("outcome unknown", "not run")):
-                    raise redis.ConnectionError(str(reply))
-        except redis.RedisError as error:
-            error.add_note(self._address)
-            if str(error) == "DB index is out of range":  # SELECT failed on connecting, which fails every command
-                return [error] * len(commands)
-            raise
-        return replies
-
-    def execute_one(self, command: Command) -> Any:
-        (reply,) = self.execute_many(command)
-        if isinstance(reply, Exception):
-            raise reply
-        return reply
-
-    def run_id(self) -> bytes:
-        """Return the random id that the server generates on startup."""
-        match = re.search(rb"run_id:(\w+)", self.execute_one(("INFO", "server")))
-        return b"" if match is None else match[1]
-
-    def used_databases(self) -> list[int]:
-        """Return the numbers of the databases that contain keys, according to INFO."""
-        return [int(number) for number in re.findall(rb"\ndb(\d+):", self.execute_one(("INFO", "keyspace")))]
-
-
-class Key(Struct, frozen=True):
-    name: bytes
-    kind: str
-
-    @property
-    def staging_name(self) -> bytes:
-        return self.name + STAGING_SUFFIX
-
-
 class Transfer:
-    """Copies keys and counts them by type. `failures` maps each key that could not be copied to the reason.
+    """Copies keys and counts them by type.
 
-    Keys that already exist in the target are skipped unless `overwrite` is set.
+    Unless `overwrite` is set, a key that the target already has is skipped if it is identical, and otherwise fails.
     """
 
-    def __init__(self, source: Server, target: Server, database: int, *, overwrite: bool) -> None:
+    def __init__(
+        self, source: Server, target: Server, database: int, *, overwrite: bool, extra_keys: ExtraKeys = "fail"
+    ) -> None:
         self.database = database
         self._source = source
         self._target = target
         self._overwrite = overwrite
+        self._extra_keys = extra_keys
         self._is_retry = False
         self.copied: Counter[str] = Counter()
         self.skipped: Counter[str] = Counter()
-        self.failures: dict[Key, str] = {}
+        self.deleted_count = 0
+        self.failures: Failures = {}
 
     def run(self, pattern: str) -> Iterator[int]:
         """Copy all keys that match the pattern, yielding the size of each page once it is done.
 
         Raises `redis.RedisError` if either server becomes unusable.
         """
-        cursor = b""
-        while cursor != b"0":
-            scan_command = ("SCAN", cursor or b"0", "MATCH", pattern, "COUNT", _KEYS_PER_PAGE)
-            cursor, names = self._with_retries(self._source.execute_one, scan_command)
+        # A first import is not checked, because programs may still be deleting keys from the source.
+        may_have_extra_keys = self._extra_keys != "keep" and any(self._scan_target(pattern))
+        for names in self._scan(self._source, pattern):
             keys = self._with_retries(self._select_keys, names)
             for key in self._with_retries(self._copy_small, keys):
                 self._with_retries(self._copy_large, key)
             yield len(names)
+        if may_have_extra_keys:
+            for names in self._scan_target(pattern):
+                self._handle_extra_keys(self._with_retries(self._find_extra_keys, names), "DEL")
 
     def copy_libraries(self) -> None:
         """Copy the function libraries, which all databases share. Raises the same errors as `run`."""
-        (libraries,) = self._with_retries(self._source.execute_many, ("FUNCTION", "LIST", "WITHCODE"))
-        if isinstance(libraries, Exception):
-            if not str(libraries).startswith("unknown command"):  # functions were added in Redis 7
-                self._record_failure(Key(b"*", "library"), libraries)
+        try:
+            libraries = self._with_retries(_read_libraries, self._source)
+            existing = self._with_retries(_read_libraries, self._target)
+        except redis.ResponseError as error:
+            self._record_failure(Key(b"*", "library"), error)
             return
-        for fields in libraries:
-            library = dict(zip(fields[::2], fields[1::2], strict=True))
-            key = Key(library[b"library_name"], "library")
-            load = ("FUNCTION", "LOAD", *(("REPLACE",) if self._overwrite else ()), library[b"library_code"])
-            (reply,) = self._with_retries(self._target.execute_many, load)
-            if re.fullmatch("Library .* already exists", str(reply)):
+        self._handle_extra_keys([key for key in existing if key not in libraries], "FUNCTION", "DELETE")
+        for key, code in libraries.items():
+            if self._overwrite or key not in existing:
+                load = ("FUNCTION", "LOAD", "REPLACE", code)
+                self._record_result(key, self._with_retries(self._target.execute_many, load))
+            elif existing[key] == code:
                 self.skipped[key.kind] += 1
             else:
-                self._record_result(key, [reply])
+                self._record_failure(key, DIFFERS)
+
+    def _scan(self, server: Server, pattern: str) -> Iterator[list[bytes]]:
+        cursor = b""
+        while cursor != b"0":
+            scan_command = ("SCAN", cursor or b"0", "MATCH", pattern, "COUNT", _KEYS_PER_PAGE)
+            cursor, names = self._with_retries(server.execute_one, scan_command)
+            yield list(dict.fromkeys(names))
+
+    def _scan_target(self, pattern: str) -> Iterator[list[bytes]]:
+        try:
+            yield from self._scan(self._target, pattern)
+        except redis.ResponseError as error:
+            if str(error) != NO_SUCH_DATABASE:
+                reason = f"cannot list the target's keys ({error}): pass --extra-keys keep to skip this check"
+                self._record_failure(Key(b"*", "?"), reason)
+
+    def _find_extra_keys(self, names: list[bytes]) -> list[Key]:
+        """Return those of the target's keys that the source does not have."""
+        # A partial key may belong to a concurrent import from another master of a Redis Cluster.
+        source_ttls = self._source.execute_many(*[("PTTL", name.removesuffix(STAGING_SUFFIX)) for name in names])
+        missing_names = []
+        for name, ttl_ms in zip(names, source_ttls, strict=True):
+            if ttl_ms == MISSING:
+                missing_names.append(name)
+            elif isinstance(ttl_ms, AskError):  # the key belongs to another master
+                continue
+            elif isinstance(ttl_ms, Exception):
+                self._record_failure(Key(name, "?"), ttl_ms)
+        kinds = self._target.execute_many(*[("TYPE", name) for name in missing_names])
+        ttls = self._target.execute_many(*[("PTTL", name) for name in missing_names])
+        return [
+            _typed_key(name, kind)
+            for name, kind, ttl_ms in zip(missing_names, kinds, ttls, strict=True)
+            if self._extra_keys == "delete" or not is_same_ttl(MISSING, ttl_ms)
+        ]
+
+    def _handle_extra_keys(self, keys: list[Key], *delete_command: str) -> None:
+        if self._extra_keys == "fail":
+            self.failures |= dict.fromkeys(keys, _EXTRA)
+        elif self._extra_keys == "delete":
+            replies = self._with_retries(self._target.execute_many, *[(*delete_command, key.name) for key in keys])
+            for key, reply in zip(keys, replies, strict=True):
+                if isinstance(reply, Exception):
+                    self._record_failure(key, reply)
+                else:
+                    self.deleted_count += 1
 
     def _with_retries(self, operation: Callable[..., T], *arguments: Any) -> T:
         """Call `operation`. After a connection failure, wait until both servers respond and retry."""
@@ -193,39 +185,52 @@ class Transfer:
                 time.sleep(_RETRY_DELAY_S)
 
     def _select_keys(self, names: list[bytes]) -> list[Key]:
-        """Return the keys that need copying, and record the skipped and unsupported ones."""
-        kinds = self._source.execute_many(*[("TYPE", name) for name in names])
-        exists_replies = (
-            [0] * len(names) if self._overwrite else self._target.execute_many(*[("EXISTS", name) for name in names])
-        )
+        """Return the keys that need copying, and record the others as skipped or failed."""
         keys = []
-        for name, kind, exists in zip(names, kinds, exists_replies, strict=True):
-            key = Key(name, "?" if isinstance(kind, Exception) else kind.decode())
+        for name, kind in zip(names, self._source.execute_many(*[("TYPE", name) for name in names]), strict=True):
+            key = _typed_key(name, kind)
             if isinstance(kind, Exception):
                 self._record_failure(key, kind)
-            elif exists == 1:
-                self.skipped[key.kind] += 1
             elif key.kind in COLLECTION_TYPES or key.kind in ("string", "stream"):
                 keys.append(key)
             elif key.kind != "none":  # "none" means it was deleted after the scan
                 self._record_failure(key, "module types are not supported")
-        return keys
+        self.failures |= find_expiring_fields(self._source, [key for key in keys if key.kind == "hash"])
+        keys = [key for key in keys if key not in self.failures]
+        return keys if self._overwrite else self._select_new_keys(keys)
+
+    def _select_new_keys(self, keys: list[Key]) -> list[Key]:
+        """Return the keys that the target does not have, and record the others as skipped or failed."""
+        new_keys = []
+        existing_keys = []
+        for key, kind in zip(keys, self._target.execute_many(*[("TYPE", key.name) for key in keys]), strict=True):
+            if isinstance(kind, Exception):
+                self._record_failure(key, kind)
+            elif kind == b"none":
+                new_keys.append(key)
+            elif kind.decode() == key.kind:
+                existing_keys.append(key)
+            else:
+                self._record_failure(key, DIFFERS)
+        self.failures |= find_differences(self._source, self._target, existing_keys)
+        self.skipped.update(key.kind for key in existing_keys if key not in self.failures)
+        return new_keys
 
     def _copy_small(self, keys: list[Key]) -> list[Key]:
         """Copy the keys that fit in a single write command, and return the rest."""
         large_keys = [key for key in keys if key.kind == "stream"]
         keys = [key for key in keys if key.kind != "stream"]
-        values = self._source.execute_many(*[_first_page_command(key) for key in keys])
+        values = self._source.execute_many(*[build_page_read(key.kind, key.name, 0) for key in keys])
         ttls = self._source.execute_many(*[("PTTL", key.name) for key in keys])
         writes: dict[Key, list[Command]] = {}
         for key, value, ttl_ms in zip(keys, values, ttls, strict=True):
             if isinstance(value, Exception):
                 self._record_failure(key, value)
-            elif ttl_ms == -2:  # deleted after the scan
+            elif ttl_ms == MISSING:  # deleted after the scan
                 continue
             elif key.kind == "string":
                 if len(value) > STRING_BYTES_MAX:
-                    self._record_failure(key, f"the value is larger than {STRING_BYTES_MAX:,} bytes")
+                    self._record_failure(key, TOO_LARGE)
                     continue
                 ttl_args = ("PX", max(1, ttl_ms)) if ttl_ms >= 0 else ()
                 writes[key] = [("SET", key.name, value, *ttl_args, *(() if self._should_overwrite else ("NX",)))]
@@ -276,11 +281,10 @@ class Transfer:
 
     def _record_result(self, key: Key, replies: list[Any]) -> None:
         errors = [reply for reply in replies if isinstance(reply, Exception)]
-        if not errors:
-            # Only the reply to SET or RENAMENX shows whether the key already existed.
-            was_written = replies[-1]
-            counter = self.copied if was_written else self.skipped
-            counter[key.kind] += 1
+        if not errors and replies[-1]:
+            self.copied[key.kind] += 1
+        elif not errors:  # SET NX or RENAMENX found that another client had created the key
+            self._record_failure(key, DIFFERS)
         elif str(errors[0]) != "no such key":  # "no such key" means it expired during the copy
             self._record_failure(key, errors[0])
 
@@ -288,10 +292,19 @@ class Transfer:
         self.failures[key] = str(reason)
 
 
-def _first_page_command(key: Key) -> Command:
-    if key.kind == "string":
-        return ("GETRANGE", key.name, 0, STRING_BYTES_MAX)  # one extra byte, to detect oversized values
-    return build_page_read(key.kind, key.name, 0)
+def _typed_key(name: bytes, type_reply: bytes | Exception) -> Key:
+    return Key(name, "?" if isinstance(type_reply, Exception) else type_reply.decode())
+
+
+def _read_libraries(server: Server) -> dict[Key, bytes]:
+    """Return the code of each function library. Raises `redis.RedisError`."""
+    (reply,) = server.execute_many(("FUNCTION", "LIST", "WITHCODE"))
+    if is_unknown_command(reply):  # functions were added in Redis 7
+        return {}
+    if isinstance(reply, Exception):
+        raise reply
+    libraries = [dict(zip(fields[::2], fields[1::2], strict=True)) for fields in reply]
+    return {Key(library[b"library_name"], "library"): library[b"library_code"] for library in libraries}
 
 
 def _commit_commands(key: Key, ttl_ms: int, *, overwrite: bool) -> list[Command]:

@@ -4,6 +4,7 @@ import asyncio
 import gc
 import json
 from collections.abc import AsyncIterator, Iterator
+from itertools import chain
 from pathlib import Path
 from random import Random
 from typing import Any
@@ -13,7 +14,8 @@ import redis
 
 from kvstore.cli.main import run
 from kvstore.redis.importer.pages import Command
-from kvstore.redis.importer.transfer import Server, Transfer
+from kvstore.redis.importer.server import Server
+from kvstore.redis.importer.transfer import Transfer
 from tests.kvstore.redis.real_server import needs_redis, redis_server
 from tests.support.fakes.gateway import InProcessGateway
 from tests.support.stores import embedded_store
@@ -94,6 +96,8 @@ def dump_keys(server: Server) -> dict[bytes, Any]:
                 value = dict(zip(value[::2], value[1::2], strict=True))
             elif kind == b"set":
                 value = set(value)
+            elif kind == b"zset":  # since 7.2, Redis formats scores differently
+                value = list(zip(value[::2], map(float, value[1::2]), strict=True))
         dump[name] = (kind, value, ttl_ms > 0)
     return dump
 
@@ -129,19 +133,133 @@ async def test_all_types_round_trip_through_the_gateway(source: str, target: str
     assert await asyncio.to_thread(dump_keys, server) == before
 
 
-async def test_existing_keys_are_kept_unless_replace_is_given(
+async def failed_keys(capsys: pytest.CaptureFixture[str], *args: str) -> dict[str, str]:
+    """Run an import, and return the last word of the reason for each failed key, which is usually its code."""
+    capsys.readouterr()
+    exit_code = await run_import(*args, "--output", "json")
+    failures = json.loads(capsys.readouterr().out)["failed"]
+    assert exit_code == (1 if failures else 0)
+    return {failure["key"]: failure["reason"].split()[-1] for failure in failures}
+
+
+async def test_interrupted_import_is_resumed(source: str, target: str, capsys: pytest.CaptureFixture[str]) -> None:
+    server = Server(source)
+    gateway = Server(target)
+    await asyncio.to_thread(fill, server)
+    await asyncio.to_thread(server.execute_many, ("XDEL", "stream", "5-5"), ("ZADD", "zset", "-0", "zero"))
+    assert await run_import(source, "--to", target) == 0
+    await asyncio.to_thread(gateway.execute_many, ("DEL", "long set", "user:7"), ("SADD", "long set\0import", "part"))
+    capsys.readouterr()
+    assert await run_import(source, "--to", target, "--output", "json") == 0
+    assert json.loads(capsys.readouterr().out) == {
+        "copied": {"set": 1, "string": 1},
+        "kept": {"string": 301, "hash": 3, "list": 2, "set": 1, "zset": 2, "stream": 2},
+        "failed": [],
+    }
+
+
+async def test_keys_that_changed_since_a_trial_fail_until_they_are_replaced(
     source: str, target: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     server = Server(source)
     gateway = Server(target)
-    await asyncio.to_thread(
-        server.execute_many, ("SET", "a", 1), ("RPUSH", "b", 1), ("SET", "c", 1), ("SET", "d", "x" * 2**21)
-    )
-    await asyncio.to_thread(gateway.execute_many, ("SET", "a", 2), ("RPUSH", "b", 2))
+    await asyncio.to_thread(fill, server)
+    assert await run_import(source, "--to", target) == 0
+    trial = await asyncio.to_thread(dump_keys, gateway)
+    changes: dict[str, list[Command]] = {
+        "string": [("SET", "string", "new")],
+        "passing": [("PEXPIRE", "passing", 2_000_000)],
+        "user:1": [("PEXPIRE", "user:1", 1_000_000)],
+        "user:2": [("DEL", "user:2"), ("SADD", "user:2", 2)],
+        "hash": [("HSET", "hash", "a", "", "", 1)],
+        "long hash": [("HSET", "long hash", "field 900", "new")],
+        "list": [("LSET", "list", 0, "a"), ("LSET", "list", 1, "b")],
+        "long list": [("RPOP", "long list")],
+        "long set": [("SREM", "long set", 900)],
+        "long zset": [("ZINCRBY", "long zset", "1e-9", 900)],
+        "stream": [("XACK", "stream", "all", "600-600")],
+        "empty stream": [("XGROUP", "SETID", "empty stream", "group", "9-9")],
+    }
+    await asyncio.to_thread(server.execute_many, *chain.from_iterable(changes.values()))
+    assert await failed_keys(capsys, source, "--to", target) == dict.fromkeys(changes, "[key_differs]")
+    assert await asyncio.to_thread(dump_keys, gateway) == trial
+    assert await failed_keys(capsys, source, "--to", target, "--replace") == {}
+    assert await asyncio.to_thread(dump_keys, gateway) == await asyncio.to_thread(dump_keys, server)
+
+
+async def test_keys_that_were_deleted_since_a_trial_fail_until_they_are_kept_or_deleted(
+    source: str, target: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    server = Server(source)
+    gateway = Server(target)
+    library = "#!lua name=lib\nredis.register_function('f', function() end)"
+    await asyncio.to_thread(server.execute_many, ("MSET", "a", 1, "b", 1, "c", 1), ("FUNCTION", "LOAD", library))
+    await asyncio.to_thread(Server(source, 3).execute_one, ("SET", "last of its database", 1, "PX", 10**6))
+    assert await run_import(source, "--to", target) == 0
+    await asyncio.to_thread(server.execute_many, ("FLUSHALL",), ("FUNCTION", "FLUSH"), ("SET", "a", 1))
+
+    expected = dict.fromkeys(("b", "c", "last of its database", "lib"), "[key_not_in_source]")
+    assert await failed_keys(capsys, source, "--to", target) == expected
+    assert await failed_keys(capsys, source, "--to", target, "--replace") == expected
+    assert await failed_keys(capsys, source, "--to", target, "--extra-keys", "keep") == {}
+    assert await failed_keys(capsys, source, "--to", target, "--extra-keys", "delete", "--match", "[ab]") == {}
+    assert set(await asyncio.to_thread(dump_keys, gateway)) == {b"a", b"c"}
+    assert await failed_keys(capsys, source, "--to", target, "--extra-keys", "delete") == {}
+    assert await failed_keys(capsys, source, "--to", target) == {}
+    assert set(await asyncio.to_thread(dump_keys, gateway)) == {b"a"}
+
+
+async def test_keys_of_other_masters_of_a_redis_cluster_are_kept(
+    source: str, target: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await asyncio.to_thread(Server(target).execute_one, ("SET", "a", 1))
+    execute_many = Server.execute_many
+    moved: Command = ("EVAL", "return redis.error_reply('MOVED 15495 127.0.0.1:1')", 0)
+
+    def redirect(server: Server, *commands: Command) -> list[Any]:
+        return execute_many(server, *[moved if command == ("PTTL", b"a") else command for command in commands])
+
+    monkeypatch.setattr(Server, "execute_many", redirect)
+    assert await run_import(source, "--to", target, "--extra-keys", "delete") == 0
+    assert await asyncio.to_thread(Server(target).execute_one, ("GET", "a")) == b"1"
+
+
+def emulate_field_expiry(monkeypatch: pytest.MonkeyPatch, expiring_field: bytes) -> None:
+    """Answer HPTTL in place of a server that is older than Redis 7.4."""
+    execute_many = Server.execute_many
+
+    def answer(server: Server, *commands: Command) -> list[Any]:
+        if commands and commands[0][0] == "HPTTL":
+            return [[10**6 if field == expiring_field else -1 for field in command[4:]] for command in commands]
+        return execute_many(server, *commands)
+
+    monkeypatch.setattr(Server, "execute_many", answer)
+
+
+async def test_hash_with_an_expiring_field_fails(
+    source: str, target: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    server = Server(source)
+    fields = [part for number in range(LARGE_KEY_MEMBERS) for part in (number, number)]
+    hashes: list[Command] = [
+        ("HSET", "plain", "a", 1),
+        ("HSET", "short", "code", 1),
+        ("HSET", "long", *fields, "code", 1),
+    ]
+    await asyncio.to_thread(server.execute_many, *hashes)
+    expiries = [("HEXPIRE", name, 1000, "FIELDS", 1, "code") for name in ("short", "long")]
+    if await asyncio.to_thread(server.execute_many, *expiries) != [[1], [1]]:
+        emulate_field_expiry(monkeypatch, b"code")
+    assert await failed_keys(capsys, source, "--to", target) == {"short": "[field_expiry]", "long": "[field_expiry]"}
+    assert set(await asyncio.to_thread(dump_keys, Server(target))) == {b"plain"}
+
+
+async def test_oversized_string_is_reported(source: str, target: str, capsys: pytest.CaptureFixture[str]) -> None:
+    await asyncio.to_thread(Server(source).execute_many, ("SET", "c", 1), ("SET", "d", "x" * 2**21))
     assert await run_import(source, "--to", target, "--output", "json") == 1
     assert json.loads(capsys.readouterr().out) == {
         "copied": {"string": 1},
-        "kept": {"string": 1, "list": 1},
+        "kept": {},
         "failed": [
             {
                 "database": 0,
@@ -152,10 +270,6 @@ async def test_existing_keys_are_kept_unless_replace_is_given(
             }
         ],
     }
-    reads = ("GET", "a"), ("LRANGE", "b", 0, -1)
-    assert await asyncio.to_thread(gateway.execute_many, *reads) == [b"2", [b"2"]]
-    assert await run_import(source, "--to", target, "--match", "[ab]", "--replace") == 0
-    assert await asyncio.to_thread(gateway.execute_many, *reads) == [b"1", [b"1"]]
 
 
 class FlakyServer(Server):
@@ -217,10 +331,15 @@ async def test_missing_password_error_suggests_redis_url(
 
 
 async def test_libraries_are_copied_like_keys(source: str, target: str) -> None:
-    for number, options, expected in ((1, (), 1), (2, (), 1), (3, ("--replace",), 3)):
+    for number, options, exit_code, expected in (
+        (1, (), 0, 1),
+        (1, (), 0, 1),
+        (2, (), 1, 1),
+        (3, ("--replace",), 0, 3),
+    ):
         code = f"#!lua name=lib\nredis.register_function('f', function() return {number} end)"
         await asyncio.to_thread(Server(source).execute_one, ("FUNCTION", "LOAD", "REPLACE", code))
-        assert await run_import(source, "--to", target, *options) == 0
+        assert await run_import(source, "--to", target, *options) == exit_code
         assert await asyncio.to_thread(Server(target).execute_one, ("FCALL", "f", 0)) == expected
 
 
