@@ -30,6 +30,8 @@ x-node: &node
     certs: {condition: service_completed_successfully}
   environment:
     KVSTORE_CLUSTER_TOKEN: shop
+    # A new cluster admits only this certificate, even if it forms by accident because all volumes are empty.
+    KVSTORE_ADMIN_CERTIFICATE: admin
     PEERS: n1=n1:7411/n1:7421,n2=n2:7411/n2:7421,n3=n3:7411/n3:7421
   # The container's host name is the name of the node.
   command:
@@ -103,7 +105,6 @@ services:
       - -c
       - |
         kvstore health --timeout 120
-        kvstore access add admin --admin --certificate
         kvstore access add redis --read-write redis/ --certificate
         exec python -m services access
 

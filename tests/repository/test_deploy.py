@@ -152,6 +152,17 @@ def test_node_that_refused_to_start_is_not_restarted() -> None:
     assert f"RestartPreventExitStatus={exit_codes.REFUSED} {usage} {exit_codes.STARTUP}\n" in unit
 
 
+def test_no_deployment_forms_a_cluster_without_access_keys() -> None:
+    """Nodes form a new cluster if all their disks are empty. `test_empty_disks.py` tests the variable itself."""
+    variable = "KVSTORE_ADMIN_CERTIFICATE"
+    assert f"\nEnvironment={variable}=admin\n" in (UNITS / "kvstore-node.service").read_text()
+    assert " --admin-key " in (DEPLOY / "one-machine/kvstore-node.service.d/own-shop.conf").read_text()
+    containers = yaml.safe_load(COMPOSE.read_text())["services"]
+    assert [containers[name]["environment"].get(variable) for name in ("n1", "n2", "n3")] == ["admin"] * 3
+    (node,) = kubernetes_specs("StatefulSet")["kvstore"]["template"]["spec"]["containers"]
+    assert {"name": variable, "value": "admin"} in node["env"]
+
+
 def test_stop_timeouts_allow_graceful_shutdown() -> None:
     texts = [path.read_text() for path in (*UNITS.glob("*.service"), *UNITS.glob("*/*.conf"), COMPOSE, *MANIFESTS)]
     timeouts = re.findall(

@@ -93,6 +93,8 @@ spec:
               valueFrom: {secretKeyRef: {name: kvstore-join, key: url, optional: true}}
             - name: KVSTORE_CLUSTER_TOKEN
               valueFrom: {secretKeyRef: {name: kvstore, key: token}}
+            # A new cluster admits only this certificate, even if it forms by accident because all volumes are empty.
+            - {name: KVSTORE_ADMIN_CERTIFICATE, value: admin}
           ports:
             - {name: peers, containerPort: 7411}
             - {name: clients, containerPort: 7421}

@@ -8,6 +8,7 @@ recreate a key that has since been removed.
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from contextlib import suppress
 
 import msgspec
@@ -38,8 +39,10 @@ def write_rescue_file(files: Files, data_dir: str, name: str, sha256: bytes, cre
 
 
 class AdminKeys:
-    def __init__(self, files: Files, clock: Clock, log: Log, data_dir: str, first_key: SetAccess | None) -> None:
-        """`first_key` is the request that creates the first access key, or None for a cluster without keys."""
+    def __init__(
+        self, files: Files, clock: Clock, log: Log, data_dir: str, first_key: Callable[[], SetAccess | None]
+    ) -> None:
+        """`first_key()` returns the request that creates the first access key, or None to leave the cluster open."""
         self._files = files
         self._clock = clock
         self._log = log
@@ -49,7 +52,7 @@ class AdminKeys:
     def pending_request(self, access: Access) -> SetAccess | None:
         """Return the request that creates an admin key, or None if no key is needed."""
         if access.is_open:
-            return self._first_key
+            return self._first_key()
         try:
             if not self._files.exists(self._path):
                 return None

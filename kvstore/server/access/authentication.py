@@ -28,8 +28,10 @@ AuthCallback = Callable[[KvError | None], None]
 
 
 class Authenticator:
-    def __init__(self, env: Environment, raft: RaftNode, machine: Callable[[], Machine], *, needs_key: bool) -> None:
-        """With `needs_key`, clients are rejected until the cluster's first access key exists."""
+    def __init__(
+        self, env: Environment, raft: RaftNode, machine: Callable[[], Machine], *, needs_key: Callable[[], bool]
+    ) -> None:
+        """While `needs_key()` is true, clients are rejected until the cluster's first access key exists."""
         self._env = env
         self._raft = raft
         self._machine = machine
@@ -37,7 +39,7 @@ class Authenticator:
 
     def admit(self, hello: codec.Hello, connection: ClientConnection, done: AuthCallback) -> None:
         """Authenticate the client and call `done`, possibly later, with None on success or with the error."""
-        if self._needs_key and self._machine().access.is_open and connection.credential_id != NODE:
+        if self._machine().access.is_open and self._needs_key() and connection.credential_id != NODE:
             done(Unavailable("this cluster is still creating its first access key; try again in a moment"))
             return
         if self._check_credentials(hello, connection):
@@ -89,6 +91,8 @@ class Authenticator:
             )
         else:
             message = f"the access key {hello.name!r} does not exist, or its secret is wrong or has expired"
+        if not self._machine().revision and not self._machine().access.is_open:
+            message += ". This cluster is empty: if it should contain data, first check that its disks are mounted"
         return Refused(message, code="unauthenticated")
 
 

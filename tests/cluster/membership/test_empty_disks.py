@@ -12,6 +12,7 @@ import kvstore
 from kvstore.protocol import codec
 from kvstore.protocol.errors import Refused
 from tests.cluster.operations import startup_error
+from tests.support.fakes.pki import Pki
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import Cluster, run_command, until
 
@@ -92,6 +93,24 @@ async def test_wiping_all_nodes_creates_new_cluster_that_clients_reject(tmp_path
             assert f"echo {cluster.cluster_id} > {file}" in caught.value.message
             with pytest.raises(Refused, match="wrong_cluster"):  # a new event loop has connections of its own
                 await asyncio.to_thread(asyncio.run, plain.get(b"order"))
+
+
+async def test_admin_certificate_closes_a_new_cluster_but_not_one_in_use(tmp_path: Path, pki: Pki) -> None:
+    cluster = Cluster(tmp_path, nodes=1, arguments=("--certs", str(pki.path)), certificates=pki.files("shop"))
+    async with cluster, cluster.client() as kv:
+        await kv.put(b"order", b"1")
+        cluster.kill("n1")
+        cluster.arguments += ("--admin-certificate", "admin")
+        cluster.start("n1")
+        await kv.put(b"order", b"2")
+        assert not await kv.access_list()
+
+        wipe(cluster, "n1")
+        cluster.start("n1")
+        async with cluster.client() as new_client:
+            with pytest.raises(Refused, match="disks are mounted") as caught:
+                await new_client.get(b"order")
+        assert caught.value.code == "unauthenticated"
 
 
 async def test_directory_without_meta_is_rejected_but_recoverable(tmp_path: Path) -> None:

@@ -26,7 +26,7 @@ class Setup:
     def __init__(self, initial_key: SetAccess | None = None) -> None:
         self.files, self.world, self.log = FaultyFiles(), World(), RecordingLog()
         self.files.make_dirs("data")
-        self.keys = AdminKeys(self.files, self.world, self.log, "data", initial_key)
+        self.keys = AdminKeys(self.files, self.world, self.log, "data", lambda: initial_key)
 
 
 def test_initial_key_is_requested_only_while_no_key_exists() -> None:

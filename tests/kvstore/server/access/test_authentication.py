@@ -28,11 +28,11 @@ class Setup:
         self.world, self.raft, self.access = World(), FakeRaft(), access
 
         def machine() -> Machine:
-            return cast(Machine, SimpleNamespace(access=self.access))
+            return cast(Machine, SimpleNamespace(access=self.access, revision=1))
 
         env = virtual_environment(self.world)
         raft = cast(RaftNode, self.raft)
-        self.authenticator = Authenticator(env, raft, machine, needs_key=needs_key)
+        self.authenticator = Authenticator(env, raft, machine, needs_key=lambda: needs_key)
         self.connection = SimpleNamespace(credential_id=NOBODY, certificate=None)
         self.responses: list[KvError | None] = []
 

@@ -432,7 +432,7 @@ def test_stamps_from_earlier_term_are_discarded() -> None:
 
 def start_maintenance(setup: Setup, followers: BackupFollowers | None = None) -> tuple[Maintenance, RecordingLog]:
     log = RecordingLog()
-    keys = AdminKeys(setup.env.files, setup.env.clock, log, "data", None)
+    keys = AdminKeys(setup.env.files, setup.env.clock, log, "data", lambda: None)
     followers = followers or BackupFollowers(setup.env.clock, lambda: setup.raft.machine)
     maintenance = Maintenance(
         setup.env, setup.raft, lambda: setup.raft.machine, setup.log_clock, setup.batcher, log, keys, followers
