@@ -8,7 +8,7 @@ import ssl
 from collections.abc import Callable
 from typing import NamedTuple
 
-from kvstore.protocol.errors import KvError
+from kvstore.protocol.errors import KvError, StartupError
 from kvstore.system.tls.certificates import (
     Reloader,
     certificate_files,
@@ -72,10 +72,10 @@ def accept_tls(
         _log_reload_failure,
     )
     if uses_node_certificate(loaded.get().context):
-        _log.warning(
-            "%s is a node certificate, so anyone who compromises this server obtains the node's key: create a "
-            "separate one with `kvstore certs server`",
-            files.certificate,
+        raise StartupError(
+            f"{files.certificate} is a node certificate, so anyone who compromises this server would obtain the node's "
+            "key: create a separate one with `kvstore certs server`",
+            code="certificate_unusable",
         )
     acceptor = Acceptor(
         lambda: loaded.get().context,

@@ -137,11 +137,10 @@ def test_address_in_a_node_certificate_is_not_a_node_name(fresh_pki: Pki) -> Non
             node_contexts(fresh_pki.files("n2"), name)
 
 
-def test_using_a_node_certificate_for_a_server_logs_a_warning(pki: Pki, caplog: pytest.LogCaptureFixture) -> None:
+def test_using_a_node_certificate_for_a_server_is_an_error(pki: Pki) -> None:
     unstable.accept_tls(asyncio.Protocol, certificate=pki.files("proxy").certificate)
-    assert not caplog.text
-    unstable.accept_tls(asyncio.Protocol, certificate=pki.files("n1").certificate)
-    assert "kvstore certs server" in caplog.text
+    with pytest.raises(StartupError, match=r"kvstore certs server.*certificate_unusable"):
+        unstable.accept_tls(asyncio.Protocol, certificate=pki.files("n1").certificate)
 
 
 # --- revocation -------------------------------------------------------------------------------------------------------
