@@ -1,4 +1,4 @@
-# Every month, tests the newest Python and proxies, and opens a pull request that updates constraints.txt.
+# Every month, tests the newest Python and servers and the oldest packages, and proposes an update of constraints.txt.
 # This workflow has not yet run on GitHub.
 # It uses pip's resolver because the pins depend on each other, and Dependabot would raise each one separately.
 name: Dependencies
@@ -11,7 +11,7 @@ on:
 permissions: {}
 
 jobs:
-  newest:
+  verify:
     runs-on: ubuntu-latest
     timeout-minutes: 60
     container:
@@ -33,7 +33,7 @@ jobs:
           micromamba-binary-path: /usr/local/bin/micromamba
           init-shell: none
       - run: .ci/install-programs
-      - run: make verify NAME=newest
+      - run: make verify NAME='newest oldest'
 
   # Resolving runs the build scripts of new package versions, so this job has no write access.
   resolve:

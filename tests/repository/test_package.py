@@ -23,6 +23,7 @@ from packaging.specifiers import SpecifierSet
 
 import kvstore
 from kvstore.raft.engine import PYSYNCOBJ_VERSION
+from tests.campaigns.oldest import lower_bounds
 from tests.support.imports import ROOT, imports, relative_path, sources, top_package
 from tests.support.skips import needs_git
 
@@ -128,6 +129,11 @@ def test_every_declared_dependency_is_pinned() -> None:
     pinned = pinned_versions()
     assert package_names(chain(PROJECT["dependencies"], *EXTRAS.values(), *GROUPS.values())) <= set(pinned)
     assert f"pysyncobj=={pinned['pysyncobj']}" in EXTRAS["server"]
+
+
+def test_every_runtime_dependency_has_a_lower_bound() -> None:
+    runtime = chain(PROJECT["dependencies"], *EXTRAS.values(), GROUPS["shop"], GROUPS["traces"])
+    assert package_names(lower_bounds()) == package_names(runtime)
 
 
 @pytest.mark.parametrize(

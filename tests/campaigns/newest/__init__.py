@@ -1,1 +1,1 @@
-"""The newest Python, Caddy and nginx from conda-forge: `make verify NAME=newest`."""
+"""The newest Python, Caddy, nginx and Redis from conda-forge: `make verify NAME=newest`."""

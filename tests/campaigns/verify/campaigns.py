@@ -22,6 +22,7 @@ class Campaign(NamedTuple):
 _RUN = "python -m tests.campaigns"
 _PYTEST = "python -m pytest -q -m ''"  # includes the slow tests
 _CREATE_NEWEST = 'micromamba create --yes --quiet --channel conda-forge --prefix "$PWD"/build/newest'
+_OLDEST = "build/oldest"
 _LIBRARIES = f"{_RUN}.redis_suites.libraries"
 
 
@@ -129,15 +130,26 @@ GROUPS: Final = {
         Campaign("deploy-drill", f"{_RUN}.drill", 5),
         Campaign(
             "newest",
-            f'PATH="$PWD/build/newest/proxies/bin:$PATH" {_PYTEST} --fail-on-skip tests/campaigns/newest/checks.py'
+            f'PATH="$PWD/build/newest/servers/bin:$PATH" {_PYTEST} --fail-on-skip tests/campaigns/newest/checks.py'
             " tests/repository/test_proxies.py tests/repository/test_nginx_file_cache.py"
             " tests/repository/test_deploy.py::test_nginx_routes_by_host_name_and_hides_internal_paths"
             " tests/services/pages/serving/test_proxy_files.py tests/services/pages/serving/test_no_transform.py"
-            " tests/services/pages/serving/test_stalled_clients.py",
+            " tests/services/pages/serving/test_stalled_clients.py tests/kvstore/cli/test_redis_import.py",
             8, needs=("micromamba",),
-            install=f"rm -rf build/newest && {_CREATE_NEWEST}/python python && {_CREATE_NEWEST}/proxies caddy nginx",
+            install=f"rm -rf build/newest && {_CREATE_NEWEST}/python python"
+            f" && {_CREATE_NEWEST}/servers caddy nginx redis-server",
         ),
         Campaign("options", "python -m tests.cluster.commands.edge_values", 7),
+        Campaign(
+            "oldest",
+            f'PATH="$PWD/{_OLDEST}/bin:$PATH" PYTHONHASHSEED=0 python -m pytest -q -n 4 --dist loadfile --fail-on-skip'
+            " tests/kvstore tests/services tests/demo",
+            12, needs=("caddy", "chromium", "nginx", "redis-server"),
+            # The tools stay at their pins, and pip merely warns if one of them asks for more than a lower bound.
+            install=f"rm -rf {_OLDEST} && make VENV={_OLDEST} {_OLDEST}/installed-to-test"
+            f" && {_RUN}.oldest > {_OLDEST}/bounds.txt"
+            f" && sh deploy/venv.sh install {_OLDEST} --only-binary :all: --requirement {_OLDEST}/bounds.txt",
+        ),
         Campaign(
             "one-machine", f"{_RUN}.one_machine", 25,
             needs=("debootstrap", "systemd-nspawn", "slirp4netns", "chromium"), skip_reason="requires root",
