@@ -68,6 +68,7 @@ def test_each_loop_opens_new_session_after_cluster_is_replaced(cluster: FakeClus
             runner.run(kv.put(b"a", b""))
         loop = node.loop
         asyncio.run_coroutine_threadsafe(node.stop(), loop).result(PATIENCE_S)
+        cluster.ancestors = (cluster.cluster_id,)
         cluster.cluster_id, cluster.store = "restored", FakeStore()
         node.frames.clear()
         asyncio.run_coroutine_threadsafe(node.start(), loop).result(PATIENCE_S)

@@ -123,6 +123,7 @@ async def test_client_with_one_address_moves_to_a_discovered_member(cluster: Fak
 async def test_restore_ends_the_bound(cluster: FakeCluster, kv: kvstore.Client, has_reconnected: bool) -> None:
     for node in cluster.nodes:
         await node.stop()
+    cluster.ancestors = (cluster.cluster_id,)
     cluster.cluster_id = "restored"
     for node in cluster.nodes:
         await node.start()
