@@ -144,7 +144,7 @@ GROUPS: Final = {
             "oldest",
             f'PATH="$PWD/{_OLDEST}/bin:$PATH" PYTHONHASHSEED=0 python -m pytest -q -n 4 --dist loadfile --fail-on-skip'
             " tests/kvstore tests/services tests/demo",
-            12, needs=("caddy", "chromium", "nginx", "redis-server"),
+            8, needs=("caddy", "chromium", "nginx", "redis-server"),
             # The tools stay at their pins, and pip merely warns if one of them asks for more than a lower bound.
             install=f"rm -rf {_OLDEST} && make VENV={_OLDEST} {_OLDEST}/installed-to-test"
             f" && {_RUN}.oldest > {_OLDEST}/bounds.txt"

@@ -39,6 +39,7 @@ async def gateway(store: kvstore.Client, **options: Any) -> AsyncIterator[Gatewa
 
 
 def client(server: Gateway, **options: Any) -> Any:
+    options.setdefault("protocol", 3)  # the default since redis-py 8
     # Returns `Any` because redis-py's reply types are unions over all client settings.
     return Redis(port=int(server.address.rpartition(":")[2]), decode_responses=True, **options)
 

@@ -67,7 +67,7 @@ async def test_transaction_with_an_unknown_command_has_no_effect(tmp_path: Path)
         pipe = redis.pipeline()
         pipe.set("a", 1)
         pipe.execute_command("NOPE")
-        with pytest.raises(ResponseError, match="unknown command"):
+        with pytest.raises(ResponseError, match="NOPE"):
             await pipe.execute()
         assert await redis.exists("a") == 0
 

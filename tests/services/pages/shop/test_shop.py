@@ -96,7 +96,8 @@ async def test_form_can_be_resubmitted_after_service_outage(pages: Pages) -> Non
 async def test_full_guest_cart_fits_in_cookies_and_merges_into_account(
     pages: Pages, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("aiohttp.cookiejar._MAX_COOKIE_HEADER_LENGTH", 100_000)  # browsers have a higher limit
+    # Browsers have a higher limit, and aiohttp 3.14.0 has none.
+    monkeypatch.setattr("aiohttp.cookiejar._MAX_COOKIE_HEADER_LENGTH", 100_000, raising=False)
     await stock_all(pages.store, "A thing", skus=COOKIE_SKUS)
     await (await pages.customer("ada@example.com")).add_to_cart("cup")
     guest = await (await pages.guest()).open("/sign-in")  # sets the main cookie
