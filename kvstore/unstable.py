@@ -5,6 +5,7 @@ together with the store. It contains:
 
 - the low-level queue that `Client.queue` is built on: `Queue`, `Worker`, its task factory and the types of jobs;
 - `max_staleness`, which moves the reads in a block to a replica;
+- `outside_blocks`, which keeps linearizable reads out of the enclosing transaction;
 - helpers for TLS servers, for the expiry of certificates, and for the keys and revisions that the store generates;
 - what is needed to verify a continuous backup's manifest, and to compare it with the store;
 - the classes of objects that the client returns and that a program never constructs, such as `NodeStatus`. The
@@ -14,6 +15,7 @@ together with the store. It contains:
 from __future__ import annotations
 
 from kvstore.backup.authentication import WriteKey, is_signed
+from kvstore.client.blocks import outside_blocks
 from kvstore.client.client import client_certificate_expiry
 from kvstore.client.collections.collection import TransactionCollection
 from kvstore.client.queue.attempts import AttemptOutcome, JobLost, JobRun
@@ -89,4 +91,5 @@ __all__ = [
     "create_isolated_task",
     "is_signed",
     "max_staleness",
+    "outside_blocks",
 ]

@@ -26,6 +26,7 @@ from typing import TYPE_CHECKING, Any, Never, TypeVar, cast, overload
 
 from msgspec.structs import replace
 
+from kvstore.client.blocks import enclosing, outside_blocks
 from kvstore.client.checks.arguments import (
     Level,
     check_awaited,
@@ -44,6 +45,7 @@ from kvstore.client.checks.arguments import (
 from kvstore.client.checks.forks import register_for_forks
 from kvstore.client.collections.collection import Collection, ItemKey, Layout
 from kvstore.client.collections.pages import PAGE_RECORDS, Page, cursor_after, page_bounds
+from kvstore.client.coordination.fence import guarding_locks, write_fenced
 from kvstore.client.coordination.lease import Lease
 from kvstore.client.coordination.lock import LOCK_TTL_S, Election, Lock
 from kvstore.client.coordination.watch import Stream, Watch, WatchOptions
@@ -54,8 +56,9 @@ from kvstore.client.sizes import RECORDS_MAX, count_sizes
 from kvstore.client.staleness import Freshness, max_staleness
 from kvstore.client.tracing import Traceable, Tracing
 from kvstore.client.transactions.intents import RetryState, find_changed_key
+from kvstore.client.transactions.plain_reads import Seen
 from kvstore.client.transactions.refusals import find_rejected_key
-from kvstore.client.transactions.transaction import Transaction, check_not_in_transaction, transaction_scope
+from kvstore.client.transactions.transaction import Transaction, check_not_in_transaction
 from kvstore.client.transport.call import AdminCall, Call, ReadCall
 from kvstore.client.transport.cluster_pin import ClusterPin, create_pin
 from kvstore.client.transport.connection import Connector
@@ -142,6 +145,7 @@ _COMPACT_RETRY_DELAY_S = 0.1  # a continuous backup polls five times a second
 _KEYS_PER_REQUEST = 256  # fits in one request even at the maximum key length
 
 _T = TypeVar("_T")
+_OnSubmit = Callable[[WriteCall], None] | None
 _log = logging.getLogger("kvstore")
 
 
@@ -398,7 +402,11 @@ class Client(Traceable):
             has_conditions = request.compare or Txn in map(type, request.success)
             read = self._read if has_conditions else self._read_records
             return expect(await read(request, codec.ReadLevel.LINEARIZABLE, 0, timeout, Route.ANY), TxnResult)
-        return expect(await self._write(request, timeout), TxnResult)
+        transactions = enclosing(self, Transaction)
+        result = expect(await self._write(request, timeout), TxnResult)
+        for txn in transactions:
+            txn._plain_reads.add_own_writes(request, result)
+        return result
 
     async def compact(self, revision: int, *, timeout: float | None = None) -> CompactResult:
         """Discard the MVCC versions that were replaced before `revision`. Returns that revision.
@@ -528,17 +536,20 @@ class Client(Traceable):
     ) -> Lock:
         """Return a lock for an `async with` block. One client at a time holds the lock `name`, in FIFO order.
 
-            async with kv.lock("reports") as lock:
-                await kv.txn(compare=[lock.held], success=[kvstore.Put(b"report/1", b"...")])
+            async with kv.lock("reports"):
+                await kv.put(b"report/1", b"...")
 
         - `ttl_s`: if the holder dies, its lock expires after this many seconds.
         - `wait_s`: raise `LockHeld` after waiting this many seconds. With 0, do not wait. By default, wait
           indefinitely.
         - `on_lost`: called if the lock is lost before the end of the block.
 
-        A holder that was paused or disconnected may have lost its lock without noticing. To be safe, add `lock.held` to
-        the conditions of each transaction, or send the fencing token `lock.token` to other systems. See
+        A holder that was paused or disconnected may have lost its lock without noticing. The store then rejects this
+        client's writes in the block, which raise `ConditionFailed`. A `txn` whose `compare` includes `lock.held` takes
+        its `failure` branch instead. Other systems need the fencing token `lock.token`: see
         `docs/store/consistency.md`.
+
+        A task or thread that requests a lock that it holds raises `RuntimeError`, or `LockHeld` if it passes `wait_s`.
 
         If the store stays unreachable, a waiting client raises `Unavailable` with the code `lock_lost`.
         """
@@ -632,9 +643,12 @@ class Client(Traceable):
         check_int("revision", revision)
         read_level, route = _parse_level(level)
         fallback = default_record(key, default)
-        result = await self._read_records(Range(key, None, 0, revision), read_level, revision, timeout, route)
-        records = expect(result, RangeResult).records
-        return records[0] if records else fallback
+        request = Range(key, None, 0, revision)
+        result = expect(await self._read_records(request, read_level, revision, timeout, route), RangeResult)
+        record = result.records[0] if result.records else None
+        for txn in self._validating_transactions(level, revision):
+            txn._note_plain_read(Seen.of_key(request.start, result.revision, record))
+        return record or fallback
 
     async def get_many(
         self, keys: Iterable[Key], *, level: Level = "linearizable", revision: int = 0, timeout: float | None = None
@@ -649,6 +663,7 @@ class Client(Traceable):
         raw_keys = encode_keys("keys", keys)
         check_int("revision", revision)
         read_level, route = _parse_level(level)
+        transactions = self._validating_transactions(level, revision)
         records: list[Record | None] = []
         batch_size = _KEYS_PER_REQUEST
         while len(records) < len(raw_keys):
@@ -663,9 +678,12 @@ class Client(Traceable):
             result = expect(response, TxnResult)
             records += [part.records[0] if part.records else None for part in result.ranges]
             if not result.revision:  # the store is empty, and a read at revision 0 would see later writes
-                return [None] * len(raw_keys)
+                records = [None] * len(raw_keys)
             revision = revision or result.revision
             read_level, route = codec.ReadLevel.LOCAL, Route.ANY  # as in `_read_at`
+        for txn in transactions:
+            for key, record in zip(raw_keys, records, strict=True):
+                txn._note_plain_read(Seen.of_key(key, revision, record))
         return records
 
     async def range(
@@ -715,7 +733,11 @@ class Client(Traceable):
             rest = Range(key_after(result.records[0].key), end, 0, snapshot_revision, False, True)
             part = await self._read_at(rest, timeout)
             result = RangeResult(result.revision, part.records, result.count + part.count, part.more)
-        return await self._read_whole_range(request, result, timeout) if result.more and not limit else result
+        if result.more and not limit:
+            result = await self._read_whole_range(request, result, timeout)
+        for txn in self._validating_transactions(level, revision):
+            txn._note_plain_read(Seen.of_page(request, result, result.revision))
+        return result
 
     async def _read_whole_range(self, request: Range, first_page: RangeResult, timeout: float | None) -> RangeResult:
         if request.sort is not SortBy.KEY:
@@ -723,7 +745,7 @@ class Client(Traceable):
         records: list[Record] = []
         size_bytes = 0
         async with aclosing(self._iter_pages(request, first_page, timeout)) as pages:
-            async for page in pages:
+            async for _, page in pages:
                 records += page.records
                 size_bytes += sum([len(record.key) + len(record.value) for record in page.records])
                 if len(records) > model.SCANNED_MAX or size_bytes > model.SCANNED_BYTES_MAX:
@@ -737,17 +759,17 @@ class Client(Traceable):
 
     async def _iter_pages(
         self, request: Range, page: RangeResult, timeout: float | None
-    ) -> AsyncGenerator[RangeResult]:
-        """Yield `page`, the response to `request`, followed by the remaining pages at the same revision."""
+    ) -> AsyncGenerator[tuple[Range, RangeResult]]:
+        """Yield `request` with its response `page`, and then those for the remaining pages at the same revision."""
         request = replace(request, revision=request.revision or page.revision)
-        yield page
+        yield request, page
         while page.more:
             if not page.records:
                 raise InternalError("the server returned a page without records")
             last = page.records[-1].key
             request = replace(request, end=last) if request.reverse else replace(request, start=key_after(last))
             page = await self._read_at(request, timeout)
-            yield page
+            yield request, page
 
     async def scan(
         self,
@@ -810,9 +832,12 @@ class Client(Traceable):
             raise ValueError("page_records must be at least 1")
         read_level, route = _parse_level(level)
         request = Range(start, end, page_records, revision, bool(keys_only), False, bool(reverse))
-        page = expect(await self._read_records(request, read_level, revision, timeout, route), RangeResult)
-        async with aclosing(self._iter_pages(request, page, timeout)) as pages:
-            async for page in pages:
+        first_page = expect(await self._read_records(request, read_level, revision, timeout, route), RangeResult)
+        transactions = self._validating_transactions(level, revision)
+        async with aclosing(self._iter_pages(request, first_page, timeout)) as pages:
+            async for page_request, page in pages:
+                for txn in transactions:
+                    txn._note_plain_read(Seen.of_page(page_request, page, page_request.revision))
                 yield page.records
 
     async def page(
@@ -984,13 +1009,20 @@ class Client(Traceable):
         another client has changed something that was read, nothing is written, and the block raises `Conflict`. An
         exception in the block also writes nothing. `timeout` applies to each read and to the commit.
 
-        `compare` adds conditions to the commit, such as `[lock.held]`. If one is false, nothing is written, and the
-        block raises `ConditionFailed`. A transaction with conditions is validated even if it only reads, so it can
+        The block also protects the calls that it makes on this client, even through a collection or queue:
+
+        - `get`, `get_many`, `range`, `scan` and `page` return the latest committed records, which the commit validates
+          too. With `level="local"` or a `revision`, they stay outside the transaction.
+        - `put`, `add`, `append`, `delete`, `delete_prefix` and `run_transaction` raise `RuntimeError`, and so does a
+          nested `transaction` block that writes. `txn` runs immediately, outside the transaction.
+
+        `compare` adds conditions to the commit. If one is false, nothing is written, and the block raises
+        `ConditionFailed`. A transaction with conditions or plain reads is validated even if it only reads, so it can
         raise `Conflict` too, and each key that it reads counts towards the limit of 1,024 operations.
         """
         find_changed = partial(find_changed_key, self)
         conditions = validate_conditions(compare)
-        return Transaction(self._transaction_read, self._transaction_commit, timeout, find_changed, conditions)
+        return Transaction(self._transaction_read, self._transaction_commit, timeout, find_changed, conditions, self)
 
     async def run_transaction(
         self,
@@ -1011,9 +1043,7 @@ class Client(Traceable):
             await kv.run_transaction(order)
 
         `body` may run several times, up to `attempts`, so it must have no side effects outside `txn`. If it raises an
-        exception, nothing is written. In `body`, this client's `put`, `add`, `append`, `delete`, `delete_prefix` and
-        `run_transaction` raise `RuntimeError`, even when called through a collection or queue. So does a nested
-        `transaction` block that writes.
+        exception, nothing is written. See `transaction` for the calls that it makes on this client.
 
         After a conflict, the transaction waits for a write intent, which clients get in FIFO order. While it holds the
         intent, other writes to the keys that it read block for up to 2 seconds. `timeout` applies to this wait, to
@@ -1030,17 +1060,16 @@ class Client(Traceable):
                 txn = retries.start_attempt()
                 try:
                     async with txn:
-                        with transaction_scope(self, txn):
-                            result = body(txn)
-                            check_callback_result("body", result, awaited=True)
-                            value = await result
-                            check_awaited("body", value)
-                            return value
+                        result = body(txn)
+                        check_callback_result("body", result, awaited=True)
+                        value = await result
+                        check_awaited("body", value)
+                        return value
                 except Refused as error:
                     if not txn.conflicted:
                         raise
                     conflict = error
-                await retries.wait_for_retry(conflict)
+                await retries.wait_for_retry(txn, conflict)
         finally:
             with suppress(RuntimeError):  # the garbage collector may close this coroutine outside its loop
                 retries.release_intent()
@@ -1312,19 +1341,28 @@ class Client(Traceable):
     def _timeout(self, timeout: float | None) -> float:
         return self._timeout_s if timeout is None else validate_timeout(timeout)
 
-    async def _write(self, request: model.Mutation, timeout: float | None) -> object:
+    def _validating_transactions(self, level: Level, revision: int) -> list[Transaction]:
+        """Return the enclosing transactions that must validate a read, or none if it deliberately stays outside."""
+        return [] if revision or level == "local" else enclosing(self, Transaction)
+
+    async def _write(self, request: model.Mutation, timeout: float | None, on_submit: _OnSubmit = None) -> object:
+        if locks := guarding_locks(self, request):
+            with outside_blocks():
+                return await write_fenced(request, locks, lambda fenced: self._write(fenced, timeout, on_submit))
         if self._tracing.around_request is not None:
             with self._tracing.around_request(request):
-                return await self._await_result(self._submit_write(request, timeout), request)
-        return await self._await_result(self._submit_write(request, timeout), request)
+                return await self._await_result(self._submit_write(request, timeout, on_submit), request)
+        return await self._await_result(self._submit_write(request, timeout, on_submit), request)
 
-    def _submit_write(self, request: model.Mutation, timeout: float | None) -> WriteCall:
+    def _submit_write(self, request: model.Mutation, timeout: float | None, on_submit: _OnSubmit = None) -> WriteCall:
         body = _encode(request)
         limits.check_mutation(request, len(body))
         state = self._loop_state()
         loop = state.loop
         call = WriteCall(state.dispatcher, loop, loop.time() + self._timeout(timeout), body, state.sessions)
         state.sessions.submit(call)
+        if on_submit is not None:
+            on_submit(call)
         return call
 
     async def _read_records(
@@ -1450,11 +1488,11 @@ class Client(Traceable):
             result = await self._read_records(request, codec.ReadLevel.LINEARIZABLE, 0, timeout, Route.ANY)
             return expect(result, RangeResult)
 
-    async def _transaction_commit(self, request: Txn, timeout: float | None) -> TxnResult:
+    async def _transaction_commit(self, request: Txn, timeout: float | None, on_submit: _OnSubmit = None) -> TxnResult:
         if not request.success:
             return await self.txn(request.compare, timeout=timeout)
         check_not_in_transaction(self)
-        return expect(await self._write(request, timeout), TxnResult)
+        return expect(await self._write(request, timeout, on_submit), TxnResult)
 
     # --- event loops --------------------------------------------------------------------------------------------------
 
@@ -1523,6 +1561,8 @@ def expect(result: object, expected_type: type[_T]) -> _T:
 
 def _encode(request: model.Mutation | model.Read) -> bytes:
     try:
+        if (size_bytes := limits.payload_bytes(request)) > model.REQUEST_BYTES_MAX:  # encoding would copy all of it
+            raise limits.request_too_large(size_bytes)
         return codec.encode_request(request)
     except (OverflowError, RecursionError) as error:
         raise Refused(f"this request cannot be encoded: {error}", code="invalid_request") from None

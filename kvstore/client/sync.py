@@ -27,6 +27,7 @@ from contextlib import closing
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Concatenate, Generic, ParamSpec, Protocol, TypeVar, overload
 
+from kvstore.client.blocks import BlockingCall
 from kvstore.client.checks.arguments import Level, check_callback, check_callback_result
 from kvstore.client.checks.forks import register_for_forks
 from kvstore.client.client import TRANSACTION_ATTEMPTS, Client, client_closed_error
@@ -57,7 +58,7 @@ from kvstore.client.queue.typed import (
 from kvstore.client.queue.worker import LEASE_TTL_S, STOP_TIMEOUT_S
 from kvstore.client.tracing import Traceable, Tracing
 from kvstore.client.transactions.intents import RetryState
-from kvstore.client.transactions.transaction import Transaction, check_not_in_transaction, transaction_scope
+from kvstore.client.transactions.transaction import Transaction, check_not_in_transaction
 from kvstore.protocol.errors import Refused, Unavailable
 from kvstore.protocol.keys import Key, Value
 from kvstore.protocol.model import Compare, Event, Fingerprint, Put, Record, TxnResult
@@ -128,6 +129,7 @@ class _ClientThread:
 
     def run(self, work: Callable[[], Awaitable[T]]) -> T:
         self.check_not_current()
+        call = BlockingCall()
         is_abandoned = False
         task: asyncio.Task[Any] | None = None
 
@@ -136,7 +138,8 @@ class _ClientThread:
             task = asyncio.current_task()
             if is_abandoned:
                 raise asyncio.CancelledError
-            return await work()
+            with call:
+                return await work()
 
         def cancel() -> None:
             if task is not None:
@@ -153,6 +156,8 @@ class _ClientThread:
                     if not self._stopping:
                         self._loop.call_soon_threadsafe(cancel)
             raise
+        finally:
+            call.resume()
 
     def submit(self, work: Callable[[], Awaitable[T]]) -> SimpleQueue[asyncio.Task[T]]:
         """Start `work` on the loop, and return a queue that receives its task when it has finished."""
@@ -554,7 +559,7 @@ class SyncClient(Traceable):
                 attempt = retries.start_attempt()
                 txn = SyncTransaction(thread, attempt)
                 try:
-                    with txn, transaction_scope(thread.client, attempt):
+                    with txn:
                         result = body(txn)
                         # A returned generator means that the body never ran, unless the transaction was used.
                         if not (inspect.isgenerator(result) and attempt._is_used()):
@@ -564,7 +569,7 @@ class SyncClient(Traceable):
                     if not txn.conflicted:
                         raise
                     conflict = error
-                thread.run(functools.partial(retries.wait_for_retry, conflict))
+                thread.run(functools.partial(retries.wait_for_retry, attempt, conflict))
         finally:
             if retries.has_intent:
                 _run_cleanup(thread, release_intent)
@@ -590,8 +595,8 @@ class SyncClient(Traceable):
     ) -> SyncContext[Lock]:
         """Return a lock for a `with` block. Only one client at a time holds the lock `name`.
 
-            with kv.lock("reports") as lock:
-                kv.txn(compare=[lock.held], success=[kvstore.Put(b"report/1", b"...")])
+            with kv.lock("reports"):
+                kv.put(b"report/1", b"...")
 
         `on_lost` is called in another thread, and must not use the client. See `Client.lock`.
         """
@@ -818,12 +823,14 @@ class SyncTransaction(_SyncWrapper[Transaction]):
     """A blocking `Transaction`. Writes are buffered until the `with` block ends."""
 
     def __enter__(self) -> SyncTransaction:
-        self._thread.run(self._wrapped.__aenter__)
+        self._thread.check_usable()
+        self._wrapped._begin()
         return self
 
     def __exit__(
         self, exc_type: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
+        self._wrapped._end()  # here, because a signal may keep the call below from running
         if error is None:
             self._thread.run(lambda: self._wrapped.__aexit__(exc_type, error, traceback))
         else:  # there is nothing to commit
@@ -912,6 +919,7 @@ class SyncTypedQueue(Generic[T]):
         worker_tasks = set[asyncio.Task[Any]]()
 
         def handle(txn: Transaction, job: TypedJob[T]) -> None:
+            txn._sharing.take_over()
             check_callback_result("handler", handler(SyncTransaction(thread, txn), job))
 
         def call(txn: Transaction, job: TypedJob[T]) -> Awaitable[None]:
@@ -1014,7 +1022,7 @@ class SyncCollection(BaseCollection[T]):
         timeout: float | None = None,
     ) -> Iterator[Item[T]]:
         """Iterate in key order over a snapshot of the items. See `Collection.scan`."""
-        low, high = self._layout.bounds(prefix, start, after, end)
+        low, high = self._layout.bounds(prefix, start, after, end, reverse)
         for record in self._client.scan(low, high, revision=revision, reverse=reverse, level=level, timeout=timeout):
             yield Item(self._layout, record)
 

@@ -5,6 +5,8 @@ Shared by the state machine and by client transactions, which can evaluate some 
 
 from __future__ import annotations
 
+import re
+
 from kvstore.protocol.errors import Refused
 from kvstore.protocol.model import INT64_MAX, INT64_MIN, Add
 
@@ -39,6 +41,12 @@ def apply_add(add: Add, value: bytes | None) -> int:
     if add.max is not None and number > add.max:
         raise Refused(f"the sum {number} is above the maximum of {add.max}", code="out_of_range")
     return number
+
+
+def rejected_sum(error: Refused) -> int | None:
+    """Return the sum that `apply_add` found to be out of range, or None for any other error."""
+    match = re.match(r"the sum (-?[0-9]+) is ", error.message)
+    return int(match[1]) if match else None
 
 
 def combine(first: Add, second: Add) -> Add:

@@ -51,6 +51,10 @@ class KvError(Exception):
         self.operation = operation
         self.key = key
 
+    def _add_advice(self, advice: str) -> None:
+        self.message = f"{self.message}; {advice}"
+        self.args = (self.message,)
+
     def __str__(self) -> str:
         key_suffix = f" (key: {show_key(self.key)[:_KEY_DISPLAY_MAX]})" if self.key else ""
         return f"{self.message}{key_suffix} [{self.code}]"
@@ -77,7 +81,8 @@ class Conflict(Refused):
 
 
 class ConditionFailed(Refused):
-    """A condition passed to `transaction` or `run_transaction` is false, for example because a lock was lost."""
+    """A write was made in the block of a lock that was lost, or a condition passed to `transaction` or
+    `run_transaction` is false."""
 
     default_code = "condition_failed"
 
@@ -226,7 +231,7 @@ REFUSED_CODES = frozenset(
         "too_many_sessions",
         "session_full",  # too many unacknowledged responses
         "conflict",  # data read by an optimistic transaction has since changed
-        "condition_failed",  # a condition of an optimistic transaction is false (raised by the client)
+        "condition_failed",  # a lock was lost, or an optimistic transaction's condition is false (raised by the client)
         "member_exists",
         "member_unknown",
         "node_identity_changed",  # a known member reconnected with a different node id

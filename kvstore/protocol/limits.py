@@ -70,6 +70,23 @@ def check_mutation(request: model.Mutation, size_bytes: int) -> None:
         _check_backup_note(request)
 
 
+def payload_bytes(part: object) -> int:
+    """Return the size of the keys and values in a request, which is a lower bound of its encoded size."""
+    if type(part) is Put:
+        return len(part.key) + len(part.value)
+    if type(part) is Txn:
+        return sum(map(payload_bytes, (*part.compare, *part.success, *part.failure)))
+    if type(part) is Compare:
+        return len(part.key) + (len(part.operand) if type(part.operand) is bytes else 0)
+    if type(part) is Append:
+        return len(part.prefix) + len(part.value)
+    if type(part) is Add:
+        return len(part.key)
+    if type(part) is Range or type(part) is Delete:
+        return len(part.start)
+    return 0
+
+
 def request_too_large(size_bytes: int) -> Refused:
     message = f"request of {size_bytes} bytes is over the limit of {model.REQUEST_BYTES_MAX}; split it"
     return Refused(message, code="request_too_large")

@@ -131,6 +131,11 @@ def key_after(key: Key) -> bytes:
     return key + b"\0" if len(key) < KEY_BYTES_MAX else prefix_end(key)
 
 
+def in_range(key: bytes, start: bytes, end: bytes | None) -> bool:
+    """Return whether `key` is in the range `[start, end)`."""
+    return key == start if end is None else start <= key and (not end or key < end)
+
+
 def append_key(prefix: Key, revision: int, number: int = 0) -> bytes:
     """Return the key that an `Append` creates at `revision`. `number` is its index among the revision's appends.
 
@@ -254,9 +259,9 @@ def unnamed_end_error(call: str) -> TypeError:
 class _NamedEnd(StructMeta):
     """Makes the constructor reject a positional `end`. Decoding bypasses it."""
 
-    def __call__(cls, *args: object, **kwargs: object) -> object:
+    def __call__(self, *args: object, **kwargs: object) -> object:
         if len(args) > 1:
-            raise unnamed_end_error(cls.__name__)
+            raise unnamed_end_error(self.__name__)
         return super().__call__(*args, **kwargs)
 
 

@@ -64,10 +64,10 @@ class CollectionClient(Protocol):
 
     async def get(self, key: Key, *, level: Level, revision: int, timeout: float | None) -> Record | None: ...
 
-    async def get_many(self, keys: list[bytes], *, timeout: float | None) -> Sequence[Record | None]: ...
+    async def get_many(self, keys: list[bytes], *, level: Level, timeout: float | None) -> Sequence[Record | None]: ...
 
     async def page(
-        self, *, prefix: Key, limit: int, cursor: str | None, reverse: bool, timeout: float | None
+        self, *, prefix: Key, limit: int, cursor: str | None, reverse: bool, level: Level, timeout: float | None
     ) -> Page[Record]: ...
 
     def scan(
@@ -117,14 +117,16 @@ class Layout(Generic[T]):
         return self.key(key)
 
     def bounds(
-        self, prefix: ItemKey, start: ItemKey | None, after: ItemKey | None, end: ItemKey | None
+        self, prefix: ItemKey, start: ItemKey | None, after: ItemKey | None, end: ItemKey | None, reverse: bool
     ) -> tuple[bytes, bytes]:
         """Return the key range that satisfies all four filters, clamped to the collection."""
         low = self.full_prefix(prefix)
         high = prefix_end(low)
         if start is not None:
             low = max(low, self.full_prefix(start))
-        if after is not None:
+        if after is not None and reverse:
+            high = min(high, self.full_prefix(after))
+        elif after is not None:
             low = max(low, key_after(self.full_prefix(after)))
         if end is not None:
             high = min(high, self.full_prefix(end))
@@ -356,9 +358,11 @@ class Collection(BaseCollection[T]):
         record = await self._client.get(self.key(key), level=level, revision=revision, timeout=timeout)
         return None if record is None else Item(self._layout, record)
 
-    async def get_many(self, keys: Iterable[ItemKey], *, timeout: float | None = None) -> list[T | None]:
+    async def get_many(
+        self, keys: Iterable[ItemKey], *, level: Level = "linearizable", timeout: float | None = None
+    ) -> list[T | None]:
         """Return the values of `keys` in order, from one snapshot, with `None` for each missing key."""
-        records = await self._client.get_many(encode_keys("keys", keys, self.key), timeout=timeout)
+        records = await self._client.get_many(encode_keys("keys", keys, self.key), level=level, timeout=timeout)
         return [self._layout.value(record) for record in records]
 
     async def scan(
@@ -375,10 +379,10 @@ class Collection(BaseCollection[T]):
     ) -> AsyncIterator[Item[T]]:
         """Iterate in key order over a snapshot of the items.
 
-        The arguments are filters. A key must start with `prefix`, and be at least `start`, greater than `after` and
-        less than `end`.
+        The arguments are filters. A key must start with `prefix`, and be at least `start` and less than `end`. It must
+        also follow `after` in the direction of the scan, so pass the last key that you received to continue.
         """
-        low, high = self._layout.bounds(prefix, start, after, end)
+        low, high = self._layout.bounds(prefix, start, after, end, reverse)
         records = self._client.scan(low, high, revision=revision, reverse=reverse, level=level, timeout=timeout)
         async for record in records:
             yield Item(self._layout, record)
@@ -390,11 +394,14 @@ class Collection(BaseCollection[T]):
         limit: int = PAGE_RECORDS,
         cursor: str | None = None,
         reverse: bool = False,
+        level: Level = "linearizable",
         timeout: float | None = None,
     ) -> Page[Item[T]]:
         """Return up to `limit` items in key order. Pass the returned `cursor` to get the next page."""
         full_prefix = self._layout.full_prefix(prefix)
-        page = await self._client.page(prefix=full_prefix, limit=limit, cursor=cursor, reverse=reverse, timeout=timeout)
+        page = await self._client.page(
+            prefix=full_prefix, limit=limit, cursor=cursor, reverse=reverse, level=level, timeout=timeout
+        )
         return Page(tuple([Item(self._layout, record) for record in page.records]), page.cursor, page.revision)
 
     def watch(
@@ -452,7 +459,8 @@ class TransactionCollection(Generic[T]):
         reverse: bool = False,
     ) -> list[Item[T]]:
         """Return up to `limit` items, or all of them if it is 0. See `Collection.scan` for the filters."""
-        result = await self._txn.range(*self._layout.bounds(prefix, start, after, end), limit=limit, reverse=reverse)
+        low, high = self._layout.bounds(prefix, start, after, end, reverse)
+        result = await self._txn.range(low, high, limit=limit, reverse=reverse)
         return [Item(self._layout, record) for record in result.records]
 
     def put(self, key: ItemKey, value: T, *, ttl: float | None = None, lease: int = 0) -> None:

@@ -90,12 +90,12 @@ class ValueCodec(Generic[T]):
         """Encode `value` as JSON, or raise `TypeError` or `ValueError`. `key` is only used in error messages."""
         try:
             encoded = _encode(value)
-            difference = _find_difference(value, self._decoder.decode(encoded))
+            difference = _find_difference(value, self._decoder.decode(encoded), is_typed=self.kind is not Any)
         except TypeError as error:
             raise TypeError(self._error_message(key, error)) from None
         except msgspec.ValidationError as error:
             # The cause may be a non-finite float, encoded as `null`. Comparing the value with itself finds it.
-            if (difference := _find_difference(value, value)) is None:
+            if (difference := _find_difference(value, value, is_typed=True)) is None:
                 raise TypeError(self._error_message(key, error)) from None
         except RecursionError:
             reason = "it exceeds the recursion limit, because it contains itself or is nested too deeply"
@@ -148,16 +148,21 @@ def _truncate(reason: object) -> str:
     return text if len(text) <= _REASON_CHARACTERS_MAX else f"{text[:half]}…{text[-half:]}"
 
 
-def _find_difference(original: Any, decoded: Any) -> tuple[str, object, object] | None:
+def _find_difference(original: Any, decoded: Any, *, is_typed: bool) -> tuple[str, object, object] | None:
     """Return the path of the first difference and both values at that path, or None.
 
-    `==` is not enough, because a class may compare only some of its fields, and a tuple may be decoded as a list.
+    `==` is not enough, because a class may compare only some of its fields. A type decides whether a sequence is a
+    list or a plain tuple, so with `is_typed`, either may stand for the other.
     """
     value_type = type(original)
     parts: Iterable[tuple[object, Any, Any]]
     if value_type is str or value_type is int:  # fast path
         return None if original == decoded else ("", original, decoded)
     if isinstance(original, (list, tuple)) and isinstance(decoded, (list, tuple)) and len(original) == len(decoded):
+        is_named = hasattr(original, "_fields")
+        is_tuple_lost = isinstance(original, tuple) and isinstance(decoded, list) and not is_typed
+        if is_tuple_lost or (is_named and not isinstance(decoded, value_type)):
+            return "", original, decoded
         path_format = "[{!r}]"
         parts = zip(range(len(original)), original, decoded, strict=True)
     elif isinstance(original, dict) and isinstance(decoded, dict) and original.keys() == decoded.keys():
@@ -178,7 +183,7 @@ def _find_difference(original: Any, decoded: Any) -> tuple[str, object, object] 
     else:
         return None if original == decoded and not _is_not_finite(original) else ("", original, decoded)
     for name, original_part, decoded_part in parts:
-        if (difference := _find_difference(original_part, decoded_part)) is not None:
+        if (difference := _find_difference(original_part, decoded_part, is_typed=is_typed)) is not None:
             return path_format.format(name) + difference[0], difference[1], difference[2]
     return None
 

@@ -1,7 +1,7 @@
 """Locks and elections: one holder at a time, in FIFO order, with a fencing token.
 
-    async with kv.lock("reports") as lock:
-        await kv.txn(compare=[lock.held], success=[...])
+    async with kv.lock("reports"):
+        await kv.put(b"report/1", b"...")  # rejected if the lock was lost (`fence.py`)
 
 Each contender writes its own leased key under the lock's prefix, and the oldest key holds the lock. A waiter watches
 only its immediate predecessor, which avoids a thundering herd on release. It tracks a few predecessors, and falls back
@@ -12,9 +12,9 @@ Guarantees and limitations:
 
 - While `lock.valid_for_s` is positive (see `lease.py`), no other client holds the lock, unless it is broken externally.
   The holder's key is an ordinary record, and deleting it, even with `delete("", end="")`, passes the lock on. The old
-  holder finds out when it next uses `lock.held`. It notices a revoked lease within a third of the TTL.
-- As with any expiring lock, a paused, partitioned or slow holder may lose it without noticing. Use `lock.held` or
-  `lock.token` to prevent late writes.
+  holder finds out when it next writes. It notices a revoked lease within a third of the TTL.
+- As with any expiring lock, a paused, partitioned or slow holder may lose it without noticing. The store rejects
+  the late writes of its block, but other systems need `lock.token`.
 - `lock.held` is a transaction condition that is true only if the lock is still held at commit. It does not depend on
   clocks.
 - `lock.token`, the create revision of the holder's key, increases with each holder. External systems should reject any
@@ -35,10 +35,13 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from types import TracebackType
 from typing import Protocol, TypeVar
 
+from kvstore.client.blocks import Block, Runner, current_runner, enclosing, outside_blocks
 from kvstore.client.checks.arguments import TIMEOUT_MAX_S, check_callback, ttl_ms, validate_wait
 from kvstore.client.checks.async_with import AsyncOnlyContext
 from kvstore.client.coordination.lease import Lease, LeaseClient
 from kvstore.client.coordination.watch import Watch
+from kvstore.client.transactions.inner_locks import WritesUnderLock
+from kvstore.client.transactions.transaction import Transaction
 from kvstore.protocol.errors import KvError, Refused, Unavailable
 from kvstore.protocol.keys import LOCKS_PREFIX, Key, Value, key_bytes, show_key, value_bytes
 from kvstore.protocol.model import (
@@ -69,7 +72,9 @@ _log = logging.getLogger("kvstore")
 class LockClient(LeaseClient, Protocol):
     """The subset of `Client` that a lock uses."""
 
-    async def txn(self, *, success: Sequence[Operation], timeout: float | None = None) -> TxnResult: ...
+    async def txn(
+        self, compare: Sequence[Compare] = (), success: Sequence[Operation] = (), *, timeout: float | None = None
+    ) -> TxnResult: ...
     async def range(
         self, *, prefix: bytes, limit: int, sort: SortBy = SortBy.KEY, timeout: float | None = None
     ) -> RangeResult: ...
@@ -110,6 +115,7 @@ class Lock(AsyncOnlyContext):
             check_callback("on_lost", on_lost)
         self._on_lost = on_lost
         self._lease: Lease | None = None
+        self._holder: Runner | None = None
         self.key = b""
         """The key of this holder."""
         self.token = 0
@@ -136,19 +142,21 @@ class Lock(AsyncOnlyContext):
         """
         if not self.token:
             raise Refused("this lock is not held", code="lock_not_held")
-        return Compare(self.key, Target.CREATE_REVISION, Relation.EQUAL, self.token)
+        return self._fence
 
     async def __aenter__(self) -> Lock:
         if self._lease is not None:
             raise RuntimeError("this lock is already in use; create a new one")
         self._lease = Lease(self._client, self._ttl_s, self._on_lease_lost)
         try:
+            await self._check_not_held_by_caller()
             await self._lease.__aenter__()
         except BaseException:
             self._lease = None
             raise
         try:
-            await self._acquire(self._lease)
+            with outside_blocks():
+                await self._acquire(self._lease)
         except GeneratorExit:
             self._lease._abandon()
             self._lease = None
@@ -157,6 +165,10 @@ class Lock(AsyncOnlyContext):
             lease, self._lease = self._lease, None
             await lease.__aexit__(type(error), error, None)
             raise
+        self._fence = Compare(self.key, Target.CREATE_REVISION, Relation.EQUAL, self.token)
+        self._holder = current_runner()
+        self._buffered = [WritesUnderLock(txn) for txn in enclosing(self._client, Transaction)]
+        self._block = Block(self._client, self)
         return self
 
     async def __aexit__(
@@ -165,12 +177,32 @@ class Lock(AsyncOnlyContext):
         """Release the lock. If the store is unreachable, the lock expires with its lease."""
         lease, self._lease = self._lease, None
         self.token = 0
+        self._holder = None
+        self._block.close()
+        buffered, self._buffered = self._buffered, []
         assert lease is not None
         try:
-            await lease.__aexit__(exc_type, error, traceback)
-        except KvError as release_error:
-            message = "lock %r was not released; it expires with its lease, within %g s: %s"
-            _log.warning(message, self._name, lease.ttl_s, release_error)
+            for writes in buffered:
+                await writes.confirm(self._fence, self._client.txn, may_wait=isinstance(error, Exception | None))
+        finally:
+            try:
+                await lease.__aexit__(exc_type, error, traceback)
+            except KvError as release_error:
+                message = "lock %r was not released; it expires with its lease, within %g s: %s"
+                _log.warning(message, self._name, lease.ttl_s, release_error)
+
+    async def _check_not_held_by_caller(self) -> None:
+        """Raise if the caller would wait for itself: `RuntimeError`, or `LockHeld` if `wait_s` limits the wait."""
+        caller = current_runner()
+        for lock in enclosing(self._client, Lock):
+            if lock._prefix == self._prefix and lock._holder is caller and await self._client.txn([lock._fence]):
+                message = (
+                    f"this task or thread already holds the lock {self._name!r}, and would wait for itself: acquire "
+                    "it only in the outer block"
+                )
+                if self._wait_s in (None, math.inf):
+                    raise RuntimeError(message)
+                raise Unavailable(message, code="lock_held")
 
     def _on_lease_lost(self) -> None:
         if self.token and self._on_lost is not None:

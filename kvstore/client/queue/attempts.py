@@ -215,7 +215,9 @@ class JobRun:
             try:
                 await store.run_transaction(run_and_delete_job, compare=ownership, attempts=_SLOW_HANDLER_CONFLICTS_MAX)
                 self.is_ended = True
-            except ConditionFailed:
+            except ConditionFailed as error:
+                if error.key:  # a lock that encloses the whole worker
+                    raise
                 raise JobLost(f"{self.job.kind} {self.job.subject}") from None
             except Refused as error:
                 calls_max = _CONFLICTS_MAX if elapsed_s < _SLOW_HANDLER_THRESHOLD_S else _SLOW_HANDLER_CONFLICTS_MAX

@@ -27,7 +27,7 @@ from kvstore.client.queue.dispatch import RETRY_DELAY_MAX_S, RETRY_DELAY_S, Disp
 from kvstore.client.queue.jobs import Queue
 from kvstore.client.queue.store import Store
 from kvstore.client.queue.suspects import POLL_INTERVAL_S, Marks
-from kvstore.protocol.errors import KvError, Refused
+from kvstore.protocol.errors import ConditionFailed, KvError, Refused
 from kvstore.protocol.model import Add, Compare, Delete, Put, Txn, absent, unchanged
 from kvstore.system.timing.backoff import backoff_s
 
@@ -172,6 +172,8 @@ class Member:
             try:
                 if not await self._balance():
                     return
+            except ConditionFailed:  # the worker runs in the block of a lock that was lost
+                raise
             except KvError as error:  # running jobs continue while the lease is valid
                 if isinstance(error, Refused) and affects_all_workers(error):
                     self._unbalanced_since_ms = None

@@ -1,7 +1,8 @@
 """The high-level queue API: typed jobs, with a handler that runs as a transaction.
 
-This wraps `Queue` and `Worker`. All jobs have the same kind, and a job's subject is its id, which is either random or
-chosen by the caller. Only caller-chosen ids are indexed, so other jobs cost a single write.
+This wraps `Queue` and `Worker`. All jobs have the same kind, and a job's subject is its id. An index maps ids to due
+times, from which the jobs' keys follow. An id that `put` issues starts with the due time instead, so that its job costs
+a single write, and is indexed only when it is retried.
 """
 
 from __future__ import annotations
@@ -17,6 +18,7 @@ from typing import Final, Generic, NamedTuple, TypeVar
 
 import msgspec
 
+from kvstore.client.blocks import outside_blocks
 from kvstore.client.checks.arguments import check_awaited, check_callback, check_callback_result
 from kvstore.client.collections.values import ValueCodec
 from kvstore.client.queue.attempts import DELAY_MAX_S, JobRun, Park
@@ -25,7 +27,7 @@ from kvstore.client.queue.store import Store
 from kvstore.client.queue.upgrade import move_old_jobs, move_with_retries
 from kvstore.client.queue.worker import LEASE_TTL_S, STOP_TIMEOUT_S, Worker
 from kvstore.client.tracing import Tracing
-from kvstore.client.transactions.transaction import Transaction
+from kvstore.client.transactions.transaction import Transaction, check_not_in_transaction
 from kvstore.protocol.errors import KvError, RecordMismatch, Refused
 from kvstore.protocol.keys import QUEUES_PREFIX, Key, KeyPart, key_bytes, key_parts, show_key
 from kvstore.protocol.model import VALUE_BYTES_MAX, Put, Record
@@ -39,6 +41,7 @@ HANDLER_CONCURRENCY: Final = 16
 _VALUE_BYTES_MAX: Final = VALUE_BYTES_MAX - 16 * 1024
 _ID_CHARS_MAX: Final = 200  # an id must fit in both a key and a dead letter
 _KIND: Final = "job"
+_ISSUED_ID: Final = re.compile(r"([0-9a-f]{12})[0-9a-f]{20}")  # the due time in milliseconds, and 80 random bits
 
 
 @dataclass(frozen=True, slots=True)
@@ -96,6 +99,13 @@ def queue_prefix(name: str | tuple[KeyPart, ...]) -> bytes:
     return b"%b%b/" % (QUEUES_PREFIX, re.sub(escape_pattern, lambda match: f"%{ord(match[0]):02X}", text).encode())
 
 
+class _Queue(Queue):
+    def write_with_index(self, job: Job) -> list[Put]:
+        """Index a job with an issued id too, because a retry changes the due time that the id contains."""
+        is_indexed = job.is_indexed or _ISSUED_ID.fullmatch(job.subject) is not None
+        return super().write_with_index(msgspec.structs.replace(job, is_indexed=is_indexed))
+
+
 class _Worker(Worker):
     _assumes_crash = True  # application handlers are the most likely to run out of memory
 
@@ -109,16 +119,17 @@ class QueueLayout(Generic[T]):
         prefix = name if isinstance(name, bytes) else queue_prefix(name)
         # Where version 1.0.0 kept this queue.
         self.old_prefix = None if isinstance(name, bytes) else key_bytes((name,) if isinstance(name, str) else name)
-        self.queue = Queue(prefix, attempts_max=attempts_max, pause_min_s=pause_min_s, pause_max_s=pause_max_s)
+        self.queue = _Queue(prefix, attempts_max=attempts_max, pause_min_s=pause_min_s, pause_max_s=pause_max_s)
         self._values: ValueCodec[T] = ValueCodec(kind)
         self._tracing = tracing
 
     def new_job(self, value: T, delay_s: float) -> tuple[str, Put]:
         """Return a new job's id and the operation that enqueues it. See `TypedQueue.put` for the errors."""
-        job = self.build_job(secrets.token_hex(16), value, delay_s, is_indexed=False)
+        job = self.build_job(None, value, delay_s)
         return job.subject, self.queue.write(job)
 
-    def build_job(self, id: str, value: T, delay_s: float, *, is_indexed: bool) -> Job:
+    def build_job(self, id: str | None, value: T, delay_s: float) -> Job:
+        """Return a job with an indexed `id`, or with a newly issued one."""
         if not 0 <= delay_s <= DELAY_MAX_S:
             raise ValueError(f"delay_s must be a delay in seconds between 0 and 100 years, not {delay_s}")
         data = self._values.encode(self.queue.prefix, value)
@@ -130,7 +141,9 @@ class QueueLayout(Generic[T]):
         now = self.queue.clock_ms()
         due_ms = now + math.ceil(delay_s * 1000)
         traceparent = self._tracing.traceparent()
-        return Job(_KIND, id, due_ms, now, traceparent=traceparent, value=msgspec.Raw(data), is_indexed=is_indexed)
+        is_indexed = id is not None
+        subject = f"{due_ms:012x}{secrets.token_hex(10)}" if id is None else id
+        return Job(_KIND, subject, due_ms, now, traceparent=traceparent, value=msgspec.Raw(data), is_indexed=is_indexed)
 
     def decode_value(self, key: bytes, job: Job) -> T:
         return self._values.decode(Record(key, bytes(job.value), 0, 0, 0))
@@ -170,6 +183,8 @@ class TypedQueue(Generic[T]):
     async def put(self, value: T, *, delay_s: float = 0.0) -> str:
         """Add a job that is due after `delay_s` seconds, and return its id.
 
+        The due time comes from this machine's clock, and a worker compares it with its own.
+
         Raises `TypeError` if the value does not match the queue's type. Raises `ValueError` if it cannot be represented
         as JSON or exceeds 1,008 KiB, or if the delay is negative. After `OutcomeUnknown` the job may exist, so a retry
         may add a duplicate.
@@ -206,10 +221,9 @@ class TypedQueue(Generic[T]):
         return await self._store.run_transaction(lambda txn: self.within(txn).replace(id, value, delay_s=delay_s))
 
     async def cancel(self, id: str) -> bool:
-        """Delete a job that `put_if_absent` or `replace` added, or its dead letter. Return False if there is none.
+        """Delete the job or dead letter with this id. Return False if there is none.
 
-        A running handler is not interrupted, but its transaction writes nothing, and it is not retried. A waiting job
-        cannot be cancelled or replaced if it was added with `put`, or if a 3.0.0 worker has retried it.
+        A running handler is not interrupted, but its transaction writes nothing, and it is not retried.
         """
         return await self._store.run_transaction(lambda txn: self.within(txn).cancel(id))
 
@@ -256,7 +270,8 @@ class TypedQueue(Generic[T]):
         - `lease_s`: if this worker dies, others take over its jobs after this many seconds.
         - `stop_s`: after a cancellation or SIGTERM, running jobs get this many seconds to finish.
 
-        Raises `Refused` (`access_denied`) on startup if the access key lacks permission to use the queue.
+        Raises `Refused` (`access_denied`) on startup if the access key lacks permission to use the queue. In the block
+        of a lock or an election, raises `ConditionFailed` when a write finds that the lock was lost.
 
         Up to 16 workers share the jobs, in any number of processes. Additional workers stand by. Failures are logged to
         `kvstore.queue`.
@@ -277,10 +292,14 @@ class TypedQueue(Generic[T]):
 
             await run._end_in_transaction(self._store, body)
 
+        worker = _Worker(self._store, self._queue, {_KIND: handle}, at_once=at_once, lease_s=lease_s, stop_s=stop_s)
+        with outside_blocks(Transaction):  # each job has a transaction of its own
+            await self._run_worker(worker)
+
+    async def _run_worker(self, worker: Worker) -> None:
         store = self._store
         queue = self._queue
         old_prefix = self._layout.old_prefix
-        worker = _Worker(store, queue, {_KIND: handle}, at_once=at_once, lease_s=lease_s, stop_s=stop_s)
         if old_prefix is None:
             return await worker.run()
         try:
@@ -326,6 +345,7 @@ class TypedQueue(Generic[T]):
 
     async def retry(self, id: str) -> bool:
         """Requeue a dead letter and reset its attempt count. Return False if it does not exist or is damaged."""
+        check_not_in_transaction(self._store)
         await self._upgrade()
         record = await self._store.get(self._parked_key(id))
         change = None if record is None else self._queue.unpark(record)
@@ -368,7 +388,7 @@ class QueueInTransaction(Generic[T]):
 
     async def put_if_absent(self, id: str, value: T, *, delay_s: float = 0.0) -> bool:
         """Add a job on commit, unless its id is in use. See `TypedQueue.put_if_absent`."""
-        job = self._layout.build_job(id, value, delay_s, is_indexed=True)
+        job = self._layout.build_job(id, value, delay_s)
         if await self._find(id):
             return False
         self._write(job)
@@ -376,7 +396,7 @@ class QueueInTransaction(Generic[T]):
 
     async def replace(self, id: str, value: T, *, delay_s: float = 0.0) -> bool:
         """Add or replace a job on commit. See `TypedQueue.replace`."""
-        job = self._layout.build_job(id, value, delay_s, is_indexed=True)
+        job = self._layout.build_job(id, value, delay_s)
         existed = await self.cancel(id)
         self._write(job)
         return existed
@@ -399,6 +419,8 @@ class QueueInTransaction(Generic[T]):
         # The index entry may be stale, because workers running 3.0.0 do not delete it.
         if (entry := await self._txn.get(queue.index_key(_KIND, id))) is not None:
             keys.append(queue.key(_KIND, id, int(entry.value)))
+        if issued := _ISSUED_ID.fullmatch(id):
+            keys.append(queue.key(_KIND, id, int(issued[1], 16)))
         return [record.key for record in await self._txn.get_many(keys) if record is not None]
 
     def _write(self, job: Job) -> None:

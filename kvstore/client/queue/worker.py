@@ -37,7 +37,7 @@ from kvstore.client.queue.jobs import Job, ParkedJob, Queue
 from kvstore.client.queue.sharing import Member
 from kvstore.client.queue.sigterm import cancelled_by_sigterm
 from kvstore.client.queue.store import Store
-from kvstore.protocol.errors import KvError, OutcomeUnknown, Refused, Unavailable
+from kvstore.protocol.errors import ConditionFailed, KvError, OutcomeUnknown, Refused, Unavailable
 from kvstore.protocol.keys import show_key
 from kvstore.protocol.model import Compare, Operation, Put
 from kvstore.system.cancellation import anyio_shield, clean_up
@@ -176,14 +176,19 @@ class Worker:
         assert task is not None
         while not task.cancelling():  # a failing task group can swallow a cancellation
             should_back_off = False
+            lock_error: Exception | None = None
             try:
                 await self._work_with_lease(member)
             except* _LeaseLost:
                 self.on_lease_lost()
                 should_back_off = member.unhealthy_since_ms is not None
+            except* ConditionFailed as group:
+                lock_error = group.exceptions[0]
             except* KvError as group:
                 self.log(logging.WARNING, "worker is waiting for the store", errors=list(map(str, group.exceptions)))
                 should_back_off = True
+            if lock_error is not None:  # the worker runs in the block of a lock that was lost
+                raise lock_error
             if should_back_off:  # inside `except*`, Python 3.11.2 would wrap a cancellation in an exception group
                 await asyncio.sleep(RETRY_DELAY_S)
         raise asyncio.CancelledError
@@ -271,6 +276,8 @@ class Worker:
                 await spans.process(show_key(self._queue.prefix), job.traceparent, attempt)
             else:
                 await attempt()
+        except ConditionFailed:
+            raise
         except KvError as error:
             self.log(logging.WARNING, "job interrupted", kind=job.kind, subject=job.subject, code=error.code)
             if not isinstance(error, Refused) or error.code == "access_denied":  # other jobs would fail too

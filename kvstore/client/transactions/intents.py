@@ -11,8 +11,8 @@ be held, the client only backs off, because an intent would block other writers 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterable, Sequence
-from contextlib import AbstractContextManager, nullcontext, suppress
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
 from itertools import accumulate, islice
 from math import ceil
 from random import Random
@@ -67,12 +67,12 @@ _PARTS_MAX = 40
 class IntentClient(Protocol):
     """The subset of `Client` that this module uses."""
 
-    around_request: Callable[[object], AbstractContextManager[object]] | None
-
     async def txn(self, *, success: Sequence[Operation], timeout: float | None = None) -> TxnResult: ...
     async def wait_for_others(self, attempt: int) -> None: ...
     async def _transaction_read(self, request: Range, timeout: float | None) -> RangeResult: ...
-    async def _transaction_commit(self, request: Txn, timeout: float | None) -> TxnResult: ...
+    async def _transaction_commit(
+        self, request: Txn, timeout: float | None, on_submit: Callable[[WriteCall], None] | None = None
+    ) -> TxnResult: ...
     async def _await_result(self, call: Call, request: object = None) -> object: ...
     def _submit_read(self, request: Read, level: int, revision: int, timeout: float, route: Route) -> ReadCall: ...
     def _submit_write(self, request: Mutation, timeout: float | None) -> WriteCall: ...
@@ -93,9 +93,7 @@ class RetryState:
         "_client",
         "_conditions",
         "_failed_commit",
-        "_first_read_at",
         "_intent",
-        "_last_duration_s",
         "_timeout",
         "_wait_budget_s",
     )
@@ -112,8 +110,6 @@ class RetryState:
         self._wait_budget_s = client._timeout(timeout)
         self._attempts_left = attempts
         self._attempts_made = 0
-        self._first_read_at: float | None = None
-        self._last_duration_s = 0.0
         self._failed_commit: Txn | None = None  # the last commit whose conditions failed
         self._intent: IntentBegin | None = None
 
@@ -125,11 +121,13 @@ class RetryState:
     def start_attempt(self) -> Transaction:
         self._attempts_left -= 1
         self._attempts_made += 1
-        self._first_read_at = None
-        return Transaction(self._read, self._commit, self._timeout, conditions=self._conditions)
+        client = self._client
+        return Transaction(
+            client._transaction_read, self._commit, self._timeout, conditions=self._conditions, client=client
+        )
 
-    async def wait_for_retry(self, error: Refused) -> None:
-        """Wait until the next attempt may start, after the previous one raised `error`.
+    async def wait_for_retry(self, attempt: Transaction, error: Refused) -> None:
+        """Wait until the next attempt may start, after `attempt` raised `error`.
 
         Raises `Conflict` if attempts or time have run out, and `Unavailable` if the leader is unreachable.
         """
@@ -137,20 +135,21 @@ class RetryState:
         if not self._attempts_left:
             if not isinstance(error, Conflict):
                 raise error
-            raise await self._conflict_error(f"all {self._attempts_made} attempts conflicted with other writers")
+            raise await self._conflict_error(
+                attempt, f"all {self._attempts_made} attempts conflicted with other writers"
+            )
         loop = self._client._loop_state().loop
         deadline = loop.time() + self._wait_budget_s
-        is_too_slow = self._last_duration_s * 1000 > HOLD_MS_MAX
-        if self._attempts_made > 1 or self._failed_commit is None or is_too_slow:
+        if self._attempts_made > 1 or self._failed_commit is None or _is_too_slow(attempt):
             await self._client.wait_for_others(self._attempts_made)
-        if is_too_slow:
+        if _is_too_slow(attempt):
             return
         while self._failed_commit is not None and not await self._acquire_intent(
-            self._failed_commit, deadline - loop.time()
+            attempt, self._failed_commit, deadline - loop.time()
         ):
             if loop.time() >= deadline:
                 raise await self._conflict_error(
-                    f"no write intent was granted within {self._client._timeout(self._timeout):g} s"
+                    attempt, f"no write intent was granted within {self._client._timeout(self._timeout):g} s"
                 )
         self._wait_budget_s = deadline - loop.time()
 
@@ -160,41 +159,30 @@ class RetryState:
         if intent is not None:
             _send_release(self._client, intent, commit)
 
-    def _read(self, request: Range, timeout: float | None) -> Awaitable[RangeResult]:
-        if self._first_read_at is None:
-            self._first_read_at = self._client._loop_state().loop.time()
-        return self._client._transaction_read(request, timeout)
-
     async def _commit(self, request: Txn, timeout: float | None) -> TxnResult:
-        client = self._client
-        if self._first_read_at is not None:
-            self._last_duration_s = client._loop_state().loop.time() - self._first_read_at
-        if self._intent is None or not request.success:
-            result = await client._transaction_commit(request, timeout)
-        else:
-            with client.around_request(request) if client.around_request else nullcontext():
-                call = client._submit_write(request, timeout)
-                self.release_intent(call)
-                result = cast(TxnResult, await client._await_result(call, request))
+        result = await self._client._transaction_commit(request, timeout, self.release_intent)
         if not result.succeeded:
             self._failed_commit = request
         return result
 
-    async def _acquire_intent(self, failed_commit: Txn, wait_s: float) -> bool:
+    async def _acquire_intent(self, attempt: Transaction, failed_commit: Txn, wait_s: float) -> bool:
         """Wait for an intent. Returns False on timeout, or if the leader dropped the request."""
         if wait_s <= 0:
             return False
         state = self._client._loop_state()
-        ranges = {compare.key: compare.end for compare in failed_commit.compare if compare.end is not None}
+        # An intent on a key that the body writes with `kv.txn` would block the body itself.
+        is_written_outside = attempt._plain_reads.is_written_outside
+        compares = [compare for compare in failed_commit.compare if not is_written_outside(compare)]
+        ranges = {compare.key: compare.end for compare in compares if compare.end is not None}
         starts = _truncate_keys(ranges, INTENT_RANGES_MAX, lambda start: len(start) + len(ranges[start]))
         self._intent = IntentBegin(
             state.sessions.id,
             state.pool.next_id(),
-            _truncate_keys((compare.key for compare in failed_commit.compare if compare.end is None), INTENT_KEYS_MAX),
+            _truncate_keys((compare.key for compare in compares if compare.end is None), INTENT_KEYS_MAX),
             tuple((start, ranges[start]) for start in starts),
             _truncate_keys(written_keys(failed_commit), INTENT_KEYS_MAX),
             min(int(wait_s * 1000) + 1, WAIT_MS_MAX),
-            _hold_ms(self._last_duration_s),
+            _hold_ms(attempt._duration_s),
         )
         try:
             response = await self._client._await_result(_send(self._client, self._intent, wait_s + _RESPONSE_MARGIN_S))
@@ -205,12 +193,18 @@ class RetryState:
             self._intent = None
         return self.has_intent
 
-    async def _conflict_error(self, reason: str) -> Conflict:
+    async def _conflict_error(self, attempt: Transaction, reason: str) -> Conflict:
         assert self._failed_commit is not None
-        return Conflict(
-            f"this transaction wrote nothing, because {reason}: try again later, allow more time or attempts, or "
-            "change the key with `add`, which never conflicts",
-            key=await find_changed_key(self._client, self._failed_commit.compare, self._timeout),
+        advice = "try again later, allow more time or attempts"
+        if _is_too_slow(attempt):
+            advice = (
+                f"it ran for {attempt._duration_s:.1f} s, but other writers can be held back for at most "
+                f"{HOLD_MS_MAX / 1000:g} seconds. Do slow work before the transaction"
+            )
+        return attempt._conflict_error(
+            f"this transaction wrote nothing, because {reason}: {advice}, or change the key with `add`, which never "
+            "conflicts",
+            await find_changed_key(self._client, self._failed_commit.compare, self._timeout),
         )
 
 
@@ -289,6 +283,10 @@ class WriteIntent:
             return False
         self.keys.update(reads)
         return True
+
+
+def _is_too_slow(attempt: Transaction) -> bool:
+    return attempt._duration_s * 1000 > HOLD_MS_MAX
 
 
 def _hold_ms(duration_s: float) -> int:

@@ -4,13 +4,15 @@
   saw another revision is repeated at R.
 - Reads may overlap each other, but not a write or the commit, because the task that is reading may be about to act on
   a value that the write replaces.
+- Tasks and threads that share the transaction must not write what they derived from a stale read (`sharing.py`).
 - Reads see the transaction's own writes, except appends, whose keys are assigned on commit.
 - The commit checks that the read set is unchanged since R. Each key must still have the same `mod_revision` (0 if
   absent). Each range must contain the same number of records and none newer than R, which detects inserts, updates and
   deletes, and so prevents phantoms. A range read with a limit is validated only as far as it was read.
+- The commit also checks what the body read through the client instead of the transaction (`plain_reads.py`).
 - Committed transactions are therefore strictly serializable, in commit order.
-- A read-only transaction needs no commit, because all its reads come from one linearizable snapshot. If the caller gave
-  it conditions, one more read checks them together with the read set.
+- A read-only transaction needs no commit, because all its reads come from one linearizable snapshot. If it has
+  conditions, or plain reads that may not match the snapshot, one more read checks them together with the read set.
 - No writes are sent before the commit, so an abandoned transaction leaves no trace.
 
 This is backward validation, as in Kung and Robinson, "On Optimistic Methods for Concurrency Control" (1981). Validation
@@ -26,13 +28,13 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Iterator
-from contextlib import contextmanager, suppress
-from contextvars import ContextVar
+from contextlib import contextmanager
 from types import TracebackType
-from typing import NamedTuple, Never, overload
+from typing import Never, NoReturn, overload
 
 from msgspec.structs import replace
 
+from kvstore.client.blocks import Block, enclosing
 from kvstore.client.checks.arguments import (
     check_int,
     default_record,
@@ -42,12 +44,16 @@ from kvstore.client.checks.arguments import (
     resolve_range,
 )
 from kvstore.client.checks.async_with import AsyncOnlyContext
-from kvstore.protocol.counter import apply_add, combine
+from kvstore.client.transactions.plain_reads import PLAIN_READ_ADVICE, PlainReads, Seen
+from kvstore.client.transactions.sharing import Sharing
+from kvstore.protocol.counter import apply_add, combine, rejected_sum
 from kvstore.protocol.errors import ConditionFailed, Conflict, InternalError, KvError, Refused
-from kvstore.protocol.keys import Key, Value, key_bytes
+from kvstore.protocol.keys import Key, Value, key_bytes, show_key
+from kvstore.protocol.limits import payload_bytes, request_too_large
 from kvstore.protocol.model import (
     INT64_MAX,
     INT64_MIN,
+    REQUEST_BYTES_MAX,
     TXN_OPERATIONS_MAX,
     Add,
     Append,
@@ -58,10 +64,10 @@ from kvstore.protocol.model import (
     Range,
     RangeResult,
     Record,
-    Relation,
-    Target,
     Txn,
     TxnResult,
+    append_key,
+    in_range,
     key_after,
     unchanged,
     unnamed_end_error,
@@ -71,40 +77,49 @@ Read = Callable[[Range, "float | None"], Awaitable[RangeResult]]
 Commit = Callable[[Txn, "float | None"], Awaitable[TxnResult]]
 FindChanged = Callable[[list[Compare], "float | None"], Awaitable["bytes | None"]]
 
-
-class _ReadRange(NamedTuple):
-    """A range that was read, and its record count in the snapshot."""
-
-    start: bytes
-    end: bytes
-    record_count: int
+_PENDING_READ = (
+    "this transaction wrote or ended while one of its reads was pending or cancelled, so nothing will be written: wait "
+    "for all reads, and then write from one task or thread"
+)
 
 
 class Transaction(AsyncOnlyContext):
     """One attempt at an optimistic transaction, returned by `Client.transaction` for an `async with` block.
 
-    Reads may run concurrently, but write from one task, after they have finished. Writing or committing while a read is
-    pending raises `RuntimeError`, and the transaction then writes nothing. The same applies if a read that follows a
-    write is cancelled. After the block, only `revision`, `result` and `conflicted` can be used.
+    Reads may run concurrently, and helpers may write one after another from other tasks or threads. A race raises
+    `RuntimeError`, and the transaction then writes nothing. That includes a write after another task or thread has
+    changed what the writer read, a write or commit while a read is pending, and a cancelled read that follows a write.
+    After the block, only `revision`, `result` and `conflicted` can be used.
     """
 
     __slots__ = (
+        "__weakref__",
+        "_adds",
         "_appends",
+        "_blind_spots",
+        "_block",
+        "_client",
         "_commit",
         "_conditions",
+        "_duration_s",
+        "_enclosing",
         "_find_changed",
-        "_has_raced",
+        "_first_read_at",
         "_has_written",
         "_pending_reads",
+        "_plain_reads",
         "_point_reads",
+        "_race",
         "_range_records",
         "_ranges",
         "_read",
         "_read_errors",
+        "_released_locks",
+        "_sharing",
+        "_size_bytes",
         "_snapshot",
         "_state",
         "_timeout",
-        "_unchecked_adds",
         "_writes",
         "conflicted",
         "result",
@@ -117,13 +132,15 @@ class Transaction(AsyncOnlyContext):
         timeout: float | None,
         find_changed: FindChanged | None = None,
         conditions: tuple[Compare, ...] = (),
+        client: object = None,
     ) -> None:
-        """Create a transaction. `find_changed` identifies the key to report in a `Conflict`."""
+        """Create a transaction of `client`. `find_changed` identifies the key to report in a `Conflict`."""
+        self._client = client
         self._find_changed = find_changed
         self._read = read
         self._read_errors: list[KvError] = []
         self._pending_reads: list[None] = []  # a counter that threads can change atomically
-        self._has_raced = False  # whether a write or the commit overlapped a read
+        self._race = ""  # why nothing may be written, if the body has raced
         self._has_written = False  # excludes the writes of `_start_with_deletes`
         self._commit = commit
         self._timeout = timeout
@@ -131,10 +148,16 @@ class Transaction(AsyncOnlyContext):
         self._state = "new"
         self._point_reads: dict[bytes, Record | None] = {}  # validated key by key
         self._range_records: dict[bytes, Record] = {}  # validated through their ranges
-        self._ranges: list[_ReadRange] = []
+        self._ranges: list[Seen] = []
+        self._plain_reads = PlainReads()
+        self._blind_spots: set[tuple[bytes, bytes | None]] = set()  # plain reads that missed a buffered write
+        self._first_read_at: float | None = None
+        self._duration_s = 0.0  # from the first read to the commit
+        self._released_locks: list[Compare] = []  # `held` of inner locks that may have been lost. It fails the commit
         self._conditions = conditions
         self._writes: dict[bytes, Put | Add | Delete] = {}
-        self._unchecked_adds: dict[bytes, Add] = {}  # bounded additions to keys that had not been read
+        self._adds: dict[bytes, list[Add]] = {}  # the caller's own additions, which `_writes` merges
+        self._size_bytes = 0
         self._appends: list[Append] = []
         self.conflicted = False
         """True if the commit conflicted with another client, or if the snapshot was compacted. A retry may succeed."""
@@ -162,19 +185,27 @@ class Transaction(AsyncOnlyContext):
         self._check_open()
         key = key_bytes(key)
         fallback = default_record(key, default)
+        self._note_read(key, None)
+        return await self._get(key) or fallback
+
+    async def _get(self, key: bytes) -> Record | None:
         write = self._writes.get(key)
         if isinstance(write, Delete):
-            return fallback
+            return None
         if isinstance(write, Put):
             return _record_after_put(write, self._cached_record(key))
         base = await self._read_key(key)
         if isinstance(write, Add):
             return _record_after_add(write, base)
-        return fallback if base is None else base
+        return base
 
     async def get_many(self, keys: Iterable[Key]) -> list[Record | None]:
         """Return the result of `get` for each key, in order. The reads are sent concurrently."""
-        return await self._read_all(self.get, encode_keys("keys", keys))
+        self._check_open()
+        raw_keys = encode_keys("keys", keys)
+        for key in raw_keys:
+            self._note_read(key, None)
+        return await self._read_all(self._get, raw_keys)
 
     async def range(
         self,
@@ -200,6 +231,7 @@ class Transaction(AsyncOnlyContext):
         if limit < 0:
             raise ValueError("limit must not be negative")
         base, start, end, more = await self._read_range(start, end, limit, keys_only, reverse)
+        self._note_read(start, end)
         merged = self._merge_writes(base, start, end, keys_only, reverse)
         if limit and len(merged) > limit:
             del merged[limit:]
@@ -259,13 +291,11 @@ class Transaction(AsyncOnlyContext):
         elif isinstance(previous, Delete):
             self._write(Put(key, _encode_sum(operation, None)))
         else:
-            if isinstance(previous, Add):
-                operation = combine(previous, operation)
             if self._is_cached(key):
-                _record_after_add(operation, self._cached_record(key))
-            self._write(operation)
-            if (min is not None or max is not None) and not self._is_cached(key):
-                self._unchecked_adds[key] = operation
+                record = self._cached_record(key)
+                _replay_adds([previous, operation] if previous else [operation], record.value if record else None)
+            self._write(combine(previous, operation) if previous else operation)
+            self._adds.setdefault(key, []).append(operation)
 
     def append(self, prefix: Key, value: Value, *, ttl: float | None = None, lease: int = 0) -> None:
         """Create a record on commit, keyed by `prefix` followed by the commit's revision. See `Client.append`.
@@ -274,48 +304,76 @@ class Transaction(AsyncOnlyContext):
         its key is in `result`.
         """
         self._check_can_write()
-        self._check_write_limit()
-        self._appends.append(Append(prefix, value, resolve_lease(lease, ttl)))
-        self._has_written = True
+        operation = Append(prefix, value, resolve_lease(lease, ttl))
+        self._admit(_sample_key(operation), operation, None)
+        self._appends.append(operation)
 
     # --- lifecycle ----------------------------------------------------------------------------------------------------
 
     async def __aenter__(self) -> Transaction:
+        self._begin()
+        return self
+
+    def _begin(self) -> None:
         if self._state != "new":
             raise ValueError("a transaction can be used only once; create a new one")
         self._state = "open"
-        return self
+        self._enclosing = enclosing(self._client, Transaction)  # they validate this one's reads too
+        self._sharing = Sharing()
+        self._block = Block(self._client, self)
+
+    def _end(self) -> None:
+        self._state = "ended"
+        self._block.close()
+        self._sharing.close()
 
     async def __aexit__(
         self, exc_type: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        self._state = "ended"
-        if error is None and (self._writes or self._appends or self._conditions or self._has_raced):
+        self._end()
+        if error is None and self._needs_commit():
             self._check_no_race()
             await self._check_replaced_adds()
             await self._try_commit()
 
+    def _needs_commit(self) -> bool:
+        if self._writes or self._appends or self._conditions or self._race:
+            return True
+        return not self._plain_reads.share_snapshot(self._snapshot)
+
     async def _check_replaced_adds(self) -> None:
         """Check the bounds of the additions that the store will not see, because a put or delete has replaced them."""
-        keys = [key for key in self._unchecked_adds if not isinstance(self._writes[key], Add)]
+        keys = [
+            key
+            for key, adds in self._adds.items()
+            if not isinstance(self._writes[key], Add) and any((add.min, add.max) != (None, None) for add in adds)
+        ]
         for key, record in zip(keys, await self._read_all(self._read_key, keys), strict=True):
-            _record_after_add(self._unchecked_adds[key], record)
+            _replay_adds(self._adds[key], record.value if record else None)
 
     async def _try_commit(self) -> None:
         compares = [unchanged(key, record.mod_revision if record else 0) for key, record in self._point_reads.items()]
         compares += self._conditions
-        for start, end, record_count in self._ranges:
-            next_revision = (self._snapshot or 0) + 1
-            compares.append(Compare(start, Target.MOD_REVISION, Relation.LESS, next_revision, end))
-            compares.append(Compare(start, Target.COUNT, Relation.EQUAL, record_count, end))
+        for seen in self._ranges:
+            compares += seen.conditions()
+        if self._plain_reads or self._released_locks:
+            compares += self._released_locks
+            compares += await self._plain_reads.conditions(self._read_at)
+            compares = list(dict.fromkeys(compares))
+        if self._first_read_at is not None:
+            self._duration_s = asyncio.get_running_loop().time() - self._first_read_at
         writes: tuple[Operation, ...] = (*self._writes.values(), *self._appends)
-        if len(compares) + len(writes) > TXN_OPERATIONS_MAX:
-            raise Refused(
-                f"this transaction has {len(writes)} writes and {len(compares)} read checks, but the limit is "
-                f"{TXN_OPERATIONS_MAX} in total: split the transaction",
-                code="too_many_operations",
-            )
-        result = await self._commit(Txn(tuple(compares), writes), self._timeout)
+        try:
+            if len(compares) + len(writes) > TXN_OPERATIONS_MAX:
+                raise Refused(
+                    f"this transaction has {len(writes)} writes and {len(compares)} read checks, but the limit is "
+                    f"{TXN_OPERATIONS_MAX} in total: split the transaction",
+                    code="too_many_operations",
+                )
+            result = await self._commit(Txn(tuple(compares), writes), self._timeout)
+        except Refused as error:
+            self._explain_rejection(error)
+            raise
         if not result.succeeded:
             if self._conditions and await self._has_failed_condition():
                 raise ConditionFailed(
@@ -323,17 +381,36 @@ class Transaction(AsyncOnlyContext):
                     "was lost, and must be acquired again"
                 )
             self.conflicted = True
-            raise Conflict(
+            raise self._conflict_error(
                 "another client changed data that this transaction read, so nothing was written: retry it "
                 "(run_transaction does so automatically)",
-                key=await self._find_changed(compares, self._timeout) if self._find_changed else None,
+                await self._find_changed(compares, self._timeout) if self._find_changed else None,
             )
         if writes:
             self.result = result
 
+    def _explain_rejection(self, error: Refused) -> None:
+        """Name plain reads if they count towards a limit. For merged additions, raise the error of the one at fault."""
+        if self._plain_reads and error.code in ("too_many_operations", "range_too_large", "request_too_large"):
+            error._add_advice(f"it made {len(self._plain_reads)} plain reads, and {PLAIN_READ_ADVICE}")
+        merged = self._writes.get(error.key or b"")
+        if isinstance(merged, Add) and (total := rejected_sum(error)) is not None:
+            try:
+                _replay_adds(self._adds[merged.key], b"%d" % (total - merged.delta))
+            except Refused as cause:
+                cause.operation = error.operation
+                raise cause from None
+
+    def _conflict_error(self, message: str, key: bytes | None) -> Conflict:
+        if self._released_locks:
+            message = "a lock was lost while this transaction wrote in its block, so nothing was written: retry it"
+        elif key is not None and self._plain_reads.includes(key):
+            message += f". The key was not read through `txn`, but {PLAIN_READ_ADVICE}"
+        return Conflict(message, key=key)
+
     async def _has_failed_condition(self) -> bool:
         """Return whether a failed commit is due to the caller's conditions, rather than only to a conflict."""
-        if not self._point_reads and not self._ranges:
+        if not (self._point_reads or self._ranges or self._plain_reads or self._released_locks):
             return True
         return not (await self._commit(Txn(self._conditions), self._timeout)).succeeded
 
@@ -350,7 +427,8 @@ class Transaction(AsyncOnlyContext):
             yield
         except asyncio.CancelledError:
             # A `TaskGroup` or a timeout may have stopped a helper between two of its writes.
-            self._has_raced |= self._has_written
+            if self._has_written:
+                self._race = self._race or _PENDING_READ
             raise
         finally:
             self._pending_reads.pop()
@@ -360,18 +438,39 @@ class Transaction(AsyncOnlyContext):
         self._check_no_race()
 
     def _check_no_race(self) -> None:
-        if self._pending_reads or self._has_raced:
-            self._has_raced = True  # the commit must fail even if the caller catches this error
-            raise RuntimeError(
-                "this transaction wrote or ended while one of its reads was pending or cancelled, so nothing will be "
-                "written: wait for all reads, and then write from one task or thread"
-            )
+        if self._pending_reads or self._race:
+            self._fail(self._race or _PENDING_READ)
+
+    def _fail(self, race: str) -> NoReturn:
+        self._race = race  # the commit must fail even if the caller catches this error
+        raise RuntimeError(race)
 
     def _write(self, operation: Put | Add | Delete) -> None:
         key = operation.start if isinstance(operation, Delete) else operation.key
-        if key not in self._writes:
-            self._check_write_limit()
+        self._admit(key, operation, self._writes.get(key))
         self._writes[key] = operation
+
+    def _admit(self, key: bytes, operation: Operation, replaced: Operation | None) -> None:
+        """Account for a write of `key`. Raises if it exceeds a limit, or may rest on a stale read."""
+        if replaced is None and len(self._writes) + len(self._appends) == TXN_OPERATIONS_MAX:
+            raise Refused(
+                f"a transaction can write at most {TXN_OPERATIONS_MAX} keys: split it", code="too_many_operations"
+            )
+        size_bytes = self._size_bytes + payload_bytes(operation) - (payload_bytes(replaced) if replaced else 0)
+        if size_bytes > REQUEST_BYTES_MAX:
+            raise request_too_large(size_bytes)
+        if self._blind_spots and any(in_range(key, start, end) for start, end in self._blind_spots):
+            self._fail(
+                f"this transaction writes {show_key(key)} after a plain read that could not see its earlier writes, so "
+                "nothing will be written: read with `txn` or `.within(txn)`"
+            )
+        if not self._sharing.note_write(key):
+            self._fail(
+                f"a task or thread wrote {show_key(key)} after another had changed what it may have read, so this "
+                "transaction will write nothing: run helpers that write one after another, and let each read what it "
+                "needs"
+            )
+        self._size_bytes = size_bytes
         self._has_written = True
 
     def _start_with_deletes(self, keys: Iterable[bytes]) -> None:
@@ -379,11 +478,28 @@ class Transaction(AsyncOnlyContext):
         for key in keys:
             self._writes[key] = Delete(key)
 
-    def _check_write_limit(self) -> None:
-        if len(self._writes) + len(self._appends) == TXN_OPERATIONS_MAX:
-            raise Refused(
-                f"a transaction can write at most {TXN_OPERATIONS_MAX} keys: split it", code="too_many_operations"
-            )
+    def _note_plain_read(self, seen: Seen) -> None:
+        """Validate a read that did not go through this transaction on commit, unless the block has ended."""
+        if self._state != "open":
+            return
+        self._note_first_read()
+        self._plain_reads.add(seen)
+        self._sharing.note_read(seen.start, seen.end)
+        if self._has_written_in(seen.start, seen.end):
+            self._blind_spots.add((seen.start, seen.end))
+
+    def _has_written_in(self, start: bytes, end: bytes | None) -> bool:
+        if end is None:
+            return start in self._writes
+        return any(in_range(key, start, end) for key in (*self._writes, *map(_sample_key, self._appends)))
+
+    def _note_read(self, start: bytes, end: bytes | None) -> None:
+        self._sharing.note_read(start, end)
+        self._blind_spots.discard((start, end))
+
+    def _note_first_read(self) -> None:
+        if self._first_read_at is None:
+            self._first_read_at = asyncio.get_running_loop().time()
 
     def _is_used(self) -> bool:
         return self._snapshot is not None or bool(self._writes or self._appends)
@@ -419,6 +535,8 @@ class Transaction(AsyncOnlyContext):
         result = await self._fetch(Range(key))
         record = result.records[0] if result.records else None
         self._point_reads[key] = record
+        for outer in self._enclosing:
+            outer._note_plain_read(Seen.of_key(key, self._snapshot or 0, record))
         return record
 
     async def _fetch(self, request: Range) -> RangeResult:
@@ -426,23 +544,27 @@ class Transaction(AsyncOnlyContext):
         if self._snapshot == 0:
             # The snapshot is empty. In a request, revision 0 would mean the latest revision.
             return RangeResult(0, (), 0)
+        self._note_first_read()
         revision = self._snapshot or 0
         snapshot_request = Range(
             request.start, request.end, request.limit, revision, request.keys_only, False, request.reverse
         )
-        try:
-            with self._reading():
-                result = await self._read(snapshot_request, self._timeout)
-        except KvError as error:
-            self._read_errors.append(error)
-            # Treat a compacted snapshot as a conflict, because a new attempt may succeed.
-            self.conflicted |= revision > 0 and error.code == "revision_compacted"
-            raise
+        result = await self._read_at(snapshot_request)
         if self._snapshot is None:
             self._snapshot = result.revision
         elif not revision and result.revision != self._snapshot:  # a concurrent read has fixed the snapshot
             return await self._fetch(request)
         return result
+
+    async def _read_at(self, request: Range) -> RangeResult:
+        try:
+            with self._reading():
+                return await self._read(request, self._timeout)
+        except KvError as error:
+            self._read_errors.append(error)
+            # Treat a compacted snapshot as a conflict, because a new attempt may succeed.
+            self.conflicted |= request.revision > 0 and error.code == "revision_compacted"
+            raise
 
     async def _read_range(
         self, start: bytes, end: bytes, limit: int, keys_only: bool, reverse: bool
@@ -471,9 +593,11 @@ class Transaction(AsyncOnlyContext):
                 page_start = key_after(page.records[-1].key)
         if more:
             start, end = (page_end, end) if reverse else (start, page_start)
-        read_range = _ReadRange(start, end, len(records))
-        if read_range not in self._ranges:
-            self._ranges.append(read_range)
+        seen = Seen(start, end, self._snapshot or 0, len(records))
+        if seen not in self._ranges:
+            self._ranges.append(seen)
+        for outer in self._enclosing:
+            outer._note_plain_read(seen)
         if not keys_only:
             for record in records:
                 self._range_records.setdefault(record.key, record)
@@ -487,7 +611,7 @@ class Transaction(AsyncOnlyContext):
             return base
         by_key = {record.key: record for record in base}
         for key, write in self._writes.items():
-            if key < start or (end and key >= end):
+            if not in_range(key, start, end):
                 continue
             if isinstance(write, Delete):
                 by_key.pop(key, None)
@@ -500,27 +624,12 @@ class Transaction(AsyncOnlyContext):
         return [by_key[key] for key in sorted(by_key, reverse=reverse)]
 
 
-# The client and transaction whose body is running. Tasks started by the body inherit it.
-_active_transaction: ContextVar[tuple[object, Transaction] | None] = ContextVar("transaction", default=None)
-
-
-@contextmanager
-def transaction_scope(client: object, txn: Transaction) -> Iterator[None]:
-    token = _active_transaction.set((client, txn))
-    try:
-        yield
-    finally:
-        with suppress(ValueError):  # the garbage collector may close a coroutine in another context
-            _active_transaction.reset(token)
-
-
 def check_not_in_transaction(client: object) -> None:
-    active = _active_transaction.get()
-    if active is not None and active[0] is client and active[1]._state == "open":
+    if enclosing(client, Transaction):
         raise RuntimeError(
-            "this call would bypass the enclosing transaction, and be repeated on every retry: write with `txn` or "
-            "`.within(txn)`, and pass `txn` to other functions. To write outside the transaction deliberately, use "
-            "`kv.txn`"
+            "this call would bypass the enclosing transaction, and take effect even if that fails or is retried: write "
+            "with `txn` or `.within(txn)`, and pass `txn` to other functions. To write outside the transaction "
+            "deliberately, use `kv.txn`"
         )
 
 
@@ -530,6 +639,17 @@ def _record_after_put(write: Put, old: Record | None) -> Record:
 
 def _record_after_add(write: Add, old: Record | None) -> Record:
     return replace(old or Record(write.key, b"", 0, 0, 0), value=_encode_sum(write, old.value if old else None))
+
+
+def _sample_key(append: Append) -> bytes:
+    """Return a key that sorts where the one assigned on commit will: after all earlier appends."""
+    return append_key(append.prefix, INT64_MAX)
+
+
+def _replay_adds(adds: list[Add], value: bytes | None) -> None:
+    """Raise the error of the first addition that fails, starting from `value`."""
+    for add in adds:
+        value = _encode_sum(add, value)
 
 
 def _encode_sum(add: Add, value: bytes | None) -> bytes:

@@ -28,6 +28,7 @@ import msgspec
 from msgspec import Struct
 
 import kvstore
+from kvstore import unstable
 from services.contracts.carts import CartState
 from services.contracts.orders import LINES_MAX, LineItem
 from services.contracts.states import ABORTED_ORDER_STATES
@@ -269,11 +270,12 @@ class Carts:
         `change` receives the cart and the products of `skus`. It returns a new cart, or the same one to skip the write.
         """
 
+        async def read_items() -> list[Item]:
+            with unstable.outside_blocks():  # a concurrent edit of a product is no different from a later one
+                return await read_values(self._store, map(item_key, skus), decode_item)
+
         async def body(txn: kvstore.Transaction) -> tuple[StoredCart, kvstore.Transaction]:
-            # Products are read outside the transaction, since a concurrent edit is no different from a later one.
-            stored, items = await asyncio.gather(
-                read_cart(txn, user_id, cart_id), read_values(self._store, map(item_key, skus), decode_item)
-            )
+            stored, items = await asyncio.gather(read_cart(txn, user_id, cart_id), read_items())
             check(stored.revision)
             check_active(stored.cart)
             cart = change(stored.cart, {item.sku: item for item in items})

@@ -51,6 +51,7 @@ from cryptography.hazmat.primitives.hmac import HMAC
 from msgspec import Struct
 
 import kvstore
+from kvstore import unstable
 from services.shared.metering import unpaused
 from services.shared.problems import Problem
 from services.shared.store.ids import now_ms
@@ -374,7 +375,8 @@ class PersonalData:
         ):
             async with unpaused(), self._poll_lock:
                 if self._clock_s() - self._polled_at_s > POLL_EVERY_S:
-                    self._keys = await self._read()
+                    with unstable.outside_blocks():  # the cache is no part of the transaction that refreshes it
+                        self._keys = await self._read()
                     self._polled_at_s = self._clock_s()
         assert self._keys is not None
         return self._keys

@@ -19,6 +19,12 @@ async def kv(tmp_path: Path) -> AsyncIterator[kvstore.Client]:
 
 
 @pytest.fixture
+def blocking_kv(tmp_path: Path) -> Iterator[kvstore.SyncClient]:
+    with kvstore.open_embedded_sync(tmp_path, timeout_s=PATIENCE_S) as client:
+        yield client
+
+
+@pytest.fixture
 def cluster() -> Iterator[FakeCluster]:
     """Run a fake cluster in a separate thread, so that it outlives the test's event loops."""
     loop = asyncio.new_event_loop()

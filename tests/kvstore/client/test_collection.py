@@ -55,6 +55,7 @@ CYCLIC_LIST.append(CYCLIC_LIST)
         (Order, ADA),
         (Parcel, Parcel((Line(Decimal("1.10"), 2.5),))),
         (Any, {"a": [1, 2.5, None, True, "é", 10**30]}),
+        (kvstore.Position, kvstore.Position(42, 0)),
         (dict[int, bytes], {1: b"\xff"}),
         (datetime, datetime(2026, 10, 25, 2, 30, fold=1, tzinfo=ZoneInfo("Europe/Berlin"))),
     ],
@@ -80,6 +81,10 @@ def test_value_round_trips(value_type: object, value: object) -> None:
         (Parcel, Parcel(note=math.nan), ValueError, "$.note"),
         (Any, {1: "a"}, ValueError, "{'1': 'a'}"),
         (Any, {"at": {1, 2}}, TypeError, "$['at']"),
+        (Any, kvstore.Position(42, 0), TypeError, "would be read back as [42, 0]"),
+        (Any, {"last": ("ada", 7)}, TypeError, "would be read back as ['ada', 7]"),
+        (dict[str, Any], {"last": kvstore.Position(42, 0)}, TypeError, "$['last']"),
+        (tuple[int, int], kvstore.Position(42, 0), TypeError, "would be read back as (42, 0)"),
         (Any, object(), TypeError, "unsupported"),
         (Any, CYCLIC_LIST, ValueError, "recursion"),
         (str, "\ud800", ValueError, "surrogates"),
@@ -122,6 +127,19 @@ async def test_keys_are_ordered_and_confined_to_collection(kv: Client) -> None:
         await orders.add(3, 1)  # type: ignore[misc]
     with pytest.raises(ValueError, match="empty"):
         await orders.put((), ADA)
+
+
+@pytest.mark.parametrize(("reverse", "expected"), [(False, [1, 2, 3, 4, 5, 6]), (True, [6, 5, 4, 3, 2, 1])])
+def test_after_follows_the_direction(blocking_kv: kvstore.SyncClient, reverse: bool, expected: list[int]) -> None:
+    rows = blocking_kv.collection("rows", int)
+    blocking_kv.txn(success=[rows.put_op(number, number) for number in expected])
+    keys = []
+    with blocking_kv.transaction() as txn:
+        for _ in range(4):
+            batch = rows.within(txn).range(after=keys[-1] if keys else None, limit=2, reverse=reverse)
+            keys += [item.key for item in batch]
+    assert keys == expected
+    assert [item.key for item in rows.scan(after=expected[1], reverse=reverse)] == expected[2:]
 
 
 @pytest.mark.parametrize(

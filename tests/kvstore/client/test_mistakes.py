@@ -68,7 +68,7 @@ async def test_errors_have_specific_class_and_name_their_key(kv: Client) -> None
             await txn.get("a")
             await txn.get("b")
             txn.put("c", "")
-            await kv.put("b", "x")
+            await kv.txn(success=[Put("b", "x")])
 
     with pytest.raises(kvstore.Conflict, match="key: b"):
         await cause_conflict()
@@ -156,3 +156,17 @@ async def test_count_spans_several_requests(kv: kvstore.Client, monkeypatch: pyt
     await kv.txn(success=[kvstore.Put(f"counted/{number}", "") for number in range(6)])
     monkeypatch.setattr(model, "SCANNED_MAX", 4)
     assert (await kv.range(prefix="counted/", count_only=True, reverse=reverse)).count == 6
+
+
+async def test_deleting_a_range_needs_a_named_end(kv: Client) -> None:
+    await kv.txn(success=[Put(key, "") for key in ("cart/7", "order/1", "session/7")])
+    with pytest.raises(TypeError, match=r"delete\(a, end=b\)"):
+        await kv.delete("cart/7", "session/7")
+    with pytest.raises(TypeError, match=r"Delete\(a, end=b\)"):
+        kvstore.Delete("cart/7", "session/7")
+    async with kv.transaction() as txn:
+        with pytest.raises(TypeError, match=r"delete_range\(a, end=b\)"):
+            await txn.delete_range("cart/7", "session/7")
+    assert (await kv.range()).count == 3
+    operation = pickle.loads(pickle.dumps(kvstore.Delete("cart/7", end="session/7")))
+    assert (await kv.txn(success=[operation])).results[0].deleted == 2

@@ -240,16 +240,15 @@ def ctrl_c() -> Iterator[None]:
 @pytest.mark.usefixtures("ctrl_c")
 def test_ctrl_c_while_waiting_for_lock_leaves_queue(kv: SyncClient) -> None:
     queue = lock_prefix("a")
-    with kv.lock("a"):
-        for delay_s in (0.0, 0.002, 0.01, 0.1):
-            interrupt = threading.Timer(delay_s, signal.pthread_kill, (threading.get_ident(), signal.SIGINT))
-            with pytest.raises(KeyboardInterrupt):  # noqa: PT012  # the signal can arrive on any line
-                interrupt.start()
-                with kv.lock("a"):
-                    raise AssertionError("acquired a lock that is already held")
-            interrupt.join()
-            block_until(lambda: kv.range(prefix=queue, count_only=True).count == 1)
-    assert kv.range(prefix=queue, count_only=True).count == 0
+    kv.put(queue + b"another holder", b"")
+    for delay_s in (0.0, 0.002, 0.01, 0.1):
+        interrupt = threading.Timer(delay_s, signal.pthread_kill, (threading.get_ident(), signal.SIGINT))
+        with pytest.raises(KeyboardInterrupt):  # noqa: PT012  # the signal can arrive on any line
+            interrupt.start()
+            with kv.lock("a"):
+                raise AssertionError("acquired a lock that is already held")
+        interrupt.join()
+        block_until(lambda: kv.range(prefix=queue, count_only=True).count == 1)
 
 
 @pytest.mark.usefixtures("ctrl_c")
@@ -312,10 +311,12 @@ def test_exception_from_signal_handler_cancels_call(kv: SyncClient, alarm: Calla
             next(watch)
         kv.put(b"k", b"")
         assert next(watch).key == b"k", "the interrupted call must not consume the event"
-    with kv.lock("a"), pytest.raises(TimeoutError):  # noqa: PT012
+    kv.put(lock_prefix("a") + b"another holder", b"")
+    with pytest.raises(TimeoutError):  # noqa: PT012
         alarm()
         with kv.lock("a"):
             raise AssertionError("acquired a lock that is already held")
+    kv.delete(lock_prefix("a") + b"another holder")
     with kv.lock("a", wait_s=PATIENCE_S):
         pass
 

@@ -4,10 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import threading
-from collections.abc import Iterator
+import tracemalloc
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -15,13 +14,8 @@ import pytest
 import kvstore
 from kvstore import Client, Put, Range, RangeResult, SyncClient, SyncTransaction, Transaction
 from kvstore.client import sync
+from tests.kvstore.suites.client_suite import assert_rejected
 from tests.support.patience import PATIENCE_S, block_until
-
-
-@pytest.fixture
-def blocking_kv(tmp_path: Path) -> Iterator[SyncClient]:
-    with kvstore.open_embedded_sync(tmp_path, timeout_s=PATIENCE_S) as kv:
-        yield kv
 
 
 async def contents(kv: Client) -> dict[bytes, bytes]:
@@ -42,7 +36,7 @@ async def test_gathered_first_reads_are_concurrent_and_share_a_snapshot(
             await has_deposited.wait()
         result = await read(request, timeout)
         if not has_deposited.is_set():
-            await kv.add("account/1", 10)
+            await kv.txn(success=[kvstore.Add("account/1", 10)])
             has_deposited.set()
             await has_read_key.wait()
         has_read_key.set()
@@ -230,3 +224,71 @@ async def test_conflict_is_retried_while_the_conditions_hold(kv: Client, writes:
 async def test_conditions_must_be_a_list_of_comparisons(kv: Client, compare: Any) -> None:
     with pytest.raises(TypeError, match="list of conditions"):
         kv.transaction(compare=compare)
+
+
+def test_plain_write_in_a_with_block_is_rejected(blocking_kv: SyncClient) -> None:
+    jobs = blocking_kv.queue("jobs", int)
+    with blocking_kv.transaction():
+        for write in (
+            lambda: blocking_kv.put("a", "1"),
+            lambda: blocking_kv.collection("numbers", int).add("a", 1),
+            lambda: jobs.put(1),
+            lambda: jobs.retry("a"),
+        ):
+            with pytest.raises(RuntimeError, match="enclosing transaction"):
+                write()
+    assert blocking_kv.range().count == 0
+    blocking_kv.put("a", "1")
+
+
+@pytest.mark.parametrize("is_read", [False, True])
+@pytest.mark.parametrize(
+    ("adds", "message"),
+    [
+        ([(-150, 0, None), (70, None, None)], "the sum -50 is below the minimum of 0"),
+        ([(70, None, None), (-200, 0, None), (5, None, None)], "the sum -30 is below the minimum of 0"),
+        ([(30, None, 120), (-50, 0, None)], "the sum 130 is above the maximum of 120"),
+    ],
+)
+async def test_rejected_addition_reports_the_callers_figures(
+    kv: Client, adds: Any, message: str, is_read: bool
+) -> None:
+    async def body(txn: Transaction) -> None:
+        if is_read:
+            await txn.get("balance")
+        for delta, low, high in adds:
+            txn.add("balance", delta, min=low, max=high)
+
+    await kv.put("balance", "100")
+    with pytest.raises(kvstore.OutOfRange, match=f"^{message} .key: balance"):
+        await kv.run_transaction(body)
+
+
+async def test_oversized_request_is_rejected_before_it_is_copied(kv: Client) -> None:
+    text = "x" * 2**20
+    puts = [Put(str(number), value) for value in [text.encode()] for number in range(600)]
+
+    async def body(txn: Transaction) -> None:
+        for number in range(600):
+            txn.put(str(number), text)
+
+    tracemalloc.start()
+    try:
+        for call in (kv.txn(success=puts), kv.txn(failure=[kvstore.Txn((), tuple(puts))]), kv.run_transaction(body)):
+            async with assert_rejected("request_too_large"):
+                await call
+        assert tracemalloc.get_traced_memory()[1] < 10 * 2**20
+    finally:
+        tracemalloc.stop()
+
+
+async def test_slow_transaction_on_a_busy_key_is_told_the_real_limit(kv: Client) -> None:
+    async def body(txn: Transaction) -> None:
+        await txn.get("busy")
+        txn._first_read_at -= 2.5
+        await kv.txn(success=[kvstore.Add("busy", 1)])
+        txn.put("busy", "0")
+
+    with pytest.raises(kvstore.Conflict, match="at most 2 seconds") as caught:
+        await kv.run_transaction(body, attempts=2)
+    assert "more time" not in str(caught.value)

@@ -58,6 +58,11 @@ class ClientSuite:
         return await kv_factory()
 
     @pytest.fixture
+    async def rival(self, kv: Client, kv_factory: KvFactory) -> Client:
+        """Another client, which may write while `kv` is in a transaction."""
+        return await kv_factory()
+
+    @pytest.fixture
     def prefix(self) -> bytes:
         """A prefix that no other test uses."""
         return uuid.uuid4().hex.encode() + b"/"
@@ -473,74 +478,78 @@ class ClientSuite:
         with pytest.raises(ValueError):
             await txn.get(prefix + b"a")
 
-    async def test_lost_update_conflicts(self, kv: Client, prefix: bytes) -> None:
+    async def test_lost_update_conflicts(self, kv: Client, rival: Client, prefix: bytes) -> None:
         await kv.put(prefix + b"a", b"1")
         async with assert_rejected("conflict"), kv.transaction() as txn:
             await txn.get(prefix + b"a")
-            await kv.put(prefix + b"a", b"2")
+            await rival.put(prefix + b"a", b"2")
             txn.put(prefix + b"a", b"3")
         assert txn.conflicted
         assert value_of(await kv.get(prefix + b"a")) == b"2"
 
-    async def test_transaction_conflicts_if_key_is_created_or_deleted(self, kv: Client, prefix: bytes) -> None:
+    async def test_transaction_conflicts_if_key_is_created_or_deleted(
+        self, kv: Client, rival: Client, prefix: bytes
+    ) -> None:
         async with assert_rejected("conflict"), kv.transaction() as txn:
             assert await txn.get(prefix + b"a") is None
-            await kv.put(prefix + b"a", b"")
+            await rival.put(prefix + b"a", b"")
             txn.put(prefix + b"b", b"")
         async with assert_rejected("conflict"), kv.transaction() as txn:
             assert await txn.get(prefix + b"a") is not None
-            await kv.delete(prefix + b"a")
+            await rival.delete(prefix + b"a")
             txn.put(prefix + b"b", b"")
         # Recreating the key with the same value is a conflict too.
         async with assert_rejected("conflict"), kv.transaction() as txn:
-            await kv.put(prefix + b"a", b"")
+            await rival.put(prefix + b"a", b"")
             await txn.get(prefix + b"a")
-            await kv.delete(prefix + b"a")
-            await kv.put(prefix + b"a", b"")
+            await rival.delete(prefix + b"a")
+            await rival.put(prefix + b"a", b"")
             txn.put(prefix + b"b", b"")
         assert await kv.get(prefix + b"b") is None
 
-    async def test_write_skew_conflicts(self, kv: Client, prefix: bytes) -> None:
+    async def test_write_skew_conflicts(self, kv: Client, rival: Client, prefix: bytes) -> None:
         """Two doctors are on call, and each tries to sign off after seeing that the other is still on."""
         await kv.txn(success=[Put(prefix + b"alice", b"on"), Put(prefix + b"bob", b"on")])
         async with assert_rejected("conflict"), kv.transaction() as first:
             await first.range(prefix=prefix)
-            async with kv.transaction() as second:
+            async with rival.transaction() as second:
                 assert len([r for r in (await second.range(prefix=prefix)).records if r.value == b"on"]) == 2
                 second.put(prefix + b"bob", b"off")
             first.put(prefix + b"alice", b"off")
         assert [record.value for record in (await kv.range(prefix=prefix)).records] == [b"on", b"off"]
 
-    async def test_phantoms_conflict(self, kv: Client, prefix: bytes) -> None:
+    async def test_phantoms_conflict(self, kv: Client, rival: Client, prefix: bytes) -> None:
         await kv.put(prefix + b"order/1", b"")
-        for change in (lambda: kv.put(prefix + b"order/2", b""), lambda: kv.delete(prefix + b"order/1")):
+        for change in (lambda: rival.put(prefix + b"order/2", b""), lambda: rival.delete(prefix + b"order/1")):
             async with assert_rejected("conflict"), kv.transaction() as txn:
                 orders = await txn.range(prefix=prefix + b"order/")
                 await change()
                 txn.put(prefix + b"total", b"%d" % orders.count)
         assert await kv.get(prefix + b"total") is None
 
-    async def test_only_the_part_of_a_range_that_was_read_can_conflict(self, kv: Client, prefix: bytes) -> None:
+    async def test_only_the_part_of_a_range_that_was_read_can_conflict(
+        self, kv: Client, rival: Client, prefix: bytes
+    ) -> None:
         for letter in b"abcd":
-            await kv.put(prefix + bytes([letter]), b"")
+            await rival.put(prefix + bytes([letter]), b"")
         async with kv.transaction() as txn:
             assert len((await txn.range(prefix=prefix, limit=2)).records) == 2
-            await kv.put(prefix + b"c", b"changed beyond what was read")
+            await rival.put(prefix + b"c", b"changed beyond what was read")
             txn.put(prefix + b"x", b"")
         async with assert_rejected("conflict"), kv.transaction() as txn:
             await txn.range(prefix=prefix, limit=2)
-            await kv.put(prefix + b"aa", b"inside")
+            await rival.put(prefix + b"aa", b"inside")
             txn.put(prefix + b"y", b"")
         async with assert_rejected("conflict"), kv.transaction() as txn:
             await txn.range(prefix=prefix, limit=2, reverse=True)
-            await kv.put(prefix + b"dd", b"inside")
+            await rival.put(prefix + b"dd", b"inside")
             txn.put(prefix + b"y", b"")
 
-    async def test_blind_adds_never_conflict(self, kv: Client, prefix: bytes) -> None:
+    async def test_blind_adds_never_conflict(self, kv: Client, rival: Client, prefix: bytes) -> None:
         async with kv.transaction() as txn:
             await txn.get(prefix + b"a")
             txn.add(prefix + b"n", 1)
-            await kv.add(prefix + b"n", 5)
+            await rival.add(prefix + b"n", 5)
         assert value_of(await kv.get(prefix + b"n")) == b"6"
         async with assert_rejected("out_of_range"), kv.transaction() as txn:
             txn.add(prefix + b"n", -7, min=0)
@@ -555,11 +564,11 @@ class ClientSuite:
             txn.put(prefix + b"9", b"kept")
         assert [record.key for record in (await kv.range(prefix=prefix)).records] == [prefix + b"9"]
 
-    async def test_read_only_and_empty_transactions_commit(self, kv: Client, prefix: bytes) -> None:
+    async def test_read_only_and_empty_transactions_commit(self, kv: Client, rival: Client, prefix: bytes) -> None:
         await kv.put(prefix + b"a", b"1")
         async with kv.transaction() as txn:
             await txn.get(prefix + b"a")
-            await kv.put(prefix + b"a", b"2")
+            await rival.put(prefix + b"a", b"2")
         assert txn.result is None
         async with kv.transaction():
             pass

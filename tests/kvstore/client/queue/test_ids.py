@@ -1,4 +1,4 @@
-"""Job ids chosen by the caller: deduplication, replacement and cancellation."""
+"""Job ids: deduplication, replacement and cancellation."""
 
 from __future__ import annotations
 
@@ -38,24 +38,28 @@ async def test_id_is_deduplicated_until_job_finishes(store: kvstore.Client) -> N
 
 @pytest.mark.parametrize("action", ["replace", "cancel"])
 @pytest.mark.parametrize("state", ["waiting", "retrying", "dead", "requeued"])
-async def test_job_can_be_replaced_or_cancelled_in_any_state(store: kvstore.Client, state: str, action: str) -> None:
+@pytest.mark.parametrize("is_issued", [False, True])
+async def test_job_can_be_replaced_or_cancelled_in_any_state(
+    store: kvstore.Client, is_issued: bool, state: str, action: str
+) -> None:
     async def fail(txn: Transaction, job: TypedJob[str]) -> None:
         raise kvstore.Again("busy", after_s=3600)
 
     queue = store.queue(b"q/", str, attempts_max=2 if state == "retrying" else 1)
-    assert not await queue.replace("a", "old")
+    id = await queue.put("old") if is_issued else "a"
+    assert is_issued or not await queue.replace(id, "old")
     if state != "waiting":
         async with run_typed_worker(queue, fail):
             await wait_for_counts(queue, *((0, 1, 0) if state == "retrying" else (0, 0, 1)))
         assert bool(await values_under(store, "q/id/")) == (state == "retrying")
     if state == "requeued":
-        assert await queue.retry("a")
+        assert await queue.retry(id)
 
-    assert not await queue.put_if_absent("a", "duplicate")
-    assert await (queue.replace("a", "new") if action == "replace" else queue.cancel("a"))
+    assert not await queue.put_if_absent(id, "duplicate")
+    assert await (queue.replace(id, "new") if action == "replace" else queue.cancel(id))
     async with run_typed_worker(queue, record_value):
         await wait_for_counts(queue, 0, 0, 0)
-    assert await values_under(store, "done/") == (["a new 0"] if action == "replace" else [])
+    assert await values_under(store, "done/") == ([f"{id} new 0"] if action == "replace" else [])
     assert await values_under(store, "q/id/") == []
 
 

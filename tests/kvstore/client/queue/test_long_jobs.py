@@ -182,10 +182,10 @@ def blocking(txn, job):
 
 async def main():
     async def handler(txn, job):
-        while not (await kv.range(prefix="_queue/b/worker/")).records:
+        while not (await kv.range(prefix="_queue/b/worker/", level="local")).records:
             await asyncio.sleep(0.01)
         os.kill(os.getpid(), signal.SIGTERM)
-        while (await kv.range(prefix="_queue/b/worker/")).records:  # the other worker exits first
+        while (await kv.range(prefix="_queue/b/worker/", level="local")).records:  # the other worker exits first
             await asyncio.sleep(0.01)
         txn.add("effects", 1)
 

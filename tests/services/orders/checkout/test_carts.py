@@ -22,7 +22,9 @@ from services.orders.checkout.carts import (
     read_cart,
     user_carts_prefix,
 )
+from services.orders.records.products import item_key
 from services.shared.store.ids import IdGenerator
+from services.shared.store.records import read_values
 from tests.services.orders.checkout.shopping import create_cart, fill_cart, get_cart, put_line
 from tests.services.orders.without_users import shop
 from tests.support.shop.shop import Person, Shop, problem
@@ -445,3 +447,20 @@ async def test_newest_cart_is_the_callers_own_and_shows_current_prices(shop: Sho
         await problem(await shop.orders.get("/v1/carts/newest", headers=other.headers), 404, "not_found")
     await load_prices(shop.store)  # as another process would
     assert (await get_cart(shop, ada, "/v1/carts/newest"))["total"] == newest["total"] + 490
+
+
+async def test_editing_a_product_does_not_conflict_with_a_cart(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
+    await shop.stock(await shop.staff(), "cup", 5)
+    person = await shop.customer()
+    path = await create_cart(shop, person)
+    reads = []
+
+    async def read_and_edit(store: kvstore.Client, keys: Any, decode: Any) -> Any:
+        reads.append(await read_values(store, keys, decode))
+        record = await shop.store.get(item_key("cup"))
+        await shop.store.put(record.key, record.value)
+        return reads[-1]
+
+    monkeypatch.setattr("services.orders.checkout.carts.read_values", read_and_edit)
+    assert (await put_line(shop, person, path, "cup", 1)).status == 200
+    assert len(reads) == 1

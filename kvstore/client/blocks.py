@@ -1,0 +1,110 @@
+"""Tracks the transactions and locks whose blocks enclose the running code, so that a client can protect its calls.
+
+A block is stored in a context variable, so tasks and `asyncio.to_thread` inherit it, whereas other threads and forked
+children do not. A task may outlive the block in which it started, and is then no longer inside it.
+"""
+
+from __future__ import annotations
+
+import os
+import threading
+import weakref
+from asyncio import Task, _get_running_loop, current_task
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager, suppress
+from contextvars import ContextVar
+from types import MappingProxyType
+from typing import Any, TypeVar
+
+_T = TypeVar("_T")
+
+Runner = Task[Any] | threading.Thread
+
+_blocks: ContextVar[tuple[Block, ...]] = ContextVar("blocks", default=())
+histories: ContextVar[Mapping[Any, Any]] = ContextVar("histories", default=MappingProxyType({}))
+"""What the running code knows of each transaction's reads. See `transactions/sharing.py`."""
+
+_blocking_callers: dict[Runner, Runner] = {}  # maps the task that runs a blocking call to the caller who waits for it
+
+
+class Block:
+    """The block of `owner`, a transaction or lock of `client`. Creating it puts the running code inside.
+
+    The block also ends with its owner, because a signal can keep a `with` statement from calling `__exit__`.
+    """
+
+    __slots__ = ("client", "owner")
+
+    def __init__(self, client: object, owner: object) -> None:
+        self.client = client
+        self.owner = weakref.ref(owner)
+        _blocks.set((*_open_blocks(), self))
+
+    def close(self) -> None:
+        """End the block for all code that is inside it. Any task or thread may call this."""
+        self.client = None
+        if self in _blocks.get():
+            _blocks.set(_open_blocks())
+
+
+def _open_blocks() -> tuple[Block, ...]:
+    return tuple([block for block in _blocks.get() if block.client is not None and block.owner() is not None])
+
+
+def enclosing(client: object, kind: type[_T]) -> list[_T]:
+    """Return the transactions or locks of `client` whose blocks enclose the running code, outermost first."""
+    blocks = _blocks.get()
+    if not blocks:
+        return []
+    return [owner for block in blocks if block.client is client and isinstance(owner := block.owner(), kind)]
+
+
+@contextmanager
+def outside_blocks(kind: type = object) -> Iterator[None]:
+    """Run the enclosed calls, and any tasks that they start, outside all blocks, or those of one `kind` of owner."""
+    token = _blocks.set(tuple([block for block in _blocks.get() if not isinstance(block.owner(), kind)]))
+    try:
+        yield
+    finally:
+        with suppress(ValueError):  # the garbage collector may close a coroutine in another context
+            _blocks.reset(token)
+
+
+def current_runner() -> Runner:
+    """Return the task or thread that is running. During a blocking call, return the one that made the call."""
+    loop = _get_running_loop()
+    task = None if loop is None else current_task(loop)
+    return threading.current_thread() if task is None else _blocking_callers.get(task, task)
+
+
+class BlockingCall:
+    """Makes a call that runs on the client's loop behave as if it ran in its caller's own thread.
+
+    The caller creates it, the loop's task runs the call in its `with` block, and the caller finally calls `resume`.
+    """
+
+    __slots__ = ("_caller", "_context_after", "_context_before", "_task")
+
+    def __init__(self) -> None:
+        self._caller = current_runner()
+        self._context_before = (_blocks.get(), histories.get())
+        self._context_after = self._context_before
+
+    def __enter__(self) -> None:
+        self._task = current_runner()
+        _blocking_callers[self._task] = self._caller
+
+    def __exit__(self, *_: object) -> None:
+        del _blocking_callers[self._task]
+        del self._task
+        self._context_after = (_blocks.get(), histories.get())
+
+    def resume(self) -> None:
+        """Copy the call's changes to the caller's context."""
+        if self._context_after != self._context_before:
+            _blocks.set(self._context_after[0])
+            histories.set(self._context_after[1])
+
+
+if hasattr(os, "register_at_fork"):  # Windows has no fork
+    os.register_at_fork(after_in_child=lambda: _blocks.set(()))

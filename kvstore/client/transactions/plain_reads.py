@@ -1,0 +1,200 @@
+"""Validates the *plain* reads of a transaction: those that its body makes through the client instead of `txn`.
+
+A plain read returns the latest committed state, not the transaction's snapshot or its buffered writes. The commit
+checks that the result is still current. Changes that the body itself made with `kv.txn` do not count.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Iterator
+from typing import NamedTuple, cast
+
+from kvstore.protocol.model import (
+    INT64_MAX,
+    Add,
+    Append,
+    AppendResult,
+    Compare,
+    Delete,
+    DeleteResult,
+    Put,
+    Range,
+    RangeResult,
+    Record,
+    Relation,
+    SortBy,
+    Target,
+    Txn,
+    TxnResult,
+    in_range,
+    key_after,
+    unchanged,
+)
+
+PLAIN_READ_ADVICE = (
+    "plain reads (`get`, `get_many`, `range`, `scan` or `page` on the client) are validated too. To leave one out, "
+    'read before the transaction, or pass level="local" or a `revision`'
+)
+
+
+class Seen(NamedTuple):
+    """A key (if `end` is None) or range that was read at `revision`. For a key, `record_count` is 0 or 1."""
+
+    start: bytes
+    end: bytes | None
+    revision: int
+    record_count: int
+    mod_revision: int = 0  # of a key
+
+    @classmethod
+    def of_key(cls, key: bytes, revision: int, record: Record | None) -> Seen:
+        return cls(key, None, revision, 0) if record is None else cls(key, None, revision, 1, record.mod_revision)
+
+    @classmethod
+    def of_page(cls, request: Range, page: RangeResult, revision: int) -> Seen:
+        """Return the part of the requested range on which `page` depends."""
+        start = request.start
+        end = key_after(start) if request.end is None else request.end
+        if not page.more or request.sort is not SortBy.KEY:
+            return cls(start, end, revision, page.count)
+        last = page.records[-1].key
+        if request.reverse:
+            return cls(last, end, revision, len(page.records))
+        return cls(start, key_after(last), revision, len(page.records))
+
+    def conditions(self) -> list[Compare]:
+        """Return the conditions that hold while no record has been changed, added or deleted."""
+        if self.end is None:
+            return [unchanged(self.start, self.mod_revision)]
+        return [
+            Compare(self.start, Target.MOD_REVISION, Relation.LESS, self.revision + 1, self.end),
+            Compare(self.start, Target.COUNT, Relation.EQUAL, self.record_count, self.end),
+        ]
+
+
+class _Span(NamedTuple):
+    start: bytes
+    end: bytes | None
+
+    def overlap(self, other: _Span) -> _Span | None:
+        if self.end is None:
+            return self if in_range(self.start, *other) else None
+        if other.end is None:
+            return other.overlap(self)
+        start = max(self.start, other.start)
+        end = min(self.end, other.end) if self.end and other.end else self.end or other.end
+        return _Span(start, end) if in_range(start, start, end) else None
+
+
+ReadAt = Callable[[Range], Awaitable[RangeResult]]
+
+
+class PlainReads:
+    """The plain reads of one transaction, and the writes that its body has sent with `kv.txn`."""
+
+    __slots__ = ("_common_from", "_common_until", "_own_writes", "_seen")
+
+    def __init__(self) -> None:
+        self._seen: dict[_Span, Seen] = {}
+        self._own_writes: dict[int, list[_Span]] = {}  # by revision
+        # The revisions at which every read would have given the same result.
+        self._common_from = 0
+        self._common_until = INT64_MAX
+
+    def __len__(self) -> int:
+        return len(self._seen)
+
+    def add(self, seen: Seen) -> None:
+        self._common_from = max(self._common_from, seen.mod_revision or seen.revision)
+        self._common_until = min(self._common_until, seen.revision)
+        seen = self._join_pages(seen)
+        earlier = self._seen.setdefault(_Span(seen.start, seen.end), seen)
+        if seen.revision < earlier.revision:
+            self._seen[_Span(seen.start, seen.end)] = seen
+
+    def _join_pages(self, seen: Seen) -> Seen:
+        """Merge a page with the previous one if they are adjacent, so that a whole scan needs only two conditions."""
+        last = next(reversed(self._seen.values()), None)
+        if last is None or last.end is None or seen.end is None or last.revision != seen.revision:
+            return seen
+        low, high = (last, seen) if last.start < seen.start else (seen, last)
+        if not low.end or low.end != high.start:
+            return seen
+        self._seen.popitem()
+        return Seen(low.start, high.end, seen.revision, low.record_count + high.record_count)
+
+    def add_own_writes(self, request: Txn, result: TxnResult) -> None:
+        if spans := list(_changed_spans(request, result)):
+            self._own_writes[result.revision] = spans
+
+    def share_snapshot(self, snapshot: int | None) -> bool:
+        """Return whether all reads agree with one revision, which must be `snapshot` if there is one."""
+        if snapshot is None:
+            return self._common_from <= self._common_until
+        return self._common_from <= snapshot <= self._common_until
+
+    def includes(self, key: bytes) -> bool:
+        """Return whether `key` is a key, or the start of a range, that was read."""
+        return any(span.start == key for span in self._seen)
+
+    def is_written_outside(self, compare: Compare) -> bool:
+        span = _Span(compare.key, compare.end)
+        return any(write.overlap(span) for writes in self._own_writes.values() for write in writes)
+
+    async def conditions(self, read_at: ReadAt) -> list[Compare]:
+        """Return the conditions that hold unless someone else has changed what was read."""
+        compares = []
+        for seen in list(self._seen.values()):
+            compares += (await self._skip_own_writes(seen, read_at) if self._own_writes else seen).conditions()
+        return compares
+
+    async def _skip_own_writes(self, seen: Seen, read_at: ReadAt) -> Seen:
+        """Return `seen` as of the body's last write to it, or unchanged if history shows another writer before then."""
+        span = _Span(seen.start, seen.end)
+        steps = {
+            revision: overlaps
+            for revision, writes in sorted(self._own_writes.items())
+            if revision > seen.revision and (overlaps := [part for write in writes if (part := write.overlap(span))])
+        }
+        if not steps:
+            return seen
+        expected = await _mod_revisions(read_at, [span], seen.revision)
+        for revision, overlaps in steps.items():
+            before = await _mod_revisions(read_at, overlaps, revision - 1)
+            if any(expected.pop(key, 0) != mod_revision for key, mod_revision in before.items()):
+                return seen
+            after = await _mod_revisions(read_at, overlaps, revision)
+            if any(key in expected for key in after):  # someone else had deleted it
+                return seen
+            expected |= after
+        last = max(steps)
+        if expected != await _mod_revisions(read_at, [span], last):
+            return seen
+        return Seen(seen.start, seen.end, last, len(expected), expected.get(seen.start, 0))
+
+
+def _changed_spans(request: Txn, result: TxnResult) -> Iterator[_Span]:
+    operations = request.success if result.succeeded else request.failure
+    for operation, outcome in zip(operations, result.results, strict=True):
+        if isinstance(operation, Txn):
+            yield from _changed_spans(operation, cast(TxnResult, outcome))
+        elif isinstance(operation, (Put, Add)):
+            yield _Span(operation.key, None)
+        elif isinstance(operation, Append):
+            yield _Span(cast(AppendResult, outcome).key, None)
+        elif isinstance(operation, Delete) and cast(DeleteResult, outcome).deleted:
+            yield _Span(operation.start, operation.end)
+
+
+async def _mod_revisions(read_at: ReadAt, spans: list[_Span], revision: int) -> dict[bytes, int]:
+    """Return the `mod_revision` of each key that existed in `spans` at `revision`."""
+    mod_revisions: dict[bytes, int] = {}
+    for start, end in spans:
+        more = revision > 0  # the store was empty at 0, which a request would take for the latest revision
+        while more:
+            page = await read_at(Range(start, end, 0, revision, keys_only=True))
+            mod_revisions |= {record.key: record.mod_revision for record in page.records}
+            more = page.more
+            if more:
+                start = key_after(page.records[-1].key)
+    return mod_revisions

@@ -1,0 +1,192 @@
+"""Calls in the block of a lock or an election."""
+
+from __future__ import annotations
+
+import asyncio
+from concurrent.futures import ThreadPoolExecutor
+from typing import Any
+
+import pytest
+
+import kvstore
+from kvstore import Add, Client, ConditionFailed, Put, SyncClient, Transaction
+from tests.kvstore.client.slips import contents, elsewhere
+from tests.support.patience import PATIENCE_S, block_until
+
+
+async def lose(kv: Client, lock: Any) -> None:
+    """Revoke the lock's lease, which has the same effect as letting it expire."""
+    await kv.revoke_lease(int(lock.key[-16:], 16))
+
+
+async def put_in_transaction(txn: Transaction) -> None:
+    txn.put("a", "2")
+
+
+WRITES = {
+    "put": lambda kv: kv.put("a", "2"),
+    "add": lambda kv: kv.add("a", 1),
+    "append": lambda kv: kv.append("a", "2"),
+    "delete": lambda kv: kv.delete("a"),
+    "delete_prefix": lambda kv: kv.delete_prefix("a"),
+    "success": lambda kv: kv.txn(success=[Put("a", "2")]),
+    "failure": lambda kv: kv.txn(compare=[kvstore.absent("a")], failure=[Put("a", "2")]),
+    "transaction": lambda kv: kv.run_transaction(put_in_transaction),
+    "collection": lambda kv: kv.collection("things").put(1, 2),
+    "queue": lambda kv: kv.queue("jobs", int).replace("a", 2),
+    "task": lambda kv: asyncio.create_task(kv.put("a", "2")),
+}
+
+
+@pytest.mark.parametrize("write", WRITES)
+async def test_write_takes_effect_only_while_the_lock_is_held(kv: Client, write: str) -> None:
+    await kv.put("a", "1")
+    async with kv.lock("outer") as lock, kv.election("inner").campaign("me"):
+        revision = kv.revision
+        await WRITES[write](kv)
+        assert kv.revision > revision
+        await kv.put("a", "1")
+        await lose(kv, lock)
+        before = await kv.range()
+        with pytest.raises(ConditionFailed, match=r"'outer'.* was lost"):
+            await WRITES[write](kv)
+        assert await kv.range() == before
+    await WRITES[write](kv)
+
+
+def test_blocking_holder_cannot_erase_its_successors_write(blocking_kv: SyncClient) -> None:
+    def succeed() -> None:
+        with blocking_kv.lock("report"):
+            blocking_kv.put("report", "new")
+
+    with blocking_kv.lock("report") as lock, ThreadPoolExecutor() as threads:
+        blocking_kv.revoke_lease(int(lock.key[-16:], 16))
+        threads.submit(succeed).result()
+        with pytest.raises(ConditionFailed):
+            blocking_kv.put("report", "old")
+    assert blocking_kv.get("report", "").text == "new"
+
+
+async def test_results_and_errors_are_those_of_the_callers_request(kv: Client) -> None:
+    async with kv.lock("a"):
+        first = await kv.put("n", "1")
+        assert (await kv.put("n", "2", prev=True)).prev.mod_revision == first.revision
+        assert not await kv.txn(compare=[kvstore.absent("n")], success=[Put("n", "3")])
+        with pytest.raises(kvstore.OutOfRange) as caught:
+            await kv.txn(success=[Put("m", ""), Add("n", -3, min=0)])
+        assert (caught.value.operation, caught.value.key) == ((1,), b"n")
+        await kv.txn(success=[Put(str(number), "") for number in range(1022)])
+        with pytest.raises(kvstore.Refused, match=r"lock's block.*too_many_operations"):
+            await kv.txn(success=[Put(str(number), "") for number in range(1023)])
+
+
+async def test_loss_can_be_recorded(kv: Client) -> None:
+    recorded: asyncio.Future[Any] = asyncio.Future()
+
+    def on_lost() -> None:
+        recorded.set_result(asyncio.create_task(kv.put("callback", "")))
+
+    async with kv.lock("a", ttl_s=1, on_lost=on_lost) as lock:
+        await lose(kv, lock)
+        assert not await kv.txn(compare=[lock.held], success=[Put("a", "")], failure=[Put("branch", "")])
+        await (await recorded)
+        async with kv.lock("a"):
+            await kv.put("acquired again", "")
+    assert set(await contents(kv)) == {"acquired again", "branch", "callback"}
+
+
+async def test_task_that_outlives_the_block_can_write(kv: Client) -> None:
+    async with kv.lock("a"):
+        released = asyncio.Event()
+
+        async def write_later() -> None:
+            await released.wait()
+            await kv.put("later", "")
+
+        task = asyncio.create_task(write_later())
+    released.set()
+    await task
+    assert await contents(kv) == {"later": ""}
+
+
+async def test_holder_cannot_wait_for_itself(kv: Client) -> None:
+    async def acquire(**options: Any) -> None:
+        async with kv.lock("a", **options):
+            pass
+
+    async with asyncio.timeout(PATIENCE_S):
+        async with kv.election("a").campaign("me"):
+            with pytest.raises(RuntimeError, match="already holds"):
+                await acquire()
+            with pytest.raises(kvstore.LockHeld, match="already holds"):
+                await acquire(wait_s=3600)
+            waiter = asyncio.create_task(acquire())
+            while (await kv.range(prefix="_lock/")).count < 2:
+                assert not waiter.done()
+        await waiter
+
+
+def test_blocking_holder_cannot_wait_for_itself(blocking_kv: SyncClient) -> None:
+    def acquire(**options: Any) -> None:
+        with blocking_kv.lock("a", **options):
+            pass
+
+    with ThreadPoolExecutor() as threads, blocking_kv.lock("a"):
+        with pytest.raises(kvstore.LockHeld, match="already holds"):
+            acquire(wait_s=PATIENCE_S)
+        with pytest.raises(RuntimeError, match="already holds"):
+            acquire()
+        waiter = threads.submit(acquire)
+        block_until(lambda: blocking_kv.range(prefix="_lock/").count == 2)
+    assert waiter.exception() is None
+
+
+@pytest.mark.parametrize("mishap", ["none", "lost", "next holder writes"])
+async def test_transaction_is_retried_if_a_lock_inside_it_did_not_protect_its_write(kv: Client, mishap: str) -> None:
+    attempts = []
+
+    async def body(txn: Transaction) -> None:
+        attempts.append(txn)
+        async with kv.lock("report") as lock:
+            txn.put("report", str(len(attempts)))
+            if mishap == "lost" and len(attempts) == 1:
+                await lose(kv, lock)
+        if mishap == "next holder writes" and len(attempts) == 1:
+            await elsewhere(kv.put("report", "theirs"))
+
+    await kv.run_transaction(body)
+    assert await contents(kv) == {"report": "1" if mishap == "none" else "2"}
+
+
+@pytest.mark.parametrize("is_busy", [False, True])
+async def test_worker_of_a_deposed_leader_stops_and_leaves_the_job(kv: Client, is_busy: bool) -> None:
+    jobs = kv.queue("jobs", int, attempts_max=1)
+    await jobs.put(1)
+
+    async def handle(txn: Transaction, job: object) -> None:
+        txn.put("done", "")
+        await lose(kv, term)
+
+    async with asyncio.timeout(PATIENCE_S), kv.election("billing").campaign("me") as term:
+        if not is_busy:
+            await lose(kv, term)
+        with pytest.raises(ConditionFailed, match="billing"):
+            await jobs.work(handle)
+    assert (await jobs.counts(), await contents(kv)) == ((1, 0, 0), {})
+
+
+async def test_handler_that_loses_its_lock_is_recorded_as_failed(kv: Client) -> None:
+    jobs = kv.queue("jobs", int, attempts_max=1)
+    await jobs.put(1)
+
+    async def handle(txn: Transaction, job: object) -> None:
+        async with kv.lock("report") as lock:
+            await lose(kv, lock)
+            await kv.txn(success=[Put("report", "")])
+
+    async with kv.watch(prefix="_queue/jobs/parked/") as dead_letters, asyncio.timeout(PATIENCE_S):
+        worker = asyncio.create_task(jobs.work(handle))
+        assert "was lost" in (await anext(dead_letters)).record.text
+    worker.cancel()
+    await asyncio.wait([worker])
+    assert await contents(kv) == {}
