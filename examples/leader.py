@@ -27,19 +27,16 @@ async def main(name: str) -> None:
         while True:
             try:
                 await lead(kv, name)
-            except kvstore.KvError as error:  # the store is unavailable, or the lease has expired
+            except kvstore.KvError as error:  # the store is unavailable, or leadership was lost
                 print(f"{name}: {error}", file=sys.stderr)
                 await asyncio.sleep(1.0)
 
 
 async def lead(kv: kvstore.Client, name: str) -> None:
-    """Wait to be elected, then write the time every second until leadership is lost."""
-    async with kv.election("clock").campaign(name, ttl_s=LEASE_S) as term:
+    """Wait to be elected, then write the time every second. Raise `ConditionFailed` once leadership is lost."""
+    async with kv.election("clock").campaign(name, ttl_s=LEASE_S):
         while True:
-            now = f"{time.strftime('%H:%M:%S')} by {name}"
-            # A paused process may have lost leadership without noticing. The condition fences off its write.
-            if not await kv.txn(compare=[term.held], success=[kvstore.Put(CLOCK, now)]):
-                return
+            await kv.put(CLOCK, f"{time.strftime('%H:%M:%S')} by {name}")
             await asyncio.sleep(1.0)
 
 

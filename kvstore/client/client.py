@@ -647,7 +647,7 @@ class Client(Traceable):
         result = expect(await self._read_records(request, read_level, revision, timeout, route), RangeResult)
         record = result.records[0] if result.records else None
         for txn in self._validating_transactions(level, revision):
-            txn._note_plain_read(Seen.of_key(request.start, result.revision, record))
+            txn._note_plain_read(Seen.of_key(request.start, result.revision, record), result.records)
         return record or fallback
 
     async def get_many(
@@ -683,7 +683,7 @@ class Client(Traceable):
             read_level, route = codec.ReadLevel.LOCAL, Route.ANY  # as in `_read_at`
         for txn in transactions:
             for key, record in zip(raw_keys, records, strict=True):
-                txn._note_plain_read(Seen.of_key(key, revision, record))
+                txn._note_plain_read(Seen.of_key(key, revision, record), [record] if record else [])
         return records
 
     async def range(
@@ -736,7 +736,7 @@ class Client(Traceable):
         if result.more and not limit:
             result = await self._read_whole_range(request, result, timeout)
         for txn in self._validating_transactions(level, revision):
-            txn._note_plain_read(Seen.of_page(request, result, result.revision))
+            txn._note_plain_read(Seen.of_page(request, result, result.revision), result.records)
         return result
 
     async def _read_whole_range(self, request: Range, first_page: RangeResult, timeout: float | None) -> RangeResult:
@@ -837,7 +837,7 @@ class Client(Traceable):
         async with aclosing(self._iter_pages(request, first_page, timeout)) as pages:
             async for page_request, page in pages:
                 for txn in transactions:
-                    txn._note_plain_read(Seen.of_page(page_request, page, page_request.revision))
+                    txn._note_plain_read(Seen.of_page(page_request, page, page_request.revision), page.records)
                 yield page.records
 
     async def page(

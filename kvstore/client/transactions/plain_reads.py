@@ -6,11 +6,13 @@ checks that the result is still current. Changes that the body itself made with 
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterable, Iterator
 from typing import NamedTuple, cast
 
 from kvstore.protocol.model import (
     INT64_MAX,
+    SCANNED_BYTES_MAX,
+    SCANNED_MAX,
     Add,
     Append,
     AppendResult,
@@ -92,10 +94,12 @@ ReadAt = Callable[[Range], Awaitable[RangeResult]]
 class PlainReads:
     """The plain reads of one transaction, and the writes that its body has sent with `kv.txn`."""
 
-    __slots__ = ("_common_from", "_common_until", "_own_writes", "_seen")
+    __slots__ = ("_common_from", "_common_until", "_kept_bytes", "_own_writes", "_seen", "records")
 
     def __init__(self) -> None:
         self._seen: dict[_Span, Seen] = {}
+        self.records: dict[bytes, Record] = {}  # lets a collection check that a put drops no unknown field
+        self._kept_bytes = 0
         self._own_writes: dict[int, list[_Span]] = {}  # by revision
         # The revisions at which every read would have given the same result.
         self._common_from = 0
@@ -111,6 +115,15 @@ class PlainReads:
         earlier = self._seen.setdefault(_Span(seen.start, seen.end), seen)
         if seen.revision < earlier.revision:
             self._seen[_Span(seen.start, seen.end)] = seen
+
+    def keep(self, records: Iterable[Record]) -> None:
+        """Remember the records that were read, but no more than a commit could validate."""
+        for record in records:
+            if len(self.records) == SCANNED_MAX or self._kept_bytes > SCANNED_BYTES_MAX:
+                return
+            if record.value and record.key not in self.records:
+                self.records[record.key] = record
+                self._kept_bytes += len(record.value)
 
     def _join_pages(self, seen: Seen) -> Seen:
         """Merge a page with the previous one if they are adjacent, so that a whole scan needs only two conditions."""

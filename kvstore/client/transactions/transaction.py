@@ -478,12 +478,13 @@ class Transaction(AsyncOnlyContext):
         for key in keys:
             self._writes[key] = Delete(key)
 
-    def _note_plain_read(self, seen: Seen) -> None:
+    def _note_plain_read(self, seen: Seen, records: Iterable[Record] = ()) -> None:
         """Validate a read that did not go through this transaction on commit, unless the block has ended."""
         if self._state != "open":
             return
         self._note_first_read()
         self._plain_reads.add(seen)
+        self._plain_reads.keep(records)
         self._sharing.note_read(seen.start, seen.end)
         if self._has_written_in(seen.start, seen.end):
             self._blind_spots.add((seen.start, seen.end))
@@ -512,7 +513,7 @@ class Transaction(AsyncOnlyContext):
 
     def _record_to_replace(self, key: bytes) -> Record | None:
         """Return the record that a `put` of `key` would replace, if the transaction has read it and not written it."""
-        return None if key in self._writes else self._cached_record(key)
+        return None if key in self._writes else self._cached_record(key) or self._plain_reads.records.get(key)
 
     async def _read_all(
         self, read: Callable[[bytes], Awaitable[Record | None]], keys: list[bytes]

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import nullcontext
+from dataclasses import dataclass
 from typing import Any
 
 import pytest
@@ -57,7 +58,7 @@ async def test_commit_validates_exactly_what_was_read(store: Client, read: Any, 
     for digit in "123456":
         key = f"k/{digit}"
         for change in (Put(key, "2"), Delete(key)) if key in KEYS else (Put(key, "2"),):
-            conflict = pytest.raises(Conflict, match='not read through `txn`.*level="local"')
+            conflict = pytest.raises(Conflict, match=r'not read through `txn`.*level="local"')
             with conflict if digit in validated else nullcontext():
                 async with store.transaction() as txn:
                     await read(store)
@@ -165,6 +166,22 @@ async def test_body_can_update_what_it_scans_and_read_the_committed_value(store:
             txn.put(record.key, "2")
         txn.put("before", (await store.get("k/1", "")).value)
     assert await contents(store) == {"before": "1", **dict.fromkeys(KEYS, "2")}
+
+
+@pytest.mark.parametrize(
+    "read", [lambda users: users.get(1), lambda users: users.get_many([1]), lambda users: anext(users.scan())]
+)
+async def test_put_after_a_plain_read_drops_no_unknown_field(kv: Client, read: Any) -> None:
+    @dataclass
+    class User:
+        name: str
+
+    users = kv.collection("users", User)
+    await kv.collection("users").put(1, {"name": "Ada", "city": "London"})
+    async with kv.transaction() as txn:
+        await read(users)
+        with pytest.raises(kvstore.RecordMismatch, match="city"):
+            users.within(txn).put(1, User("Ada L."))
 
 
 async def test_limits_name_plain_reads(store: Client, monkeypatch: pytest.MonkeyPatch) -> None:

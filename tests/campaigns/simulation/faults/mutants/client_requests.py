@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from kvstore.client.transactions.plain_reads import Seen
 from kvstore.client.transactions.transaction import Transaction
 from kvstore.client.transport.call import Call
 from kvstore.client.transport.frames import ClientProtocol
@@ -130,9 +131,9 @@ def skip_read_key_validation(patches: Patches) -> None:
 def allow_phantom_reads(patches: Patches) -> None:
     """A commit does not validate the number of records in the ranges that the transaction read."""
     patches.rewrite(
-        Transaction,
-        "_try_commit",
-        ("compares.append(Compare(start, Target.COUNT, Relation.EQUAL, record_count, end))", "pass"),
+        Seen,
+        "conditions",
+        ("Compare(self.start, Target.COUNT, Relation.EQUAL, self.record_count, self.end),", ""),
     )
 
 
