@@ -191,8 +191,9 @@ def delete(
     \b
       kvstore del user/1                     one key
       kvstore del user/1 --end user/5        from user/1 up to, not including, user/5
-      kvstore del user/1 --end ""            from user/1 on
+      kvstore del user/1 --end 'b""'         from user/1 on
       kvstore del user/ --prefix             all keys that start with user/
+      kvstore del 'b""' --prefix             all keys
 
     At most 25,000 records or 32 MiB are deleted, atomically. For more, add --paged.
     """
@@ -204,6 +205,12 @@ def delete(
             f"To delete the whole range between them, name its end:\n  kvstore del {first} --end {last}"
         )
     start, stop = parse_range(key, end, prefix, encoding)
+    if stop is not None and any(bound in ("", "()") for bound in (key, end)):
+        raise click.UsageError(
+            "KEY or END is empty, perhaps because a variable is not set, so nothing was deleted. To delete a range "
+            "without that bound, write the empty key as 'b\"\"', and omit --encoding. This deletes all keys:\n"
+            "  kvstore del 'b\"\"' --prefix"
+        )
     try:
         result = connection.call(
             lambda client: delete_paged(client, start, stop) if paged else client.delete(start, end=stop)

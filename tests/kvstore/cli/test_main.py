@@ -118,7 +118,7 @@ def test_transaction_is_parsed_from_json() -> None:
                       {"key": "p", "end": "q", "target": "count", "relation": "<", "operand": 10}],
           "success": [{"put": {"key": "a", "value": {"base64": "AAE="}, "prev": true}},
                       {"add": {"key": "n", "delta": -1, "min": 0}},
-                      {"delete": {"start": "x", "end": ""}},
+                      {"delete": {"start": "x", "end": {"base64": ""}}},
                       {"txn": {"success": [{"range": {"start": "a", "limit": 5}}]}}],
           "failure": [{"range": {"start": "a", "end": "b", "reverse": true}}]
         }"""
