@@ -19,6 +19,7 @@ from cachetools import TTLCache
 from msgspec.structs import replace
 
 from kvstore.client.client import Client
+from kvstore.client.transport.cluster_pin import create_pin
 from kvstore.client.transport.tls import create_client_tls
 from kvstore.client.transport.url import Cluster, Credentials
 from kvstore.console.monitor import Monitor
@@ -68,6 +69,7 @@ class Sessions:
 
     def __init__(self, cluster: Cluster, *, share_certificate: bool = False, insecure: bool = False) -> None:
         self._cluster = cluster
+        self._cluster_pin = create_pin(cluster.cluster_file)  # shared, so that no sign-in reaches an unrelated cluster
         self._tls = create_client_tls(replace(cluster, certificate="", key=""))
         self._guest_tls = create_client_tls(cluster) if share_certificate else self._tls
         self._loopback_only = not (cluster.ca or insecure)
@@ -90,7 +92,7 @@ class Sessions:
         self._attempts[network] = attempt_count + 1
         client = Client(
             self._cluster.addresses,
-            cluster_file=self._cluster.cluster_file,
+            cluster_pin=self._cluster_pin,
             credentials=credentials,
             tls=self._guest_tls if credentials is None else self._tls,
         )

@@ -76,7 +76,7 @@ class ClusterFile(ClusterPin):
     def rejection_reason(self, cluster_id: str, ancestors: tuple[str, ...] = ()) -> str:
         try:
             with self._path.open("rb") as file:
-                content = file.read(_FILE_BYTES_MAX).decode(errors="replace").strip()
+                content = file.read(_FILE_BYTES_MAX).decode("utf-8-sig", "replace").strip()
         except FileNotFoundError:
             content = ""
         except OSError as error:

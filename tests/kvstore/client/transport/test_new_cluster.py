@@ -13,6 +13,7 @@ import kvstore
 from kvstore import OutcomeUnknown, Refused
 from kvstore.client.transport.pool import Link, LinkState
 from kvstore.client.transport.url import Cluster
+from kvstore.console.sessions import Sessions
 from kvstore.redis.gateway.gateway import connect_to
 from tests.support.fakes.server import FakeCluster, FakeStore, apply_without_reply
 from tests.support.patience import PATIENCE_S, until
@@ -243,6 +244,23 @@ async def test_new_login_at_a_gateway_cannot_reach_an_unrelated_cluster(cluster:
     async with connect(None) as kv:
         with pytest.raises(Refused, match="wrong_cluster"):
             await kv.get(b"order")
+
+
+async def test_new_sign_in_at_a_console_cannot_reach_an_unrelated_cluster(cluster: FakeCluster) -> None:
+    sessions = Sessions(Cluster(addresses=tuple(node.address for node in cluster.nodes)))
+    await sessions.sign_in(None, "127.0.0.1")
+    await sessions.close()
+    await stop(cluster)
+    await start_replacement(cluster, "empty", ())
+    with pytest.raises(Refused, match="wrong_cluster"):
+        await sessions.sign_in(None, "127.0.0.1")
+
+
+async def test_cluster_file_may_have_a_byte_order_mark(cluster: FakeCluster, tmp_path: Path) -> None:
+    file = tmp_path / "cluster-id"
+    file.write_text(f"{cluster.cluster_id}\r\n", encoding="utf-8-sig")
+    async with kvstore.connect(cluster.endpoints, cluster_file=str(file)) as kv:
+        assert await kv.get(b"a") is None
 
 
 async def test_cluster_file_accepts_only_descendants_until_edited(cluster: FakeCluster, tmp_path: Path) -> None:
