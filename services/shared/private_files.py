@@ -177,7 +177,10 @@ def access_key(directory: Path, name: str) -> str:
     """Return an access key's secret, generating its file if needed. Raises `kvstore.StartupError`."""
     path = (directory / name).absolute()
     try:
-        owner, _, value = _read_or_create(path, f"{name}:").rpartition(":")
+        # `_read` keeps a byte order mark, because it is part of any other secret, and keys may be derived from that.
+        owner, _, value = _read_or_create(path, f"{name}:").removeprefix("\ufeff").rpartition(":")
+    except UnicodeError:
+        raise kvstore.StartupError(f"{path} is not UTF-8 text: save it as UTF-8") from None
     except OSError as error:
         raise kvstore.StartupError(f"cannot use {path}: {error.strerror}") from None
     if owner != name or not value:

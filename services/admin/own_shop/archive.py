@@ -17,6 +17,7 @@ This prevents an older archive from being substituted for the newest.
 
 from __future__ import annotations
 
+import codecs
 import hashlib
 import io
 import os
@@ -112,15 +113,20 @@ def ensure_keys(shop_dir: Path) -> None:
         replace_file(
             shop_dir / KEYS_FILE, f"# Keep a copy of these keys, separately from the backups.\n{keys}".encode()
         )
-    content = (shop_dir / KEYS_FILE).read_bytes()
+    content = _read_keys_file(shop_dir / KEYS_FILE)
     if _SIGNED_ONLY_LINE not in content.splitlines():
         replace_file(shop_dir / KEYS_FILE, _SIGNED_ONLY_LINE + b"\n" + content)
+
+
+def _read_keys_file(path: Path) -> bytes:
+    return path.read_bytes().removeprefix(codecs.BOM_UTF8)
 
 
 class Keys:
     def __init__(self, path: Path) -> None:
         """Load the key file. Raises OSError or `kvstore.StartupError`."""
-        words = [word for word in path.read_text(errors="replace").split() if word.startswith("AGE-SECRET-KEY-")]
+        text = _read_keys_file(path).decode(errors="replace")
+        words = [word for word in text.split() if word.startswith("AGE-SECRET-KEY-")]
         try:
             store_identity, self._files_identity = map(pyrage.x25519.Identity.from_str, words)
         except (ValueError, pyrage.IdentityError):
@@ -132,7 +138,7 @@ class Keys:
 
     def are_marked_as_signing(self, path: Path) -> bool:
         """Return whether `path` is a copy of these keys which says that backups are signed. Raises OSError."""
-        lines = path.read_bytes().splitlines() if path.exists() else []
+        lines = _read_keys_file(path).splitlines() if path.exists() else []
         return _SIGNED_ONLY_LINE in lines and str(self._files_identity).encode() in lines
 
     def pack(self, shop_dir: Path, files: list[Path], saved_ms: int = 0) -> bytes:

@@ -15,7 +15,7 @@ import kvstore
 from kvstore.backup.take import back_up_to_file
 from kvstore.cli.main import run
 from services.admin.own_shop import backup
-from services.admin.own_shop.archive import ERASURES, Generation, ensure_keys, list_archives
+from services.admin.own_shop.archive import ERASURES, Generation, Keys, ensure_keys, list_archives
 from services.admin.own_shop.layout import KEYS_FILE, SETTINGS, replaced_directories
 from services.shared.store.ids import now_ms
 from tests.services.admin.backup_machine import Machine, machine, write_manifest
@@ -160,3 +160,16 @@ async def test_malformed_manifest_starts_a_new_generation(machine: Machine, stor
     with pytest.raises(kvstore.StartupError, match="backup_damaged"):
         await machine.backup._follow(store, generation)
     assert machine.backup.generation("cluster") == generation.with_suffix(".1")
+
+
+@pytest.mark.parametrize("is_marked", [True, False])
+def test_keys_file_may_have_a_byte_order_mark(tmp_path: Path, is_marked: bool) -> None:
+    path = tmp_path / KEYS_FILE
+    ensure_keys(tmp_path)
+    keys = Keys(path)
+    mark, _comment, *key_lines = path.read_text().splitlines()
+    path.write_text("\r\n".join([mark, *key_lines] if is_marked else key_lines), encoding="utf-8-sig")
+    assert Keys(path).shop == keys.shop
+    assert keys.are_marked_as_signing(path) == is_marked
+    ensure_keys(tmp_path)
+    assert path.read_text(encoding="utf-8-sig").splitlines() == [mark, *key_lines]

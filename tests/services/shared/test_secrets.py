@@ -97,3 +97,16 @@ def test_access_key_file_without_its_secret_is_rejected(content: str) -> None:
     (MAIN_STORE.access / "users").write_text(f"{content}\n")
     with pytest.raises(kvstore.StartupError, match="must contain one line, users:SECRET"):
         access_key(MAIN_STORE.access, "users")
+
+
+def test_byte_order_mark_is_ignored_in_an_access_key_but_never_changes_a_secret(tmp_path: Path) -> None:
+    key_secret = access_key(tmp_path, "orders")
+    (tmp_path / "orders").write_text(f"orders:{key_secret}\r\n", encoding="utf-8-sig")
+    assert access_key(tmp_path, "orders") == key_secret
+    (tmp_path / "orders").write_text(f"orders:{key_secret}", encoding="utf-16")
+    with pytest.raises(kvstore.StartupError, match="save it as UTF-8"):
+        access_key(tmp_path, "orders")
+
+    secret = load_secret("PAGES_SECRET")
+    (SECRETS / "PAGES_SECRET").write_text(secret, encoding="utf-8-sig")
+    assert load_secret("PAGES_SECRET") == f"\ufeff{secret}"
