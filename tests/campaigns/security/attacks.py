@@ -48,6 +48,11 @@ TESTS: Final[dict[str, tuple[str, ...]]] = {
         "kvstore/server/listeners/test_relay.py::test_access_key_is_limited_to_its_share_of_stream",
     ),
     "costly-key": ("kvstore/test_time_shares.py",),
+    "gateway-login": (
+        "kvstore/cli/test_redis.py::test_gateway_lends_its_key_only_on_request",
+        "kvstore/cli/test_redis.py::test_gateway_that_serves_tls_requires_a_password",
+        "kvstore/cli/test_redis.py::test_gateway_does_not_lend_its_client_certificate",
+    ),
     "endless-script": ("kvstore/redis/gateway/scripts/test_sandbox.py",),
     "greedy-redis-client": (
         "kvstore/redis/gateway/test_shares.py::test_unauthenticated_clients_get_minimal_memory",
