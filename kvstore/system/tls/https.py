@@ -10,6 +10,7 @@ from typing import NamedTuple
 
 from kvstore.protocol.errors import KvError, StartupError
 from kvstore.system.tls.certificates import (
+    CertificateFiles,
     Reloader,
     certificate_files,
     read_expiry,
@@ -66,17 +67,7 @@ def accept_tls(
     """
     files = certificate_files(certificate, certificate, key)
     assert files is not None, "a certificate is required"
-    loaded = Reloader(
-        (files.certificate, files.key),
-        lambda: _LoadedFiles(server_context(files), read_expiry(files)),
-        _log_reload_failure,
-    )
-    if uses_node_certificate(loaded.get().context):
-        raise StartupError(
-            f"{files.certificate} is a node certificate, so anyone who compromises this server would obtain the node's "
-            "key: create a separate one with `kvstore certs server`",
-            code="certificate_unusable",
-        )
+    loaded = Reloader((files.certificate, files.key), lambda: _load(files), _log_reload_failure)
     acceptor = Acceptor(
         lambda: loaded.get().context,
         files,
@@ -87,6 +78,17 @@ def accept_tls(
         lambda: handshakes_max,
     )
     return TlsProtocolFactory(acceptor, loaded)
+
+
+def _load(files: CertificateFiles) -> _LoadedFiles:
+    context = server_context(files)
+    if uses_node_certificate(context):
+        raise StartupError(
+            f"{files.certificate} is a node certificate, so anyone who compromises this server would obtain the node's "
+            "key: create a separate one with `kvstore certs server`",
+            code="certificate_unusable",
+        )
+    return _LoadedFiles(context, read_expiry(files))
 
 
 def _call_later(delay_s: float, callback: Callable[..., object], *args: object) -> asyncio.TimerHandle:

@@ -36,6 +36,16 @@ async def test_expiry_changes_only_when_renewed_files_are_in_use(
         assert days_until(unstable.client_certificate_expiry(client)) == days_until(server.expires_at_s) == 90
 
 
+def test_server_is_not_renewed_with_a_node_certificate(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(certificates, "POLL_INTERVAL_S", 0.0)
+    pki = Pki(tmp_path)
+    pki.write("shop", issue(pki.authority, "shop", None, days=5))
+    server = unstable.accept_tls(asyncio.Protocol, certificate=pki.files("shop").certificate)
+    for suffix in (".pem", ".key"):
+        (pki.path / f"shop{suffix}").write_bytes((pki.path / f"n1{suffix}").read_bytes())
+    assert days_until(server.expires_at_s) == 5
+
+
 @pytest.mark.parametrize(
     ("name", "ca", "days"),
     [("shop-issuing", "root", 7), ("shop-issuing-alone", "both", 7), ("", "both", 7), ("shop", "old-and-new", 365)],
