@@ -39,6 +39,7 @@ from kvstore.client.transport.url import URL_VARIABLES, Cluster, Credentials, pa
 from kvstore.protocol.errors import AccessDenied, KvError, OutcomeUnknown, Refused
 from kvstore.protocol.model import ANYBODY, LEASE_TTL_MS_MAX, AccessKey
 from kvstore.protocol.secret import hash_secret, new_secret
+from kvstore.system.tls.certificates import POLL_INTERVAL_S
 
 F = TypeVar("F", bound=Callable[..., Any])
 
@@ -340,6 +341,7 @@ def rotate(name: str, overlap_s: float, finish: bool, undo: bool, output: str, c
     if finish and undo:
         raise click.UsageError("--finish and --undo are mutually exclusive")
     if finish or undo:
+        time.sleep(POLL_INTERVAL_S)  # clients may not have reread their secret files yet, and their requests would fail
         connection.call(lambda client: _invalidate_secret(client, name, older=finish))
         print_result(output, {"name": name}, f"only the {'new' if finish else 'old'} secret of {name} is now valid")
         return

@@ -3,12 +3,14 @@ from __future__ import annotations
 import asyncio
 import json
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
 from kvstore import Client, OutcomeUnknown
 from kvstore.cli.main import run
+from kvstore.system.tls.certificates import POLL_INTERVAL_S
 from tests.kvstore.cli.commands import Shell
 from tests.kvstore.server.single_node import running_cluster
 from tests.support.patience import PATIENCE_S
@@ -53,6 +55,24 @@ async def test_access_key_lifecycle(
         assert "append" not in await shell("access", "list")
         await shell("access", "remove", "shop")
         assert "[admin_key_needed]" in await shell("access", "remove", "ops", code=1)
+
+
+async def test_old_secret_stays_valid_until_clients_have_reread_their_files(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    async with running_cluster(tmp_path) as cluster:
+        shell = Shell(monkeypatch, capsys, cluster.address)
+        shell.use(await shell("access", "add", "ops", "--admin"))
+        await shell("access", "rotate", "ops")
+        pauses = []
+
+        def use_old_secret(seconds: float) -> None:
+            pauses.append((seconds, run(["put", "a", "1"])))
+
+        monkeypatch.setattr("kvstore.cli.access.time", SimpleNamespace(sleep=use_old_secret))
+        await shell("access", "rotate", "ops", "--finish")
+        assert pauses == [(POLL_INTERVAL_S, 0)]
+        assert "[unauthenticated]" in await shell("put", "a", "1", code=1)
 
 
 async def test_append_only_prefix_is_weakened_only_by_name(
