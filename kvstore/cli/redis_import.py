@@ -58,8 +58,8 @@ class Failure(Struct, frozen=True):
     type=click.Choice(["fail", "keep", "delete"]),
     default="fail",
     show_default=True,
-    help="What to do with the store's Redis keys and function libraries that the source does not have. Only the "
-    "imported databases and the keys that --match selects are considered.",
+    help="What to do with the store's Redis keys that the source does not have. Only the imported databases and the "
+    "keys that --match selects are considered. Function libraries are considered if the whole server is imported.",
 )
 @output_option
 def import_(source: str, target: str, match: str, replaces: bool, extra_keys: ExtraKeys, output: str) -> int:
@@ -85,7 +85,8 @@ def import_(source: str, target: str, match: str, replaces: bool, extra_keys: Ex
     """
     transfers: list[Transfer] = []
     with _handle_redis_errors(transfers), progress("keys") as report:
-        databases = _plan_transfers(_Address(source), _Address(target), overwrite=replaces, extra_keys=extra_keys)
+        source_address = _Address(source)
+        databases = _plan_transfers(source_address, _Address(target), overwrite=replaces, extra_keys=extra_keys)
         total = sum(size for _, size in databases) if match == "*" else 0
         done_count = 0
         for transfer, _ in databases:
@@ -94,7 +95,7 @@ def import_(source: str, target: str, match: str, replaces: bool, extra_keys: Ex
                 done_count += count
                 report(done_count, total)
         if match == "*":
-            transfers[0].copy_libraries()
+            transfers[0].copy_libraries(is_whole_server=source_address.database is None)
     return _print_summary(transfers, output)
 
 

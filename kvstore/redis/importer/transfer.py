@@ -44,7 +44,10 @@ T = TypeVar("T")
 ExtraKeys = Literal["fail", "keep", "delete"]
 """What to do with the keys and libraries that only the target has."""
 
-_EXTRA = "only the target has it: pass --extra-keys delete or --extra-keys keep [key_not_in_source]"
+_EXTRA = (
+    "only the target has it: pass --extra-keys keep if it belongs to another program or source, or --extra-keys delete "
+    "if it is left from a trial [key_not_in_source]"
+)
 # Strings can be 1 MiB long, so a page of keys may take a few hundred MB of memory.
 _KEYS_PER_PAGE = 250
 # A gateway is unavailable for a few seconds during a leader failover or a restart.
@@ -89,15 +92,19 @@ class Transfer:
             for names in self._scan_target(pattern):
                 self._handle_extra_keys(self._with_retries(self._find_extra_keys, names), "DEL")
 
-    def copy_libraries(self) -> None:
-        """Copy the function libraries, which all databases share. Raises the same errors as `run`."""
+    def copy_libraries(self, *, is_whole_server: bool) -> None:
+        """Copy the function libraries, which all databases share. Raises the same errors as `run`.
+
+        Unless `is_whole_server` is set, no library is extra, because the programs of other databases may need it.
+        """
         try:
             libraries = self._with_retries(_read_libraries, self._source)
             existing = self._with_retries(_read_libraries, self._target)
         except redis.ResponseError as error:
             self._record_failure(Key(b"*", "library"), error)
             return
-        self._handle_extra_keys([key for key in existing if key not in libraries], "FUNCTION", "DELETE")
+        if is_whole_server:
+            self._handle_extra_keys([key for key in existing if key not in libraries], "FUNCTION", "DELETE")
         for key, code in libraries.items():
             if self._overwrite or key not in existing:
                 load = ("FUNCTION", "LOAD", "REPLACE", code)

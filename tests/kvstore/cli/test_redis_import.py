@@ -209,6 +209,14 @@ async def test_keys_that_were_deleted_since_a_trial_fail_until_they_are_kept_or_
     assert set(await asyncio.to_thread(dump_keys, gateway)) == {b"a"}
 
 
+async def test_import_of_one_database_keeps_the_libraries_of_other_programs(source: str, target: str) -> None:
+    code = "#!lua name=lib\nredis.register_function('f', function() return 1 end)"
+    await asyncio.to_thread(Server(target).execute_one, ("FUNCTION", "LOAD", code))
+    for options in ((), ("--extra-keys", "delete")):
+        assert await run_import(f"{source}?db=0", "--to", f"{target}/5", *options) == 0
+    assert await asyncio.to_thread(Server(target).execute_one, ("FCALL", "f", 0)) == 1
+
+
 async def test_keys_of_other_masters_of_a_redis_cluster_are_kept(
     source: str, target: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
