@@ -152,6 +152,19 @@ def test_node_that_refused_to_start_is_not_restarted() -> None:
     assert f"RestartPreventExitStatus={exit_codes.REFUSED} {usage} {exit_codes.STARTUP}\n" in unit
 
 
+def test_kubernetes_guide_can_correct_a_mistyped_domain(tmp_path: Path) -> None:
+    page = (DEPLOY.parent / "docs/operate/deploy-kubernetes.md").read_text().partition("\n## ")[0]
+    script = "\n".join(re.findall(r"^sed .*", page, re.MULTILINE))
+    manifests = shutil.copytree(DEPLOY / "kubernetes", tmp_path / "deploy/kubernetes")
+    for domain in ("", "myshop.exampel", "myshop.example", "myshop.example"):
+        variables = f"IMAGE=registry.example/kvstore TAG=1 DOMAIN={domain}"
+        subprocess.run(["bash", "-ec", f"{variables}\n{script}"], cwd=tmp_path, check=True)
+    for path in manifests.glob("*/*.yaml"):
+        original = (DEPLOY.parent / path.relative_to(tmp_path)).read_text()
+        expected = re.sub("newTag: .*", 'newTag: "1"', original).replace("shop.example", "myshop.example")
+        assert path.read_text() == expected
+
+
 def test_no_deployment_forms_a_cluster_without_access_keys() -> None:
     """Nodes form a new cluster if all their disks are empty. `test_empty_disks.py` tests the variable itself."""
     variable = "KVSTORE_ADMIN_CERTIFICATE"
