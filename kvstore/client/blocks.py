@@ -1,7 +1,7 @@
 """Tracks the transactions and locks whose blocks enclose the running code, so that a client can protect its calls.
 
 A block is stored in a context variable, so tasks and `asyncio.to_thread` inherit it, whereas other threads and forked
-children do not. A task may outlive the block in which it started, and is then no longer inside it.
+children do not. A task may outlive the block in which it started, and is then normally no longer inside it.
 """
 
 from __future__ import annotations
@@ -33,30 +33,51 @@ class Block:
     The block also ends with its owner, because a signal can keep a `with` statement from calling `__exit__`.
     """
 
-    __slots__ = ("client", "owner")
+    __slots__ = ("_kept_owner", "_runner", "client", "has_rejected", "owner")
 
     def __init__(self, client: object, owner: object) -> None:
         self.client = client
         self.owner = weakref.ref(owner)
-        _blocks.set((*_open_blocks(), self))
+        self.has_rejected = False
+        self._runner: Runner | None = current_runner()
+        self._kept_owner: object = None
+        _blocks.set((*_enclosing_blocks(), self))
 
-    def close(self) -> None:
-        """End the block for all code that is inside it. Any task or thread may call this."""
-        self.client = None
+    @property
+    def is_callers_own(self) -> bool:
+        """Whether the running task or thread entered this block itself, instead of inheriting it."""
+        return self._runner is current_runner()
+
+    def close(self, *, has_failed: bool) -> None:
+        """End the block. Any task or thread may call this.
+
+        If it fails after rejecting a write, the tasks that it started stay inside, because `gather` lets them run on.
+        """
+        if has_failed and self.has_rejected:
+            self._kept_owner = self.owner()
+        else:
+            self.client = None
+            self._runner = None
         if self in _blocks.get():
-            _blocks.set(_open_blocks())
+            _blocks.set(_enclosing_blocks())
+
+    def _encloses_caller(self) -> bool:
+        if self._kept_owner is not None:
+            return not self.is_callers_own
+        return self.client is not None and self.owner() is not None
 
 
-def _open_blocks() -> tuple[Block, ...]:
-    return tuple([block for block in _blocks.get() if block.client is not None and block.owner() is not None])
+def _enclosing_blocks() -> tuple[Block, ...]:
+    return tuple([block for block in _blocks.get() if block._encloses_caller()])
 
 
 def enclosing(client: object, kind: type[_T]) -> list[_T]:
     """Return the transactions or locks of `client` whose blocks enclose the running code, outermost first."""
-    blocks = _blocks.get()
-    if not blocks:
+    if not _blocks.get():
         return []
-    return [owner for block in blocks if block.client is client and isinstance(owner := block.owner(), kind)]
+    return [
+        owner for block in _enclosing_blocks() if block.client is client and isinstance(owner := block.owner(), kind)
+    ]
 
 
 @contextmanager

@@ -405,7 +405,8 @@ class Client(Traceable):
         transactions = enclosing(self, Transaction)
         result = expect(await self._write(request, timeout), TxnResult)
         for txn in transactions:
-            txn._plain_reads.add_own_writes(request, result)
+            is_conditional = bool(request.compare or enclosing(self, Lock))
+            txn._plain_reads.add_own_writes(request, result, is_conditional=is_conditional)
         return result
 
     async def compact(self, revision: int, *, timeout: float | None = None) -> CompactResult:

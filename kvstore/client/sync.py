@@ -830,7 +830,7 @@ class SyncTransaction(_SyncWrapper[Transaction]):
     def __exit__(
         self, exc_type: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        self._wrapped._end()  # here, because a signal may keep the call below from running
+        self._wrapped._end(error)  # here, because a signal may keep the call below from running
         if error is None:
             self._thread.run(lambda: self._wrapped.__aexit__(exc_type, error, traceback))
         else:  # there is nothing to commit

@@ -15,7 +15,7 @@ import reprlib
 import sys
 from collections.abc import Iterable
 from datetime import datetime
-from typing import Any, Generic, TypeVar
+from typing import Any, Generic, TypeVar, get_args
 
 import msgspec
 import msgspec.inspect
@@ -83,6 +83,7 @@ class ValueCodec(Generic[T]):
     def __init__(self, value_type: Any) -> None:
         self.kind = value_type
         self.name = value_type.__name__ if isinstance(value_type, type) else str(value_type).replace("typing.", "")
+        self._is_typed = value_type not in (Any, object, dict, list) and Any not in get_args(value_type)
         self._decoder: msgspec.json.Decoder[T] = msgspec.json.Decoder(value_type, dec_hook=_load_model)
         _check_defaults(value_type)
 
@@ -90,7 +91,7 @@ class ValueCodec(Generic[T]):
         """Encode `value` as JSON, or raise `TypeError` or `ValueError`. `key` is only used in error messages."""
         try:
             encoded = _encode(value)
-            difference = _find_difference(value, self._decoder.decode(encoded), is_typed=self.kind is not Any)
+            difference = _find_difference(value, self._decoder.decode(encoded), is_typed=self._is_typed)
         except TypeError as error:
             raise TypeError(self._error_message(key, error)) from None
         except msgspec.ValidationError as error:

@@ -40,9 +40,19 @@ async def write_fenced(request: Mutation, locks: list[Lock], send: Callable[[Txn
             error._add_advice("in a lock's block, each lock counts as one more, and so does a nested transaction")
         raise
     if not result.succeeded:
-        names = " or ".join([repr(lock._name) for lock in locks])
+        lock = await _find_lost(locks)
+        lock._block.has_rejected = True
         raise ConditionFailed(
-            f"the lock {names} was lost, so nothing was written: leave its block, and acquire the lock again",
-            key=locks[0]._prefix[:-1],
+            f"the lock {lock._name!r} was lost, so nothing was written: leave its block, and acquire the lock again. "
+            "To write in the block anyway, use `kv.txn(compare=[lock.held], failure=[...])`",
+            key=lock._prefix[:-1],
         )
     return result.results[0]
+
+
+async def _find_lost(locks: list[Lock]) -> Lock:
+    """Return the outermost lock that is no longer held. At least one of them is not."""
+    for lock in locks[:-1]:
+        if not await lock._client.txn([lock._fence]):
+            return lock
+    return locks[-1]

@@ -35,7 +35,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from types import TracebackType
 from typing import Protocol, TypeVar
 
-from kvstore.client.blocks import Block, Runner, current_runner, enclosing, outside_blocks
+from kvstore.client.blocks import Block, enclosing, outside_blocks
 from kvstore.client.checks.arguments import TIMEOUT_MAX_S, check_callback, ttl_ms, validate_wait
 from kvstore.client.checks.async_with import AsyncOnlyContext
 from kvstore.client.coordination.lease import Lease, LeaseClient
@@ -115,7 +115,6 @@ class Lock(AsyncOnlyContext):
             check_callback("on_lost", on_lost)
         self._on_lost = on_lost
         self._lease: Lease | None = None
-        self._holder: Runner | None = None
         self.key = b""
         """The key of this holder."""
         self.token = 0
@@ -166,7 +165,6 @@ class Lock(AsyncOnlyContext):
             await lease.__aexit__(type(error), error, None)
             raise
         self._fence = Compare(self.key, Target.CREATE_REVISION, Relation.EQUAL, self.token)
-        self._holder = current_runner()
         self._buffered = [WritesUnderLock(txn) for txn in enclosing(self._client, Transaction)]
         self._block = Block(self._client, self)
         return self
@@ -177,10 +175,10 @@ class Lock(AsyncOnlyContext):
         """Release the lock. If the store is unreachable, the lock expires with its lease."""
         lease, self._lease = self._lease, None
         self.token = 0
-        self._holder = None
-        self._block.close()
-        buffered, self._buffered = self._buffered, []
         assert lease is not None
+        self._block.has_rejected |= lease.lost
+        self._block.close(has_failed=error is not None)
+        buffered, self._buffered = self._buffered, []
         try:
             for writes in buffered:
                 await writes.confirm(self._fence, self._client.txn, may_wait=isinstance(error, Exception | None))
@@ -193,9 +191,8 @@ class Lock(AsyncOnlyContext):
 
     async def _check_not_held_by_caller(self) -> None:
         """Raise if the caller would wait for itself: `RuntimeError`, or `LockHeld` if `wait_s` limits the wait."""
-        caller = current_runner()
         for lock in enclosing(self._client, Lock):
-            if lock._prefix == self._prefix and lock._holder is caller and await self._client.txn([lock._fence]):
+            if lock._prefix == self._prefix and lock._block.is_callers_own and await self._client.txn([lock._fence]):
                 message = (
                     f"this task or thread already holds the lock {self._name!r}, and would wait for itself: acquire "
                     "it only in the outer block"

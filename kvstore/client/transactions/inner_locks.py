@@ -13,10 +13,9 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 
-from kvstore.client.transactions.plain_reads import Seen
 from kvstore.client.transactions.transaction import Transaction
-from kvstore.protocol.errors import Unavailable
-from kvstore.protocol.model import Add, Compare, Operation, Range, TxnResult
+from kvstore.protocol.errors import AccessDenied, Unavailable
+from kvstore.protocol.model import Add, Compare, Operation, Range, TxnResult, unchanged
 
 SendTxn = Callable[[Sequence[Compare], Sequence[Operation]], Awaitable[TxnResult]]
 
@@ -35,12 +34,17 @@ class WritesUnderLock:
         writes = {key: write for key, write in txn._writes.items() if write is not self._earlier_writes.get(key)}
         if txn._state != "open" or (not writes and len(txn._appends) == self._earlier_append_count):
             return
-        txn._released_locks.append(held)
+        txn._lock_conditions.append(held)  # false after the release, so the commit fails unless it is removed below
         if not may_wait:
             return
         keys = [key for key, write in writes.items() if not isinstance(write, Add) and not txn._is_cached(key)]
-        with suppress(Unavailable):  # the lock stays unconfirmed, which fails the commit
-            if result := await send([held], [Range(key, keys_only=True) for key in keys]):
-                txn._released_locks.remove(held)
+        with suppress(Unavailable):
+            try:
+                result = await send([held], [Range(key, keys_only=True) for key in keys])
+            except AccessDenied:  # an access key cannot test records that it may not read
+                keys = []
+                result = await send([held], [])
+            if result.succeeded:
+                txn._lock_conditions.remove(held)
                 for key, page in zip(keys, result.ranges, strict=True):
-                    txn._plain_reads.add(Seen.of_key(key, result.revision, page.records[0] if page.records else None))
+                    txn._lock_conditions.append(unchanged(key, page.records[0].mod_revision if page.records else 0))

@@ -2,15 +2,18 @@
 
 A plain read returns the latest committed state, not the transaction's snapshot or its buffered writes. The commit
 checks that the result is still current. Changes that the body itself made with `kv.txn` do not count.
+
+If that `kv.txn` had a condition or ran under a lock, the body has protected its update of the key by other means, and a
+retry would repeat it. The key is then validated only if the transaction writes it too.
 """
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterable, Iterator
+from collections.abc import Awaitable, Callable, Container, Iterable, Iterator
+from itertools import chain
 from typing import NamedTuple, cast
 
 from kvstore.protocol.model import (
-    INT64_MAX,
     SCANNED_BYTES_MAX,
     SCANNED_MAX,
     Add,
@@ -94,23 +97,21 @@ ReadAt = Callable[[Range], Awaitable[RangeResult]]
 class PlainReads:
     """The plain reads of one transaction, and the writes that its body has sent with `kv.txn`."""
 
-    __slots__ = ("_common_from", "_common_until", "_kept_bytes", "_own_writes", "_seen", "records")
+    __slots__ = ("_all", "_kept_bytes", "_own_writes", "_seen", "_taken_out", "records")
 
     def __init__(self) -> None:
-        self._seen: dict[_Span, Seen] = {}
+        self._all: list[Seen] = []
+        self._seen: dict[_Span, Seen] = {}  # the oldest read of each key and range
+        self._taken_out: dict[bytes, Seen] = {}  # reads of keys that a conditional `kv.txn` has written since
         self.records: dict[bytes, Record] = {}  # lets a collection check that a put drops no unknown field
         self._kept_bytes = 0
         self._own_writes: dict[int, list[_Span]] = {}  # by revision
-        # The revisions at which every read would have given the same result.
-        self._common_from = 0
-        self._common_until = INT64_MAX
 
     def __len__(self) -> int:
-        return len(self._seen)
+        return len(self._all)
 
     def add(self, seen: Seen) -> None:
-        self._common_from = max(self._common_from, seen.mod_revision or seen.revision)
-        self._common_until = min(self._common_until, seen.revision)
+        self._all.append(seen)
         seen = self._join_pages(seen)
         earlier = self._seen.setdefault(_Span(seen.start, seen.end), seen)
         if seen.revision < earlier.revision:
@@ -136,28 +137,38 @@ class PlainReads:
         self._seen.popitem()
         return Seen(low.start, high.end, seen.revision, low.record_count + high.record_count)
 
-    def add_own_writes(self, request: Txn, result: TxnResult) -> None:
-        if spans := list(_changed_spans(request, result)):
+    def add_own_writes(self, request: Txn, result: TxnResult, *, is_conditional: bool) -> None:
+        spans = list(_changed_spans(request, result))
+        if spans:
             self._own_writes[result.revision] = spans
+        for span in spans:
+            if is_conditional and span.end is None and span in self._seen:
+                self._taken_out.setdefault(span.start, self._seen.pop(span))
 
-    def share_snapshot(self, snapshot: int | None) -> bool:
-        """Return whether all reads agree with one revision, which must be `snapshot` if there is one."""
-        if snapshot is None:
-            return self._common_from <= self._common_until
-        return self._common_from <= snapshot <= self._common_until
+    async def agree_with(self, snapshot: int | None, read_at: ReadAt) -> bool:
+        """Return whether every read would give the same result at `snapshot`, or without one, at the first read."""
+        revision = self._all[0].revision if snapshot is None else snapshot
+        for seen in dict.fromkeys(self._all):
+            if (seen.mod_revision or seen.revision) <= revision <= seen.revision:
+                continue
+            spans = [_Span(seen.start, seen.end)]
+            if await _mod_revisions(read_at, spans, revision) != await _mod_revisions(read_at, spans, seen.revision):
+                return False
+        return True
 
     def includes(self, key: bytes) -> bool:
         """Return whether `key` is a key, or the start of a range, that was read."""
         return any(span.start == key for span in self._seen)
 
     def is_written_outside(self, compare: Compare) -> bool:
-        span = _Span(compare.key, compare.end)
-        return any(write.overlap(span) for writes in self._own_writes.values() for write in writes)
+        """Return whether `kv.txn` wrote a single key that `compare` covers. Range deletes never wait for intents."""
+        writes = chain.from_iterable(self._own_writes.values())
+        return any(write.end is None and in_range(write.start, compare.key, compare.end) for write in writes)
 
-    async def conditions(self, read_at: ReadAt) -> list[Compare]:
+    async def conditions(self, written_keys: Container[bytes], read_at: ReadAt) -> list[Compare]:
         """Return the conditions that hold unless someone else has changed what was read."""
         compares = []
-        for seen in list(self._seen.values()):
+        for seen in [*self._seen.values(), *(seen for key, seen in self._taken_out.items() if key in written_keys)]:
             compares += (await self._skip_own_writes(seen, read_at) if self._own_writes else seen).conditions()
         return compares
 

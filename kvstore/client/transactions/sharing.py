@@ -8,8 +8,8 @@ caller writes that key. Stale reads alone are harmless, so only these writes are
 2. If the reader started the writer after its read, as with `wait_for(helper(txn))`, the two ran one after another. The
    reader may then write anything but that key, which it must read again first.
 3. A task may pass what it has read to another, as in `gather(txn.get(a), txn.get(b))`, and nothing shows to which. So
-   if several callers have read a key and one writes it, rule 2 applies to every task that exists at that moment. If
-   several of the readers are unknown to the writer, so does rule 1, except for the writer's ancestors.
+   if a reader of the key is unknown to the writer, rule 2 applies to every task that exists at that moment, and with
+   several such readers, so does rule 1. The writer's ancestors are exempt, except from rule 2 after several reads.
 
 Each context carries a vector clock of the reads that precede it, which the tasks that it starts inherit.
 """
@@ -44,11 +44,20 @@ class _Write(NamedTuple):
     time: int
 
 
+class _Tasks(NamedTuple):
+    """The tasks that existed at some moment, without those that are `exempt`."""
+
+    existing: Set[Runner]
+    exempt: Set[Runner | None]
+
+    def include(self, runner: Runner | None) -> bool:
+        return runner in self.existing and runner not in self.exempt
+
+
 class Sharing:
-    """Which callers have read and written which keys of one transaction."""
+    """Which callers have read and written which keys of one transaction. Not thread-safe."""
 
     __slots__ = (
-        "_lock",
         "_overwritten",
         "_owner",
         "_range_reads",
@@ -63,7 +72,6 @@ class Sharing:
     )
 
     def __init__(self) -> None:
-        self._lock = threading.Lock()
         self._time = 0
         self._runners: dict[int, Runner] = {}
         self._readers: dict[bytes, dict[int, int]] = {}  # for each key, when each caller last read it
@@ -71,8 +79,8 @@ class Sharing:
         self._writes: dict[bytes, _Write] = {}
         self._stale: dict[int, set[bytes]] = {}  # rule 1: for each caller, the keys of its stale reads
         self._overwritten: dict[bytes, set[int]] = {}  # rule 2: for each key, who must read it again
-        self._witnesses: dict[bytes, Set[Runner]] = {}  # rule 3: for each key, the tasks that saw it overwritten
-        self._suspects: set[Runner] = set()  # rule 3: the tasks that may hold another's stale read
+        self._witnesses: dict[bytes, _Tasks] = {}  # rule 3: for each key, the tasks that saw it overwritten
+        self._suspects: list[_Tasks] = []  # rule 3: the tasks that may hold another's stale read
         self._tasks: Set[Runner] | None = None  # all tasks, cached until the next read
         self.take_over()
 
@@ -93,29 +101,27 @@ class Sharing:
 
     def note_read(self, start: bytes, end: bytes | None) -> None:
         """Record that the running code reads a key or a range."""
-        with self._lock:
-            caller, clock = self._history()
-            self._time += 1
-            self._tasks = None
-            self._remember(_History(caller, {**clock, caller: self._time}))
-            if end is None:
-                self._readers.setdefault(start, {})[caller] = self._time
-            else:
-                self._range_reads.append(_RangeRead(start, end, caller, self._time))
-            if self._stale or self._overwritten:
-                self._refresh(caller, start, end)
+        caller, clock = self._history()
+        self._time += 1
+        self._tasks = None
+        self._remember(_History(caller, {**clock, caller: self._time}))
+        if end is None:
+            self._readers.setdefault(start, {})[caller] = self._time
+        else:
+            self._range_reads.append(_RangeRead(start, end, caller, self._time))
+        if self._stale or self._overwritten:
+            self._refresh(caller, start, end)
 
     def note_write(self, key: bytes) -> bool:
         """Record that the running code writes `key`. Return False instead if the write may rest on a stale read."""
-        with self._lock:
-            caller, clock = self._history()
-            if len(self._runners) > 1:
-                readers = self._readers_of(key)
-                if self._is_race(caller, key, readers):
-                    return False
-                self._mark_stale(caller, clock, key, readers)
-            self._writes[key] = _Write(caller, self._time if len(self._runners) > 1 else _SETTLED)
-            return True
+        caller, clock = self._history()
+        if len(self._runners) > 1:
+            readers = self._readers_of(key)
+            if self._is_race(caller, key, readers):
+                return False
+            self._mark_stale(caller, clock, key, readers)
+        self._writes[key] = _Write(caller, self._time if len(self._runners) > 1 else _SETTLED)
+        return True
 
     def _history(self) -> _History:
         """Return the history of the running code, and register it if it is a new caller."""
@@ -152,11 +158,10 @@ class Sharing:
     def _is_race(self, caller: int, key: bytes, readers: dict[int, int]) -> bool:
         was_written_by_other = key in self._writes and self._writes[key].caller != caller
         runner = self._runners.get(caller)
-        if caller in self._overwritten.get(key, ()) or (
-            was_written_by_other and runner in self._witnesses.get(key, ())
-        ):
+        is_witness = key in self._witnesses and self._witnesses[key].include(runner)
+        if caller in self._overwritten.get(key, ()) or (is_witness and was_written_by_other):
             return True
-        has_stale_read = bool(self._stale.get(caller)) or runner in self._suspects
+        has_stale_read = bool(self._stale.get(caller)) or any(tasks.include(runner) for tasks in self._suspects)
         return has_stale_read and (was_written_by_other or any(reader != caller for reader in readers))
 
     def _mark_stale(self, writer: int, clock: dict[int, int], key: bytes, readers: dict[int, int]) -> None:
@@ -168,13 +173,21 @@ class Sharing:
             self._stale.setdefault(reader, set()).add(key)
         if writer in readers or unknown:
             self._overwritten[key] = others
-        runner = self._runners.get(writer)
-        if len(unknown) + (writer in readers) > 1 and unknown and isinstance(runner, asyncio.Task):
-            self._tasks = self._tasks or asyncio.all_tasks(runner.get_loop())
-            self._witnesses[key] = self._tasks
-            if len(unknown) > 1:
-                self._suspects |= self._tasks - {self._runners.get(caller) for caller in (writer, *clock)}
+        if unknown and (writer in readers or len(unknown) > 1 or writer != self._owner):
+            self._mark_witnesses(writer, clock, key, unknown_count=len(unknown), has_read=writer in readers)
         self._readers[key] = dict.fromkeys(readers, _SETTLED)
+
+    def _mark_witnesses(
+        self, writer: int, clock: dict[int, int], key: bytes, *, unknown_count: int, has_read: bool
+    ) -> None:
+        runner = self._runners.get(writer)
+        if not isinstance(runner, asyncio.Task):
+            return
+        self._tasks = self._tasks or asyncio.all_tasks(runner.get_loop())
+        unrelated = _Tasks(self._tasks, {self._runners.get(caller) for caller in (writer, *clock)})
+        self._witnesses[key] = _Tasks(self._tasks, {runner}) if has_read or unknown_count > 1 else unrelated
+        if unknown_count > 1 and unrelated not in self._suspects[-1:]:
+            self._suspects.append(unrelated)
 
 
 def _open_histories() -> dict[Sharing, _History]:

@@ -12,7 +12,7 @@
 - The commit also checks what the body read through the client instead of the transaction (`plain_reads.py`).
 - Committed transactions are therefore strictly serializable, in commit order.
 - A read-only transaction needs no commit, because all its reads come from one linearizable snapshot. If it has
-  conditions, or plain reads that may not match the snapshot, one more read checks them together with the read set.
+  conditions, or plain reads that do not match the snapshot, one more read checks them together with the read set.
 - No writes are sent before the commit, so an abandoned transaction leaves no trace.
 
 This is backward validation, as in Kung and Robinson, "On Optimistic Methods for Concurrency Control" (1981). Validation
@@ -27,6 +27,7 @@ and never conflicts.
 from __future__ import annotations
 
 import asyncio
+import threading
 from collections.abc import Awaitable, Callable, Iterable, Iterator
 from contextlib import contextmanager
 from types import TracebackType
@@ -106,6 +107,8 @@ class Transaction(AsyncOnlyContext):
         "_find_changed",
         "_first_read_at",
         "_has_written",
+        "_lock",
+        "_lock_conditions",
         "_pending_reads",
         "_plain_reads",
         "_point_reads",
@@ -114,7 +117,6 @@ class Transaction(AsyncOnlyContext):
         "_ranges",
         "_read",
         "_read_errors",
-        "_released_locks",
         "_sharing",
         "_size_bytes",
         "_snapshot",
@@ -136,6 +138,7 @@ class Transaction(AsyncOnlyContext):
     ) -> None:
         """Create a transaction of `client`. `find_changed` identifies the key to report in a `Conflict`."""
         self._client = client
+        self._lock = threading.RLock()  # threads may share the transaction
         self._find_changed = find_changed
         self._read = read
         self._read_errors: list[KvError] = []
@@ -153,7 +156,7 @@ class Transaction(AsyncOnlyContext):
         self._blind_spots: set[tuple[bytes, bytes | None]] = set()  # plain reads that missed a buffered write
         self._first_read_at: float | None = None
         self._duration_s = 0.0  # from the first read to the commit
-        self._released_locks: list[Compare] = []  # `held` of inner locks that may have been lost. It fails the commit
+        self._lock_conditions: list[Compare] = []  # see `inner_locks.py`
         self._conditions = conditions
         self._writes: dict[bytes, Put | Add | Delete] = {}
         self._adds: dict[bytes, list[Add]] = {}  # the caller's own additions, which `_writes` merges
@@ -285,17 +288,18 @@ class Transaction(AsyncOnlyContext):
             if not INT64_MIN <= number <= INT64_MAX:
                 raise Refused(f"{name} must fit in a signed 64-bit integer", code="invalid_request")
         operation = Add(key, delta, min, max)
-        previous = self._writes.get(key)
-        if isinstance(previous, Put):
-            self._write(Put(key, _encode_sum(operation, previous.value), previous.lease))
-        elif isinstance(previous, Delete):
-            self._write(Put(key, _encode_sum(operation, None)))
-        else:
-            if self._is_cached(key):
-                record = self._cached_record(key)
-                _replay_adds([previous, operation] if previous else [operation], record.value if record else None)
-            self._write(combine(previous, operation) if previous else operation)
-            self._adds.setdefault(key, []).append(operation)
+        with self._lock:
+            previous = self._writes.get(key)
+            if isinstance(previous, Put):
+                self._write(Put(key, _encode_sum(operation, previous.value), previous.lease))
+            elif isinstance(previous, Delete):
+                self._write(Put(key, _encode_sum(operation, None)))
+            else:
+                if self._is_cached(key):
+                    record = self._cached_record(key)
+                    _replay_adds([previous, operation] if previous else [operation], record.value if record else None)
+                self._write(combine(previous, operation) if previous else operation)
+                self._adds.setdefault(key, []).append(operation)
 
     def append(self, prefix: Key, value: Value, *, ttl: float | None = None, lease: int = 0) -> None:
         """Create a record on commit, keyed by `prefix` followed by the commit's revision. See `Client.append`.
@@ -305,8 +309,9 @@ class Transaction(AsyncOnlyContext):
         """
         self._check_can_write()
         operation = Append(prefix, value, resolve_lease(lease, ttl))
-        self._admit(_sample_key(operation), operation, None)
-        self._appends.append(operation)
+        with self._lock:
+            self._admit(_sample_key(operation), operation, None)
+            self._appends.append(operation)
 
     # --- lifecycle ----------------------------------------------------------------------------------------------------
 
@@ -322,24 +327,24 @@ class Transaction(AsyncOnlyContext):
         self._sharing = Sharing()
         self._block = Block(self._client, self)
 
-    def _end(self) -> None:
+    def _end(self, error: BaseException | None) -> None:
         self._state = "ended"
-        self._block.close()
+        self._block.close(has_failed=error is not None)
         self._sharing.close()
 
     async def __aexit__(
         self, exc_type: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        self._end()
-        if error is None and self._needs_commit():
+        self._end(error)
+        if error is None and await self._needs_commit():
             self._check_no_race()
             await self._check_replaced_adds()
             await self._try_commit()
 
-    def _needs_commit(self) -> bool:
+    async def _needs_commit(self) -> bool:
         if self._writes or self._appends or self._conditions or self._race:
             return True
-        return not self._plain_reads.share_snapshot(self._snapshot)
+        return bool(self._plain_reads) and not await self._plain_reads.agree_with(self._snapshot, self._read_at)
 
     async def _check_replaced_adds(self) -> None:
         """Check the bounds of the additions that the store will not see, because a put or delete has replaced them."""
@@ -356,9 +361,9 @@ class Transaction(AsyncOnlyContext):
         compares += self._conditions
         for seen in self._ranges:
             compares += seen.conditions()
-        if self._plain_reads or self._released_locks:
-            compares += self._released_locks
-            compares += await self._plain_reads.conditions(self._read_at)
+        if self._plain_reads or self._lock_conditions:
+            compares += self._lock_conditions
+            compares += await self._plain_reads.conditions(self._writes, self._read_at)
             compares = list(dict.fromkeys(compares))
         if self._first_read_at is not None:
             self._duration_s = asyncio.get_running_loop().time() - self._first_read_at
@@ -402,15 +407,15 @@ class Transaction(AsyncOnlyContext):
                 raise cause from None
 
     def _conflict_error(self, message: str, key: bytes | None) -> Conflict:
-        if self._released_locks:
-            message = "a lock was lost while this transaction wrote in its block, so nothing was written: retry it"
+        if key is not None and any(condition.key == key for condition in self._lock_conditions):
+            message += ". It wrote in the block of a lock that was lost, or whose next holder wrote first"
         elif key is not None and self._plain_reads.includes(key):
             message += f". The key was not read through `txn`, but {PLAIN_READ_ADVICE}"
         return Conflict(message, key=key)
 
     async def _has_failed_condition(self) -> bool:
         """Return whether a failed commit is due to the caller's conditions, rather than only to a conflict."""
-        if not (self._point_reads or self._ranges or self._plain_reads or self._released_locks):
+        if not (self._point_reads or self._ranges or self._plain_reads or self._lock_conditions):
             return True
         return not (await self._commit(Txn(self._conditions), self._timeout)).succeeded
 
@@ -447,8 +452,9 @@ class Transaction(AsyncOnlyContext):
 
     def _write(self, operation: Put | Add | Delete) -> None:
         key = operation.start if isinstance(operation, Delete) else operation.key
-        self._admit(key, operation, self._writes.get(key))
-        self._writes[key] = operation
+        with self._lock:
+            self._admit(key, operation, self._writes.get(key))
+            self._writes[key] = operation
 
     def _admit(self, key: bytes, operation: Operation, replaced: Operation | None) -> None:
         """Account for a write of `key`. Raises if it exceeds a limit, or may rest on a stale read."""
@@ -462,13 +468,13 @@ class Transaction(AsyncOnlyContext):
         if self._blind_spots and any(in_range(key, start, end) for start, end in self._blind_spots):
             self._fail(
                 f"this transaction writes {show_key(key)} after a plain read that could not see its earlier writes, so "
-                "nothing will be written: read with `txn` or `.within(txn)`"
+                'nothing will be written: read with `txn` or `.within(txn)`, or pass level="local" to ignore them'
             )
         if not self._sharing.note_write(key):
             self._fail(
                 f"a task or thread wrote {show_key(key)} after another had changed what it may have read, so this "
-                "transaction will write nothing: run helpers that write one after another, and let each read what it "
-                "needs"
+                "transaction will write nothing: run helpers that write one after another, and read a key again after "
+                "another task or thread has written it"
             )
         self._size_bytes = size_bytes
         self._has_written = True
@@ -485,9 +491,10 @@ class Transaction(AsyncOnlyContext):
         self._note_first_read()
         self._plain_reads.add(seen)
         self._plain_reads.keep(records)
-        self._sharing.note_read(seen.start, seen.end)
-        if self._has_written_in(seen.start, seen.end):
-            self._blind_spots.add((seen.start, seen.end))
+        with self._lock:
+            self._sharing.note_read(seen.start, seen.end)
+            if self._has_written_in(seen.start, seen.end):
+                self._blind_spots.add((seen.start, seen.end))
 
     def _has_written_in(self, start: bytes, end: bytes | None) -> bool:
         if end is None:
@@ -495,8 +502,9 @@ class Transaction(AsyncOnlyContext):
         return any(in_range(key, start, end) for key in (*self._writes, *map(_sample_key, self._appends)))
 
     def _note_read(self, start: bytes, end: bytes | None) -> None:
-        self._sharing.note_read(start, end)
-        self._blind_spots.discard((start, end))
+        with self._lock:
+            self._sharing.note_read(start, end)
+            self._blind_spots.discard((start, end))
 
     def _note_first_read(self) -> None:
         if self._first_read_at is None:
@@ -626,11 +634,12 @@ class Transaction(AsyncOnlyContext):
 
 
 def check_not_in_transaction(client: object) -> None:
-    if enclosing(client, Transaction):
+    if transactions := enclosing(client, Transaction):
+        transactions[-1]._block.has_rejected = True
         raise RuntimeError(
             "this call would bypass the enclosing transaction, and take effect even if that fails or is retried: write "
             "with `txn` or `.within(txn)`, and pass `txn` to other functions. To write outside the transaction "
-            "deliberately, use `kv.txn`"
+            "deliberately, use `kv.txn`. A generator that yields inside a transaction encloses its consumer too"
         )
 
 

@@ -18,7 +18,7 @@ def random_value(kind: inspect.Type, rng: Random, depth: int = 0) -> Any:
     """Return a random value for a `msgspec.inspect.type_info` type, ignoring its constraints."""
     match kind:
         case inspect.StructType():
-            return kind.cls(*(random_value(field.type, rng, depth) for field in kind.fields))
+            return kind.cls(**{field.name: random_value(field.type, rng, depth) for field in kind.fields})
         case inspect.UnionType():
             return random_value(rng.choice(kind.types), rng, depth)
         case inspect.VarTupleType():

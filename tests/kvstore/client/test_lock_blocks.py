@@ -48,7 +48,7 @@ async def test_write_takes_effect_only_while_the_lock_is_held(kv: Client, write:
         await kv.put("a", "1")
         await lose(kv, lock)
         before = await kv.range()
-        with pytest.raises(ConditionFailed, match=r"'outer'.* was lost"):
+        with pytest.raises(ConditionFailed, match="'outer' was lost"):
             await WRITES[write](kv)
         assert await kv.range() == before
     await WRITES[write](kv)
@@ -107,6 +107,33 @@ async def test_task_that_outlives_the_block_can_write(kv: Client) -> None:
     released.set()
     await task
     assert await contents(kv) == {"later": ""}
+
+
+@pytest.mark.parametrize("block", ["lock", "transaction"])
+async def test_siblings_of_a_rejected_write_stay_rejected_after_the_block(kv: Client, block: str) -> None:
+    ended = asyncio.Event()
+    tasks = []
+
+    async def write_later() -> None:
+        await ended.wait()
+        await kv.put("b", "stale")
+
+    async def write_both() -> None:
+        async with kv.lock("a") if block == "lock" else kv.transaction() as owner:
+            if block == "lock":
+                await lose(kv, owner)
+            tasks.append(asyncio.create_task(write_later()))
+            await asyncio.gather(kv.put("a", "stale"), *tasks)
+
+    error = ConditionFailed if block == "lock" else RuntimeError
+    with pytest.raises(error):
+        await write_both()
+    await kv.put("failure", "recorded")
+    await asyncio.create_task(kv.put("task", "recorded"))
+    ended.set()
+    with pytest.raises(error):
+        await tasks[0]
+    assert await contents(kv) == {"failure": "recorded", "task": "recorded"}
 
 
 async def test_holder_cannot_wait_for_itself(kv: Client) -> None:

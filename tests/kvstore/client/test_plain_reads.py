@@ -94,7 +94,8 @@ async def test_read_only_transaction_needs_no_validation_if_its_reads_agree(stor
     async with store.transaction() as txn:
         await txn.get("k/1")
         await elsewhere(store.put("k/1", "2"))
-        await store.get("k/3")
+        await store.get_many(["k/3", "absent"])
+        await store.range("k/2", "k0")
     assert not txn.conflicted
 
 
@@ -121,6 +122,28 @@ async def test_own_txn_is_no_conflict_but_hides_none(store: Client, read: Any, o
                 await elsewhere(store.put("k/1", "9"))
             txn.put("result", "")
     assert ("result" in await contents(store)) == (rival == "none")
+
+
+@pytest.mark.parametrize("protection", ["lock", "condition"])
+async def test_update_that_protects_itself_is_not_repeated(kv: Client, protection: str) -> None:
+    async def increment(*, is_checked: bool) -> bool:
+        record = await kv.get("n", "0")
+        compare = [kvstore.unchanged("n", record.mod_revision)] if is_checked else []
+        return bool(await kv.txn(compare, [Put("n", str(int(record.value) + 1))]))
+
+    async def body(txn: Transaction) -> None:
+        if protection == "lock":
+            async with kv.lock("n"):
+                await increment(is_checked=False)
+        else:
+            while not await increment(is_checked=True):
+                pass
+        await everyone_has_written.wait()
+        txn.add("commits", 1)
+
+    everyone_has_written = asyncio.Barrier(4)
+    await asyncio.gather(*(kv.run_transaction(body, attempts=1) for _ in range(4)))
+    assert await contents(kv) == {"commits": "4", "n": "4"}
 
 
 async def test_retry_takes_no_intent_on_what_the_body_writes_outside(kv: Client, monkeypatch: Any) -> None:

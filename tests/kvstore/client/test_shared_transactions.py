@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
@@ -100,6 +101,36 @@ async def test_helpers_can_write_one_after_another(store: Client, read: str, is_
 
     await store.run_transaction((lambda txn: asyncio.create_task(body(txn))) if is_body_a_task else body)
     assert await contents(store) == {"ada": "60", "bob": "140"}
+
+
+@pytest.mark.parametrize("read", READS)
+async def test_put_cannot_erase_a_concurrent_addition(store: Client, read: str) -> None:
+    barrier = asyncio.Barrier(2)
+
+    async def pay(txn: Transaction) -> None:
+        ada, _ = await READS[read](store, txn)
+        await barrier.wait()
+        await barrier.wait()
+        txn.put("ada", str(int(ada.value) - 10))
+
+    async def deposit(txn: Transaction) -> None:
+        await barrier.wait()
+        txn.add("ada", 50)
+        await barrier.wait()
+
+    with pytest.raises(RuntimeError, match="one after another"):
+        await store.run_transaction(lambda txn: asyncio.gather(pay(txn), deposit(txn)))
+
+
+def test_additions_from_threads_all_count(blocking_kv: SyncClient) -> None:
+    interval_s = sys.getswitchinterval()
+    sys.setswitchinterval(1e-6)
+    try:
+        with blocking_kv.transaction() as txn:
+            in_pool(*[lambda: [txn.add("n", 1) for _ in range(500)]] * 4)
+    finally:
+        sys.setswitchinterval(interval_s)
+    assert blocking_kv.get("n", "").text == "2000"
 
 
 def pay_blocking(txn: SyncTransaction, pause: Any = lambda: None) -> None:
