@@ -234,7 +234,7 @@ class DirectoryWriter:
             if MANIFEST in os.listdir(self.dir_fd):
                 self.manifest, self.is_trusted = read_manifest(path, keys)
             if self.manifest.recipients and not keys:
-                message = f"the backups in {path} are encrypted: set KVSTORE_WRITE_KEYS, or use another directory"
+                message = f"the backups in {path} are encrypted: pass --write-key, or use another directory"
                 raise StartupError(message, code="key_unusable")
             if self.is_trusted:
                 self.remove_unused()

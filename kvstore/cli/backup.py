@@ -119,7 +119,13 @@ unauthenticated_option = click.option(
 @identity_option
 @unauthenticated_option
 @click.option("--force", is_flag=True, help="Overwrite FILE if it exists.")
-@click.option("--write-key", "write_keys", multiple=True, envvar="KVSTORE_WRITE_KEYS", hidden=True)
+@click.option(
+    "--write-key",
+    "write_keys",
+    multiple=True,
+    envvar="KVSTORE_WRITE_KEYS",
+    help="Encrypt and sign with this key. May be repeated. It is a secret, so prefer the variable KVSTORE_WRITE_KEYS.",
+)
 @click.option("--print-write-key", is_flag=True, help="Print the write key for the age private key in FILE.")
 @click.option("--recipient", "recipients", multiple=True, help="Fail unless there is a write key for this public key.")
 @click.option(
@@ -153,8 +159,8 @@ def backup(
       kvstore backup --check backups
 
     The file contains all records and leases at one revision, but no history, sessions or members. It is readable only
-    by you. To encrypt and sign it, set KVSTORE_WRITE_KEYS to one or more keys from --print-write-key, separated by
-    spaces. The cluster stays available during the backup. --timeout applies to each page of records.
+    by you; keep it private, or encrypt it with --write-key. The cluster stays available during the backup. --timeout
+    applies to each page of records.
 
     The backup is written to FILE.*.part, and renamed when it is complete and synced to disk. If the command was
     killed, you can delete the partial file.
@@ -184,11 +190,6 @@ def backup(
         "--print-write-key" if print_write_key else "--check" if check else "--follow" if follow else "a one-off backup"
     )
     context = click.get_current_context()
-    if context.get_parameter_source("write_keys") is ParameterSource.COMMANDLINE:
-        raise click.UsageError(
-            "the write key is on the command line, where every user of this machine can read it: set the environment "
-            "variable KVSTORE_WRITE_KEYS instead of passing --write-key"
-        )
     for option in context.command.params:
         if option.name in set().union(*modes.values()) - modes[mode] and (
             context.get_parameter_source(option.name or "") is not ParameterSource.DEFAULT

@@ -53,10 +53,12 @@ def test_backup_can_be_piped_to_restore(endpoints: str, tmp_path: Path, is_encry
     identity = pyrage.x25519.Identity.generate()
     (tmp_path / "key").touch(0o600)
     (tmp_path / "key").write_text(str(identity))
-    variable, restore_args = (
-        ("KVSTORE_WRITE_KEYS=$(kvstore backup --print-write-key key)", "--identity key") if is_encrypted else ("", "")
+    backup_args, restore_args = (
+        ("--write-key $(kvstore backup --print-write-key key)", "--identity key") if is_encrypted else ("", "")
     )
-    line = f"{variable} kvstore backup - --timeout 120 | gzip | gunzip | kvstore restore - --data-dir d {restore_args}"
+    line = (
+        f"kvstore backup - {backup_args} --timeout 120 | gzip | gunzip | kvstore restore - --data-dir d {restore_args}"
+    )
     result = shell(line, endpoints, tmp_path)
     assert result.returncode == 0, result.stderr
     assert sorted(os.listdir(tmp_path)) == ["d", "key"]

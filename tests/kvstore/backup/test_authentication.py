@@ -48,11 +48,6 @@ class Owner:
     def check(self, path: Path, *options: str, code: int = 0) -> str:
         return self.run("backup", "--check", path, "--identity", self.identity, *options, code=code)
 
-    def check_with_write_keys(self, path: Path, *keys: str, code: int = 0) -> str:
-        with pytest.MonkeyPatch.context() as patch:
-            patch.setenv("KVSTORE_WRITE_KEYS", " ".join(keys))
-            return self.run("backup", "--check", path, code=code)
-
     def restore(self, path: Path, *options: str, code: int = 0) -> str:
         target = self._site.path / "restored"
         output = self.run("restore", path, "--identity", self.identity, "--data-dir", target, *options, code=code)
@@ -110,7 +105,7 @@ async def test_forged_directory_is_rejected(site: Site, owner: Owner) -> None:
         forger.write_steps(forged)
         owner.assert_rejects(site.backups, "backup_damaged")
         owner.restore(site.backups, "--revision", "3", code=1)  # this does not need the end of the chain
-        owner.check_with_write_keys(site.backups, owner.key, code=1)
+        owner.run("backup", "--check", site.backups, "--write-key", owner.key, code=1)
         forger.write_manifest()
         owner.assert_rejects(site.backups)
 
@@ -119,7 +114,7 @@ async def test_forged_directory_is_rejected(site: Site, owner: Owner) -> None:
     forger.signatures = b""
     forger.append_admin()
     owner.assert_rejects(site.backups)
-    owner.check_with_write_keys(site.backups, owner.key, code=1)
+    owner.run("backup", "--check", site.backups, "--write-key", owner.key, code=1)
 
 
 async def test_base_swapped_after_its_hash_check_is_rejected(
@@ -213,7 +208,7 @@ async def test_base_replaced_while_being_written_is_not_signed(
     monkeypatch.setattr(take, "sync_parent_directory", overwrite_base_and_sync)
     await site.catch_up(owner.key)
     owner.assert_rejects(site.backups, "base is damaged")
-    owner.check_with_write_keys(site.backups, owner.key, code=1)
+    owner.run("backup", "--check", site.backups, "--write-key", owner.key, code=1)
 
 
 @pytest.mark.parametrize("segment", [1, 2])
@@ -290,13 +285,14 @@ async def test_frame_moved_to_another_segment_fails_the_check(
             await site.catch_up(*keys, new_base=is_at_base and segment > 0)
         await site.kv.add(b"count", 1)
         await site.catch_up(*keys)
-    owner.check_with_write_keys(site.backups, *keys)
+    check = ("backup", "--check", str(site.backups), *(f"--write-key={key}" for key in keys))
+    owner.run(*check)
     paths = sorted(site.backups.glob("*.log"))[:-1]  # the manifest records the size of the last segment
     frames = {path: split_frames(path.read_bytes()) for path in paths}
     before, after = next(pair for pair in pairwise(paths) if len(frames[pair[1]]) > 1)
     before.write_bytes(b"".join([*frames[before], frames[after][0]]))
     after.write_bytes(b"".join(frames[after][1:]))
-    assert "backup_damaged" in owner.check_with_write_keys(site.backups, *keys, code=1)
+    assert "backup_damaged" in owner.run(*check, code=1)
 
 
 async def test_key_can_be_rotated_within_a_chain(site: Site, owner: Owner, capsys: pytest.CaptureFixture[str]) -> None:
@@ -311,7 +307,7 @@ async def test_key_can_be_rotated_within_a_chain(site: Site, owner: Owner, capsy
     await site.kv.add(b"count", 1)
     await site.catch_up(successor.key)
     assert "at revision 3" in successor.restore(site.backups)
-    assert "It is authentic" in owner.check_with_write_keys(site.backups, successor.key)
+    assert "It is authentic" in owner.run("backup", "--check", site.backups, "--write-key", successor.key)
     successor.identity.write_text(successor.identity.read_text() + owner.identity.read_text())
     successor.check(site.backups)
     assert "at revision 1" in successor.restore(site.backups, "--revision", "1")

@@ -22,9 +22,7 @@ def test_restoring_encrypted_backup_requires_its_private_key(
     spare = generate_key(tmp_path / "spare")
     generate_key(tmp_path / "other")
     assert run(["backup", "clear"]) == 0
-    with monkeypatch.context() as patch:
-        patch.setenv("KVSTORE_WRITE_KEYS", f"{primary} {spare}")
-        assert run(["backup", "file"]) == 0
+    assert run(["backup", "file", "--write-key", primary, "--write-key", spare]) == 0
     assert Path("file").read_bytes().startswith(b"age-encryption.org/v1")
     assert Path("clear").read_bytes()[:40] not in Path("file").read_bytes()
     for identity, code, message in (
@@ -47,25 +45,17 @@ def test_restoring_encrypted_backup_requires_its_private_key(
 
 
 @pytest.mark.parametrize(
-    ("write_key", "options", "code", "message"),
+    ("option", "value", "code", "message"),
     [
-        (f"age1x:{'5' * 64}", [], 5, "valid age public key"),
-        (f"age1x:{'5' * 63}", [], 5, "malformed write key"),
-        ("", ["--write-key", f"age1x:{'5' * 64}"], 2, "set the environment variable KVSTORE_WRITE_KEYS"),
-        ("", ["--recipient", "age1x"], 2, "--print-write-key"),
+        ("--write-key", f"age1x:{'5' * 64}", 5, "valid age public key"),
+        ("--write-key", f"age1x:{'5' * 63}", 5, "malformed write key"),
+        ("--recipient", "age1x", 2, "--print-write-key"),
     ],
 )
 def test_invalid_write_key_leaves_no_file(
-    tmp_path: Path,
-    monkeypatch: pytest.MonkeyPatch,
-    capsys: pytest.CaptureFixture[str],
-    write_key: str,
-    options: list[str],
-    code: int,
-    message: str,
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], option: str, value: str, code: int, message: str
 ) -> None:
-    monkeypatch.setenv("KVSTORE_WRITE_KEYS", write_key)
-    assert run(["backup", str(tmp_path / "file"), *options, "--endpoints", "127.0.0.1:1"]) == code
+    assert run(["backup", str(tmp_path / "file"), option, value]) == code
     error = capsys.readouterr().err
     assert message in error
     assert "555" not in error.replace(str(tmp_path), "")

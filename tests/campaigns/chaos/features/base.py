@@ -37,12 +37,11 @@ class Program(NodeProcess):
         self._context = context
         self.may_exit = False
 
-    def launch(self, *arguments: str, main: Main = "", key: str = "", write_key: str = "") -> None:
+    def launch(self, *arguments: str, main: Main = "", key: str = "") -> None:
         """Start the process as a client of the current members. `key` is `NAME:SECRET@` or empty."""
         context = self._context
         url = f"kvstore://{key}{context.endpoints()}"
-        environment = {**context.environment, "KVSTORE_URL": url, "KVSTORE_WRITE_KEYS": write_key}
-        self.run(main or context.main, list(arguments), environment)
+        self.run(main or context.main, list(arguments), {**context.environment, "KVSTORE_URL": url})
 
     def check(self) -> None:
         if self.process is not None and not self.running and not self.may_exit:

@@ -114,9 +114,8 @@ class Restores(Feature):
         if self.follower.process is not None:
             self.follower.signal(signal.SIGCONT)
             return
-        write_key = f"{self._write_key.recipient}:{self._write_key.secret}"
-        arguments = ("backup", "--follow", self._directory, "--base-every", "30s")
-        self.follower.launch(*arguments, key=f"backup:{SECRET}@", write_key=write_key)
+        options = ("--write-key", f"{self._write_key.recipient}:{self._write_key.secret}", "--base-every", "30s")
+        self.follower.launch("backup", "--follow", self._directory, *options, key=f"backup:{SECRET}@")
 
     def _spans(self) -> list[Span]:
         return DirectoryReader(self._directory, None, ()).spans if Path(self._directory, "MANIFEST").exists() else []
