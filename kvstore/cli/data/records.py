@@ -198,7 +198,7 @@ def delete(
     At most 25,000 records or 32 MiB are deleted, atomically. For more, add --paged.
     """
     if other_keys:
-        first, last = shlex.quote(key), shlex.quote(other_keys[-1])
+        first, last = shlex.quote(key), shlex.quote(other_keys[-1] or 'b""')
         raise click.UsageError(
             "`kvstore del` takes one key, so nothing was deleted. Choose a form below, and keep any options.\n"
             f"To delete each key, run it once per key:\n  kvstore del {first}\n  kvstore del {last}\n"

@@ -53,7 +53,7 @@ A condition has these fields:
 
 Keys and values are strings, written as in the arguments and output of other commands, or {"base64": "…"}. A key that
 is a tuple may also be a list: ["order", 7]. A UUID in such a list is {"uuid": "…"}.
-Without "end", "start" is one key. An "end" of {"base64": ""} means no upper bound. "ttl" is in seconds.
+Without "end", "start" is one key. An "end" of "" means no upper bound. "ttl" is in seconds.
 """
 
 
@@ -88,13 +88,6 @@ class _Delete(Struct, forbid_unknown_fields=True):
     start: Key
     end: Key | None = None
     prev: bool = False
-
-    def __post_init__(self) -> None:
-        if self.end is not None and any(bound in ("", "()", []) for bound in (self.start, self.end)):
-            raise ValueError(
-                'an empty "start" or "end" may come from a variable that is not set, so nothing was deleted. To delete '
-                'a range without that bound, write {"base64": ""}'
-            )
 
 
 class _Range(Struct, forbid_unknown_fields=True):

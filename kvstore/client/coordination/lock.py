@@ -40,7 +40,7 @@ from kvstore.client.checks.arguments import TIMEOUT_MAX_S, check_callback, ttl_m
 from kvstore.client.checks.async_with import AsyncOnlyContext
 from kvstore.client.coordination.lease import Lease, LeaseClient
 from kvstore.client.coordination.watch import Watch
-from kvstore.client.transactions.inner_locks import WritesUnderLock
+from kvstore.client.transactions.inner_locks import InnerLock
 from kvstore.client.transactions.transaction import Transaction
 from kvstore.protocol.errors import KvError, Refused, Unavailable
 from kvstore.protocol.keys import LOCKS_PREFIX, Key, Value, key_bytes, show_key, value_bytes
@@ -65,6 +65,8 @@ LOCK_TTL_S = 10.0
 # A waiter tracks several predecessors, so that it knows which to watch next when one gives up.
 _TRACKED_PREDECESSORS = 8
 _READ_RETRY_DELAY_S = 0.5
+# Precedes the lease id in the key of a contender inside a transaction. It sorts after all hexadecimal digits.
+_IN_TRANSACTION = b"t"
 
 _log = logging.getLogger("kvstore")
 
@@ -115,6 +117,7 @@ class Lock(AsyncOnlyContext):
             check_callback("on_lost", on_lost)
         self._on_lost = on_lost
         self._lease: Lease | None = None
+        self._inner: InnerLock | None = None
         self.key = b""
         """The key of this holder."""
         self.token = 0
@@ -146,6 +149,9 @@ class Lock(AsyncOnlyContext):
     async def __aenter__(self) -> Lock:
         if self._lease is not None:
             raise RuntimeError("this lock is already in use; create a new one")
+        transactions = enclosing(self._client, Transaction)
+        for txn in transactions:
+            txn._release_kept_locks()
         self._lease = Lease(self._client, self._ttl_s, self._on_lease_lost)
         try:
             await self._check_not_held_by_caller()
@@ -154,6 +160,8 @@ class Lock(AsyncOnlyContext):
             self._lease = None
             raise
         try:
+            marker = _IN_TRANSACTION if transactions else b""
+            self.key = self._prefix + marker + b"%016x" % self._lease.id
             with outside_blocks():
                 await self._acquire(self._lease)
         except GeneratorExit:
@@ -165,7 +173,9 @@ class Lock(AsyncOnlyContext):
             await lease.__aexit__(type(error), error, None)
             raise
         self._fence = Compare(self.key, Target.CREATE_REVISION, Relation.EQUAL, self.token)
-        self._buffered = [WritesUnderLock(txn) for txn in enclosing(self._client, Transaction)]
+        if transactions:  # only the outermost can write
+            no_plain_holder = Compare(self._prefix, Target.COUNT, Relation.EQUAL, 0, self._prefix + _IN_TRANSACTION)
+            self._inner = InnerLock(transactions[0], self._fence, no_plain_holder, self._client.txn)
         self._block = Block(self._client, self)
         return self
 
@@ -178,16 +188,18 @@ class Lock(AsyncOnlyContext):
         assert lease is not None
         self._block.has_rejected |= lease.lost
         self._block.close(has_failed=error is not None)
-        buffered, self._buffered = self._buffered, []
+        inner, self._inner = self._inner, None
+        if inner is not None and inner.guard_commit() and isinstance(error, Exception | None):
+            inner.release_later(lambda: self._release(lease, None))
+        else:
+            await self._release(lease, error)
+
+    async def _release(self, lease: Lease, error: BaseException | None) -> None:
         try:
-            for writes in buffered:
-                await writes.confirm(self._fence, self._client.txn, may_wait=isinstance(error, Exception | None))
-        finally:
-            try:
-                await lease.__aexit__(exc_type, error, traceback)
-            except KvError as release_error:
-                message = "lock %r was not released; it expires with its lease, within %g s: %s"
-                _log.warning(message, self._name, lease.ttl_s, release_error)
+            await lease.__aexit__(None if error is None else type(error), error, None)
+        except KvError as release_error:
+            message = "lock %r was not released; it expires with its lease, within %g s: %s"
+            _log.warning(message, self._name, lease.ttl_s, release_error)
 
     async def _check_not_held_by_caller(self) -> None:
         """Raise if the caller would wait for itself: `RuntimeError`, or `LockHeld` if `wait_s` limits the wait."""
@@ -212,7 +224,6 @@ class Lock(AsyncOnlyContext):
     async def _acquire(self, lease: Lease) -> None:
         kv = self._client
         waiter = _Waiter(lease, self._wait_s)
-        self.key = self._prefix + b"%016x" % lease.id
         put = Put(self.key, self._value, lease.id)
         result = await kv.txn(success=[self._contenders_range(_TRACKED_PREDECESSORS, newest_first=True), put])
         token = result.revision

@@ -1,15 +1,21 @@
-"""Protects what a transaction buffers in the block of a lock that is released before the commit.
+"""Protects what a transaction buffers in the block of a lock that ends before the commit.
 
     async def handler(txn, job):
         async with kv.lock("report"):
             txn.put("report", await build_report())
 
-The commit cannot test such a lock. Instead, the lock is tested just before its release, and the commit then checks that
-no later holder has written the keys that the block put or deleted. If either check fails, the transaction conflicts.
+The lock is kept until the commit has been sent, and the commit tests it. To rule out deadlocks, it is released earlier
+if the body requests another lock, or runs on for more than `HOLD_S`. The transaction then conflicts unless:
+
+- the lock was still held just before its release;
+- no later holder has written the keys that the block put or deleted;
+- nobody outside a transaction holds or awaits the lock at the commit. Such a holder may have read the old values, and
+  unlike a transaction, would not notice.
 """
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 
@@ -17,34 +23,62 @@ from kvstore.client.transactions.transaction import Transaction
 from kvstore.protocol.errors import AccessDenied, Unavailable
 from kvstore.protocol.model import Add, Compare, Operation, Range, TxnResult, unchanged
 
+# Long enough for a few more reads. Other tasks of the same body may be waiting for the lock, so it must be short.
+HOLD_S = 0.1
+
 SendTxn = Callable[[Sequence[Compare], Sequence[Operation]], Awaitable[TxnResult]]
 
 
-class WritesUnderLock:
-    """The writes that `txn` buffers from now on."""
+class InnerLock:
+    """A lock that has just been acquired inside `txn`. `held` and `no_plain_holder` are its two conditions."""
 
-    def __init__(self, txn: Transaction) -> None:
+    def __init__(self, txn: Transaction, held: Compare, no_plain_holder: Compare, send: SendTxn) -> None:
         self._txn = txn
+        self._held = held
+        self._no_plain_holder = no_plain_holder
+        self._send = send
         self._earlier_writes = dict(txn._writes)
         self._earlier_append_count = len(txn._appends)
 
-    async def confirm(self, held: Compare, send: SendTxn, *, may_wait: bool) -> None:
-        """Let the writes commit only if the lock is still held. Without `may_wait`, assume that it is not."""
+    def guard_commit(self) -> bool:
+        """Make the commit test the lock, if the transaction has written in its block. Return whether it has."""
         txn = self._txn
-        writes = {key: write for key, write in txn._writes.items() if write is not self._earlier_writes.get(key)}
-        if txn._state != "open" or (not writes and len(txn._appends) == self._earlier_append_count):
-            return
-        txn._lock_conditions.append(held)  # false after the release, so the commit fails unless it is removed below
-        if not may_wait:
-            return
-        keys = [key for key, write in writes.items() if not isinstance(write, Add) and not txn._is_cached(key)]
-        with suppress(Unavailable):
+        has_written = bool(self._new_writes()) or len(txn._appends) > self._earlier_append_count
+        if has_written and txn._state == "open":
+            txn._lock_conditions.append(self._held)
+            return True
+        return False
+
+    def release_later(self, release: Callable[[], Awaitable[None]]) -> None:
+        is_due = asyncio.Event()
+        keys = [key for key, write in self._new_writes().items() if not isinstance(write, Add)]
+
+        async def release_when_due() -> None:
             try:
-                result = await send([held], [Range(key, keys_only=True) for key in keys])
-            except AccessDenied:  # an access key cannot test records that it may not read
-                keys = []
-                result = await send([held], [])
-            if result.succeeded:
-                txn._lock_conditions.remove(held)
-                for key, page in zip(keys, result.ranges, strict=True):
-                    txn._lock_conditions.append(unchanged(key, page.records[0].mod_revision if page.records else 0))
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(HOLD_S):
+                        await is_due.wait()
+                if self._txn._state == "open":
+                    with suppress(Unavailable):  # `held` stays among the conditions, which fails the commit
+                        await self._replace_condition([key for key in keys if not self._txn._is_cached(key)])
+            finally:
+                await release()
+
+        self._txn._kept_locks[asyncio.create_task(release_when_due())] = is_due
+
+    def _new_writes(self) -> dict[bytes, Operation]:
+        return {key: write for key, write in self._txn._writes.items() if write is not self._earlier_writes.get(key)}
+
+    async def _replace_condition(self, keys: list[bytes]) -> None:
+        """If the lock is still held, replace `held` with the conditions that can hold after its release."""
+        try:
+            result = await self._send([self._held], [Range(key, keys_only=True) for key in keys])
+        except AccessDenied:  # an access key cannot test records that it may not read
+            keys = []
+            result = await self._send([self._held], [])
+        if result.succeeded:
+            conditions = self._txn._lock_conditions
+            conditions.remove(self._held)
+            conditions.append(self._no_plain_holder)
+            for key, page in zip(keys, result.ranges, strict=True):
+                conditions.append(unchanged(key, page.records[0].mod_revision if page.records else 0))

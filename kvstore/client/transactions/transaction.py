@@ -73,6 +73,7 @@ from kvstore.protocol.model import (
     unchanged,
     unnamed_end_error,
 )
+from kvstore.system.cancellation import clean_up
 
 Read = Callable[[Range, "float | None"], Awaitable[RangeResult]]
 Commit = Callable[[Txn, "float | None"], Awaitable[TxnResult]]
@@ -107,6 +108,7 @@ class Transaction(AsyncOnlyContext):
         "_find_changed",
         "_first_read_at",
         "_has_written",
+        "_kept_locks",
         "_lock",
         "_lock_conditions",
         "_pending_reads",
@@ -157,6 +159,7 @@ class Transaction(AsyncOnlyContext):
         self._first_read_at: float | None = None
         self._duration_s = 0.0  # from the first read to the commit
         self._lock_conditions: list[Compare] = []  # see `inner_locks.py`
+        self._kept_locks: dict[asyncio.Task[None], asyncio.Event] = {}  # each task releases one once its event is set
         self._conditions = conditions
         self._writes: dict[bytes, Put | Add | Delete] = {}
         self._adds: dict[bytes, list[Add]] = {}  # the caller's own additions, which `_writes` merges
@@ -336,10 +339,19 @@ class Transaction(AsyncOnlyContext):
         self, exc_type: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
         self._end(error)
-        if error is None and await self._needs_commit():
-            self._check_no_race()
-            await self._check_replaced_adds()
-            await self._try_commit()
+        try:
+            if error is None and await self._needs_commit():
+                self._check_no_race()
+                await self._check_replaced_adds()
+                await self._try_commit()
+        finally:
+            if self._kept_locks and not isinstance(error, GeneratorExit):
+                self._release_kept_locks()
+                await clean_up(asyncio.gather(*self._kept_locks))
+
+    def _release_kept_locks(self) -> None:
+        for is_due in self._kept_locks.values():
+            is_due.set()
 
     async def _needs_commit(self) -> bool:
         if self._writes or self._appends or self._conditions or self._race:
@@ -375,6 +387,7 @@ class Transaction(AsyncOnlyContext):
                     f"{TXN_OPERATIONS_MAX} in total: split the transaction",
                     code="too_many_operations",
                 )
+            self._release_kept_locks()  # their tasks run only after the commit has been sent
             result = await self._commit(Txn(tuple(compares), writes), self._timeout)
         except Refused as error:
             self._explain_rejection(error)
@@ -408,7 +421,7 @@ class Transaction(AsyncOnlyContext):
 
     def _conflict_error(self, message: str, key: bytes | None) -> Conflict:
         if key is not None and any(condition.key == key for condition in self._lock_conditions):
-            message += ". It wrote in the block of a lock that was lost, or whose next holder wrote first"
+            message += ". It wrote under a lock that had another holder by the commit: take the lock outside it"
         elif key is not None and self._plain_reads.includes(key):
             message += f". The key was not read through `txn`, but {PLAIN_READ_ADVICE}"
         return Conflict(message, key=key)

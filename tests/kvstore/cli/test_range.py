@@ -128,22 +128,14 @@ def test_del_removes_a_range_only_if_its_end_is_named(kv: Command, capfd: pytest
     assert kv("range", "--keys-only")[0] == "a/3\n"
 
 
-def test_empty_variable_does_not_widen_a_deletion(
-    kv: Command, tmp_path: Path, capfd: pytest.CaptureFixture[str]
-) -> None:
-    def write_txn(start: object, end: object) -> str:
-        (tmp_path / "txn").write_text(json.dumps({"success": [{"delete": {"start": start, "end": end}}]}))
-        return str(tmp_path / "txn")
-
+def test_empty_variable_does_not_widen_a_deletion(kv: Command, capfd: pytest.CaptureFixture[str]) -> None:
     for options in (["--prefix"], ["--prefix", "--paged"], ["--prefix", "--encoding", "hex"]):
         assert run(["del", "", *options]) == 2
         assert """kvstore del 'b""' --prefix""" in capfd.readouterr().err
     for start, end in (("", "a/3"), ("a/3", ""), ("", ""), ("a/3", "()")):
         assert run(["del", start, "--end", end]) == 2
-        assert run(["txn", write_txn(start, end)]) == 2
-        assert '{"base64": ""}' in capfd.readouterr().err
     assert kv("range", "--keys-only")[0].splitlines() == KEYS
-    kv("txn", write_txn("a/3", {"base64": ""}))
+    kv("del", "a/3", "--end", 'b""')
     assert kv("del", 'b""', "--prefix")[0].startswith("deleted 2,")
 
 

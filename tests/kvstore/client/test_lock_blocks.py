@@ -172,6 +172,10 @@ def test_blocking_holder_cannot_wait_for_itself(blocking_kv: SyncClient) -> None
 async def test_transaction_is_retried_if_a_lock_inside_it_did_not_protect_its_write(kv: Client, mishap: str) -> None:
     attempts = []
 
+    async def write_as_next_holder() -> None:
+        async with kv.lock("report"):
+            await kv.put("report", "theirs")
+
     async def body(txn: Transaction) -> None:
         attempts.append(txn)
         async with kv.lock("report") as lock:
@@ -179,10 +183,48 @@ async def test_transaction_is_retried_if_a_lock_inside_it_did_not_protect_its_wr
             if mishap == "lost" and len(attempts) == 1:
                 await lose(kv, lock)
         if mishap == "next holder writes" and len(attempts) == 1:
-            await elsewhere(kv.put("report", "theirs"))
+            await elsewhere(write_as_next_holder())
 
     await kv.run_transaction(body)
     assert await contents(kv) == {"report": "1" if mishap == "none" else "2"}
+
+
+async def test_lock_inside_a_transaction_lasts_until_the_commit(kv: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("kvstore.client.transactions.inner_locks.HOLD_S", 10 * PATIENCE_S)
+    async with asyncio.timeout(PATIENCE_S), kv.transaction() as txn:
+        for name in ("a", "a", "b"):
+            async with kv.lock(name):
+                txn.add("n", 1)
+        assert (await kv.range(prefix="_lock/b", level="local")).count == 1
+    assert [record.key for record in (await kv.range()).records] == [b"n"]
+
+
+async def test_next_holder_cannot_erase_what_a_transaction_wrote_under_the_lock(kv: Client) -> None:
+    has_read = asyncio.Event()
+    first_attempt_ended = asyncio.Event()
+    rivals: list[asyncio.Task[None]] = []
+
+    async def deposit_plainly() -> None:
+        async with kv.lock("balance"):
+            balance = int((await kv.get("balance", "0")).value)
+            has_read.set()
+            await first_attempt_ended.wait()
+            await kv.put("balance", str(balance + 10))
+
+    async def deposit() -> None:
+        async with kv.transaction() as txn:
+            async with kv.lock("balance"):
+                txn.put("balance", str(int((await txn.get("balance", "0")).value) + 10))
+            if not rivals:
+                rivals.append(asyncio.create_task(elsewhere(deposit_plainly())))
+                await has_read.wait()
+
+    with pytest.raises(kvstore.Conflict, match="take the lock outside"):
+        await deposit()
+    first_attempt_ended.set()
+    await rivals[0]
+    await deposit()
+    assert await contents(kv) == {"balance": "20"}
 
 
 @pytest.mark.parametrize("is_busy", [False, True])
