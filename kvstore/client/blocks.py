@@ -10,7 +10,7 @@ import os
 import threading
 import weakref
 from asyncio import Task, _get_running_loop, current_task
-from collections.abc import Iterator, Mapping
+from collections.abc import Awaitable, Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from types import MappingProxyType
@@ -24,7 +24,7 @@ _blocks: ContextVar[tuple[Block, ...]] = ContextVar("blocks", default=())
 histories: ContextVar[Mapping[Any, Any]] = ContextVar("histories", default=MappingProxyType({}))
 """What the running code knows of each transaction's reads. See `transactions/sharing.py`."""
 
-_blocking_callers: dict[Runner, Runner] = {}  # maps the task that runs a blocking call to the caller who waits for it
+_blocking_callers: dict[object, Runner] = {}  # maps the task that runs a blocking call to the caller who waits for it
 
 
 class Block:
@@ -41,7 +41,7 @@ class Block:
         self.has_rejected = False
         self._runner: Runner | None = current_runner()
         self._kept_owner: object = None
-        _blocks.set((*_enclosing_blocks(), self))
+        _blocks.set((*_enclosing_blocks(), self) if _blocks.get() else (self,))
 
     @property
     def is_callers_own(self) -> bool:
@@ -58,8 +58,9 @@ class Block:
         else:
             self.client = None
             self._runner = None
-        if self in _blocks.get():
-            _blocks.set(_enclosing_blocks())
+        blocks = _blocks.get()
+        if self in blocks:
+            _blocks.set(_enclosing_blocks() if len(blocks) > 1 else ())
 
     def _encloses_caller(self) -> bool:
         if self._kept_owner is not None:
@@ -69,6 +70,10 @@ class Block:
 
 def _enclosing_blocks() -> tuple[Block, ...]:
     return tuple([block for block in _blocks.get() if block._encloses_caller()])
+
+
+def is_inside_block() -> bool:
+    return bool(_blocks.get())
 
 
 def enclosing(client: object, kind: type[_T]) -> list[_T]:
@@ -98,33 +103,28 @@ def current_runner() -> Runner:
     return threading.current_thread() if task is None else _blocking_callers.get(task, task)
 
 
-class BlockingCall:
-    """Makes a call that runs on the client's loop behave as if it ran in its caller's own thread.
+def call_as_caller(run: Callable[[Callable[[], Awaitable[_T]]], _T], work: Callable[[], Awaitable[_T]]) -> _T:
+    """Return `run(work)`, a blocking call, but let `work` act as the calling task or thread and change its context."""
+    caller = current_runner()
+    context_before = (_blocks.get(), histories.get())
+    context_after = context_before
 
-    The caller creates it, the loop's task runs the call in its `with` block, and the caller finally calls `resume`.
-    """
+    async def work_as_caller() -> _T:
+        nonlocal context_after
+        task = current_task()
+        _blocking_callers[task] = caller
+        try:
+            return await work()
+        finally:
+            _blocking_callers.pop(task, None)  # such calls may be nested
+            context_after = (_blocks.get(), histories.get())
 
-    __slots__ = ("_caller", "_context_after", "_context_before", "_task")
-
-    def __init__(self) -> None:
-        self._caller = current_runner()
-        self._context_before = (_blocks.get(), histories.get())
-        self._context_after = self._context_before
-
-    def __enter__(self) -> None:
-        self._task = current_runner()
-        _blocking_callers[self._task] = self._caller
-
-    def __exit__(self, *_: object) -> None:
-        del _blocking_callers[self._task]
-        del self._task
-        self._context_after = (_blocks.get(), histories.get())
-
-    def resume(self) -> None:
-        """Copy the call's changes to the caller's context."""
-        if self._context_after != self._context_before:
-            _blocks.set(self._context_after[0])
-            histories.set(self._context_after[1])
+    try:
+        return run(work_as_caller)
+    finally:
+        if context_after != context_before:
+            _blocks.set(context_after[0])
+            histories.set(context_after[1])
 
 
 if hasattr(os, "register_at_fork"):  # Windows has no fork

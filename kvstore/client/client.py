@@ -53,7 +53,7 @@ from kvstore.client.denials import explain_denial
 from kvstore.client.queue.jobs import ATTEMPTS_MAX, JOB_BACKOFF_MAX_S, JOB_BACKOFF_MIN_S
 from kvstore.client.queue.typed import QueueLayout, TypedQueue
 from kvstore.client.sizes import RECORDS_MAX, count_sizes
-from kvstore.client.staleness import Freshness, max_staleness
+from kvstore.client.staleness import Freshness
 from kvstore.client.tracing import Traceable, Tracing
 from kvstore.client.transactions.intents import RetryState, find_changed_key
 from kvstore.client.transactions.plain_reads import Seen
@@ -1483,11 +1483,14 @@ class Client(Traceable):
         return expect(await self._await_result(call), codec.AdminAnswer).members
 
     async def _transaction_read(self, request: Range, timeout: float | None) -> RangeResult:
-        with max_staleness(0):  # the commit compares only revisions, so a diverged replica must not supply values
-            if request.revision:
-                return await self._read_at(request, timeout)
-            result = await self._read_records(request, codec.ReadLevel.LINEARIZABLE, 0, timeout, Route.ANY)
-            return expect(result, RangeResult)
+        """Read regardless of `max_staleness`: the commit compares only revisions, and a replica may have diverged."""
+        if request.revision:
+            result = await self._read(request, codec.ReadLevel.LOCAL, request.revision, timeout, Route.ANY)
+        else:
+            started_at = self._freshness.now()
+            result = await self._read(request, codec.ReadLevel.LINEARIZABLE, 0, timeout, Route.ANY)
+            self._freshness.confirm(started_at)
+        return expect(result, RangeResult)
 
     async def _transaction_commit(self, request: Txn, timeout: float | None, on_submit: _OnSubmit = None) -> TxnResult:
         if not request.success:

@@ -27,7 +27,7 @@ from contextlib import closing
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Concatenate, Generic, ParamSpec, Protocol, TypeVar, overload
 
-from kvstore.client.blocks import BlockingCall
+from kvstore.client.blocks import call_as_caller, is_inside_block
 from kvstore.client.checks.arguments import Level, check_callback, check_callback_result
 from kvstore.client.checks.forks import register_for_forks
 from kvstore.client.client import TRANSACTION_ATTEMPTS, Client, client_closed_error
@@ -127,9 +127,12 @@ class _ClientThread:
                 "a callback must not make blocking calls on its own client; do the work in another thread"
             )
 
-    def run(self, work: Callable[[], Awaitable[T]]) -> T:
+    def run(self, work: Callable[[], Awaitable[T]], *, as_caller: bool = False) -> T:
+        """Run `work` on the loop, and wait for its result. Set `as_caller` if it uses a transaction."""
+        return call_as_caller(self._run, work) if as_caller or is_inside_block() else self._run(work)
+
+    def _run(self, work: Callable[[], Awaitable[T]]) -> T:
         self.check_not_current()
-        call = BlockingCall()
         is_abandoned = False
         task: asyncio.Task[Any] | None = None
 
@@ -138,8 +141,7 @@ class _ClientThread:
             task = asyncio.current_task()
             if is_abandoned:
                 raise asyncio.CancelledError
-            with call:
-                return await work()
+            return await work()
 
         def cancel() -> None:
             if task is not None:
@@ -156,8 +158,6 @@ class _ClientThread:
                     if not self._stopping:
                         self._loop.call_soon_threadsafe(cancel)
             raise
-        finally:
-            call.resume()
 
     def submit(self, work: Callable[[], Awaitable[T]]) -> SimpleQueue[asyncio.Task[T]]:
         """Start `work` on the loop, and return a queue that receives its task when it has finished."""
@@ -269,13 +269,13 @@ class _SupportsUnwrap(Protocol[Wrapped_co]):
 
 
 def _blocking(
-    method: Callable[Concatenate[Wrapped, P], Awaitable[T]],
+    method: Callable[Concatenate[Wrapped, P], Awaitable[T]], *, uses_transaction: bool = False
 ) -> Callable[Concatenate[_SupportsUnwrap[Wrapped], P], T]:
 
     @_wraps(method)
     def call(self: _SupportsUnwrap[Wrapped], /, *args: P.args, **kwargs: P.kwargs) -> T:
         thread, wrapped = self._unwrap()
-        return thread.run(lambda: method(wrapped, *args, **kwargs))
+        return thread.run(lambda: method(wrapped, *args, **kwargs), as_caller=uses_transaction)
 
     return call
 
@@ -289,8 +289,8 @@ def _blocking_read(
     def call(self: _SupportsUnwrap[Reader], /, *args: P.args, **kwargs: P.kwargs) -> T:
         thread, reader = self._unwrap()
         txn = reader if isinstance(reader, Transaction) else reader._txn
-        with txn._reading():
-            return thread.run(lambda: method(reader, *args, **kwargs))
+        with txn._pending_reads:
+            return thread.run(lambda: method(reader, *args, **kwargs), as_caller=True)
 
     return call
 
@@ -721,7 +721,7 @@ class SyncContext(_SyncWrapper[Any], Generic[T]):
             return value
 
         try:
-            return self._thread.run(enter)
+            return call_as_caller(self._thread.run, enter)
         except BaseException:  # Ctrl-C may arrive after acquisition, and `__exit__` would not be called
             self._release_in_background(block)
             raise
@@ -857,7 +857,7 @@ class SyncTransaction(_SyncWrapper[Transaction]):
     append = _delegate(Transaction.append)
     get_many = _blocking_read(Transaction.get_many)
     range = _blocking_read(Transaction.range)
-    delete_range = _blocking(Transaction.delete_range)
+    delete_range = _blocking(Transaction.delete_range, uses_transaction=True)
 
     if TYPE_CHECKING:
 
@@ -960,9 +960,9 @@ class SyncQueueInTransaction(_SyncWrapper[QueueInTransaction[T]]):
     """A blocking `QueueInTransaction`."""
 
     put = _delegate(QueueInTransaction[T].put)
-    put_if_absent = _blocking(QueueInTransaction[T].put_if_absent)
-    replace = _blocking(QueueInTransaction[T].replace)
-    cancel = _blocking(QueueInTransaction[T].cancel)
+    put_if_absent = _blocking(QueueInTransaction[T].put_if_absent, uses_transaction=True)
+    replace = _blocking(QueueInTransaction[T].replace, uses_transaction=True)
+    cancel = _blocking(QueueInTransaction[T].cancel, uses_transaction=True)
 
 
 class SyncCollection(BaseCollection[T]):

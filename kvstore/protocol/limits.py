@@ -74,6 +74,8 @@ def payload_bytes(part: object) -> int:
     """Return the size of the keys and values in a request, which is a lower bound of its encoded size."""
     if type(part) is Put:
         return len(part.key) + len(part.value)
+    if type(part) is Range or type(part) is Delete:
+        return len(part.start)
     if type(part) is Txn:
         return sum(map(payload_bytes, (*part.compare, *part.success, *part.failure)))
     if type(part) is Compare:
@@ -82,8 +84,6 @@ def payload_bytes(part: object) -> int:
         return len(part.prefix) + len(part.value)
     if type(part) is Add:
         return len(part.key)
-    if type(part) is Range or type(part) is Delete:
-        return len(part.start)
     return 0
 
 

@@ -91,6 +91,8 @@ def check_awaited(name: str, value: object) -> None:
 
 
 def validate_conditions(compare: Iterable[Compare]) -> tuple[Compare, ...]:
+    if compare == ():
+        return ()
     if isinstance(compare, Iterable):
         conditions = tuple(compare)
         if all(isinstance(condition, Compare) for condition in conditions):

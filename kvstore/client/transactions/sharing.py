@@ -19,7 +19,8 @@ from __future__ import annotations
 import asyncio
 import threading
 from collections.abc import Set
-from typing import NamedTuple
+
+from msgspec import Struct
 
 from kvstore.client.blocks import Runner, current_runner, histories
 from kvstore.protocol.model import in_range
@@ -27,24 +28,24 @@ from kvstore.protocol.model import in_range
 _SETTLED = 0  # the time of a read that a write has followed. Every clock includes it
 
 
-class _History(NamedTuple):
+class _History(Struct, gc=False):
     caller: int
     clock: dict[int, int]  # for this caller and its ancestors, the time of their last read before this point
 
 
-class _RangeRead(NamedTuple):
+class _RangeRead(Struct, gc=False):
     start: bytes
     end: bytes
     caller: int
     time: int
 
 
-class _Write(NamedTuple):
+class _Write(Struct, gc=False):
     caller: int
     time: int
 
 
-class _Tasks(NamedTuple):
+class _Tasks(Struct):
     """The tasks that existed at some moment, without those that are `exempt`."""
 
     existing: Set[Runner]
@@ -97,14 +98,15 @@ class Sharing:
         self._witnesses.clear()
         self._tasks = None
         if self in histories.get():
-            histories.set(_open_histories())
+            histories.set(_open_histories() if len(histories.get()) > 1 else {})
 
     def note_read(self, start: bytes, end: bytes | None) -> None:
         """Record that the running code reads a key or a range."""
-        caller, clock = self._history()
+        history = self._history()
+        caller = history.caller
         self._time += 1
         self._tasks = None
-        self._remember(_History(caller, {**clock, caller: self._time}))
+        self._remember(_History(caller, {**history.clock, caller: self._time}))
         if end is None:
             self._readers.setdefault(start, {})[caller] = self._time
         else:
@@ -114,12 +116,13 @@ class Sharing:
 
     def note_write(self, key: bytes) -> bool:
         """Record that the running code writes `key`. Return False instead if the write may rest on a stale read."""
-        caller, clock = self._history()
+        history = self._history()
+        caller = history.caller
         if len(self._runners) > 1:
             readers = self._readers_of(key)
             if self._is_race(caller, key, readers):
                 return False
-            self._mark_stale(caller, clock, key, readers)
+            self._mark_stale(caller, history.clock, key, readers)
         self._writes[key] = _Write(caller, self._time if len(self._runners) > 1 else _SETTLED)
         return True
 
@@ -137,7 +140,9 @@ class Sharing:
         return history
 
     def _remember(self, history: _History) -> None:
-        histories.set({**_open_histories(), self: history})
+        current = histories.get()
+        has_others = len(current) > (self in current)
+        histories.set({**_open_histories(), self: history} if has_others else {self: history})
 
     def _refresh(self, caller: int, start: bytes, end: bytes | None) -> None:
         stale = self._stale.get(caller, set())
@@ -150,9 +155,9 @@ class Sharing:
     def _readers_of(self, key: bytes) -> dict[int, int]:
         readers = self._readers.setdefault(key, {})
         written_at = self._writes[key].time if key in self._writes else _SETTLED
-        for start, end, caller, time in self._range_reads:
-            if time > written_at and in_range(key, start, end):
-                readers[caller] = max(time, readers.get(caller, _SETTLED))
+        for read in self._range_reads:
+            if read.time > written_at and in_range(key, read.start, read.end):
+                readers[read.caller] = max(read.time, readers.get(read.caller, _SETTLED))
         return readers
 
     def _is_race(self, caller: int, key: bytes, readers: dict[int, int]) -> bool:

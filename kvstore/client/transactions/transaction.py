@@ -28,8 +28,7 @@ from __future__ import annotations
 
 import asyncio
 import threading
-from collections.abc import Awaitable, Callable, Iterable, Iterator
-from contextlib import contextmanager
+from collections.abc import Awaitable, Callable, Iterable
 from types import TracebackType
 from typing import Never, NoReturn, overload
 
@@ -85,6 +84,25 @@ _PENDING_READ = (
 )
 
 
+class _PendingReads:
+    """Counts the reads that are in progress, each in a `with` block, and notices cancelled ones."""
+
+    __slots__ = ("entries", "follow_a_write", "was_interrupted")
+
+    def __init__(self) -> None:
+        self.entries: list[None] = []  # a counter that threads can change atomically
+        self.follow_a_write = False  # excludes the writes of `_start_with_deletes`
+        self.was_interrupted = False
+
+    def __enter__(self) -> None:
+        self.entries.append(None)
+
+    def __exit__(self, exc_type: object, error: BaseException | None, traceback: object) -> None:
+        self.entries.pop()
+        if self.follow_a_write and isinstance(error, asyncio.CancelledError):
+            self.was_interrupted = True  # a `TaskGroup` or a timeout may have stopped a helper between two writes
+
+
 class Transaction(AsyncOnlyContext):
     """One attempt at an optimistic transaction, returned by `Client.transaction` for an `async with` block.
 
@@ -107,7 +125,6 @@ class Transaction(AsyncOnlyContext):
         "_enclosing",
         "_find_changed",
         "_first_read_at",
-        "_has_written",
         "_kept_locks",
         "_lock",
         "_lock_conditions",
@@ -144,9 +161,8 @@ class Transaction(AsyncOnlyContext):
         self._find_changed = find_changed
         self._read = read
         self._read_errors: list[KvError] = []
-        self._pending_reads: list[None] = []  # a counter that threads can change atomically
+        self._pending_reads = _PendingReads()
         self._race = ""  # why nothing may be written, if the body has raced
-        self._has_written = False  # excludes the writes of `_start_with_deletes`
         self._commit = commit
         self._timeout = timeout
         self._snapshot: int | None = None
@@ -340,9 +356,10 @@ class Transaction(AsyncOnlyContext):
     ) -> None:
         self._end(error)
         try:
-            if error is None and await self._needs_commit():
+            if error is None and (self._writes or self._appends or await self._needs_validation()):
                 self._check_no_race()
-                await self._check_replaced_adds()
+                if self._adds:
+                    await self._check_replaced_adds()
                 await self._try_commit()
         finally:
             if self._kept_locks and not isinstance(error, GeneratorExit):
@@ -353,8 +370,9 @@ class Transaction(AsyncOnlyContext):
         for is_due in self._kept_locks.values():
             is_due.set()
 
-    async def _needs_commit(self) -> bool:
-        if self._writes or self._appends or self._conditions or self._race:
+    async def _needs_validation(self) -> bool:
+        """Return whether a transaction that wrote nothing has anything to check."""
+        if self._conditions or self._race:
             return True
         return bool(self._plain_reads) and not await self._plain_reads.agree_with(self._snapshot, self._read_at)
 
@@ -438,25 +456,12 @@ class Transaction(AsyncOnlyContext):
         if self._state != "open":
             raise ValueError("this transaction is not open: use it inside its block (`async with` or `with`)")
 
-    @contextmanager
-    def _reading(self) -> Iterator[None]:
-        self._pending_reads.append(None)
-        try:
-            yield
-        except asyncio.CancelledError:
-            # A `TaskGroup` or a timeout may have stopped a helper between two of its writes.
-            if self._has_written:
-                self._race = self._race or _PENDING_READ
-            raise
-        finally:
-            self._pending_reads.pop()
-
     def _check_can_write(self) -> None:
         self._check_open()
         self._check_no_race()
 
     def _check_no_race(self) -> None:
-        if self._pending_reads or self._race:
+        if self._race or self._pending_reads.entries or self._pending_reads.was_interrupted:
             self._fail(self._race or _PENDING_READ)
 
     def _fail(self, race: str) -> NoReturn:
@@ -490,7 +495,7 @@ class Transaction(AsyncOnlyContext):
                 "another task or thread has written it"
             )
         self._size_bytes = size_bytes
-        self._has_written = True
+        self._pending_reads.follow_a_write = True
 
     def _start_with_deletes(self, keys: Iterable[bytes]) -> None:
         """Delete `keys` on commit, without counting as writes that a cancelled read could have left incomplete."""
@@ -543,7 +548,7 @@ class Transaction(AsyncOnlyContext):
         while len(records) < len(keys):
             batch_size = 1 if self._snapshot is None else TXN_OPERATIONS_MAX  # the first read fixes the snapshot
             reads = map(read, keys[len(records) : len(records) + batch_size])
-            with self._reading():  # `gather` lets other tasks run, even if all keys are cached
+            with self._pending_reads:  # `gather` lets other tasks run, even if all keys are cached
                 batch = await asyncio.gather(*reads, return_exceptions=True)  # leave no read running after an error
             for record in batch:
                 if isinstance(record, BaseException):
@@ -568,10 +573,7 @@ class Transaction(AsyncOnlyContext):
             return RangeResult(0, (), 0)
         self._note_first_read()
         revision = self._snapshot or 0
-        snapshot_request = Range(
-            request.start, request.end, request.limit, revision, request.keys_only, False, request.reverse
-        )
-        result = await self._read_at(snapshot_request)
+        result = await self._read_at(replace(request, revision=revision) if revision else request)
         if self._snapshot is None:
             self._snapshot = result.revision
         elif not revision and result.revision != self._snapshot:  # a concurrent read has fixed the snapshot
@@ -580,7 +582,7 @@ class Transaction(AsyncOnlyContext):
 
     async def _read_at(self, request: Range) -> RangeResult:
         try:
-            with self._reading():
+            with self._pending_reads:
                 return await self._read(request, self._timeout)
         except KvError as error:
             self._read_errors.append(error)

@@ -393,7 +393,10 @@ def is_held(kv: SyncClient, context: SyncContext[Any]) -> bool:
 @pytest.mark.parametrize(
     ("create", "functions"),
     [
-        (lambda kv: kv.lock("a"), "use_context|SyncContext|_WatchedExit|_run_cleanup|_ClientThread.run"),
+        (
+            lambda kv: kv.lock("a"),
+            "use_context|SyncContext|_WatchedExit|_run_cleanup|_ClientThread._?run|call_as_caller",
+        ),
         (lambda kv: kv.lease(PATIENCE_S), "use_context"),
         (lambda kv: kv.election("a").campaign(b"me"), "use_context"),
     ],
