@@ -45,7 +45,7 @@ from kvstore.client.checks.arguments import (
 from kvstore.client.checks.forks import register_for_forks
 from kvstore.client.collections.collection import Collection, ItemKey, Layout
 from kvstore.client.collections.pages import PAGE_RECORDS, Page, cursor_after, page_bounds
-from kvstore.client.coordination.fence import guarding_locks, write_fenced
+from kvstore.client.coordination.fence import Fence, required_fences, write_fenced
 from kvstore.client.coordination.lease import Lease
 from kvstore.client.coordination.lock import LOCK_TTL_S, Election, Lock
 from kvstore.client.coordination.watch import Stream, Watch, WatchOptions
@@ -405,7 +405,7 @@ class Client(Traceable):
         transactions = enclosing(self, Transaction)
         result = expect(await self._write(request, timeout), TxnResult)
         for txn in transactions:
-            is_conditional = bool(request.compare or enclosing(self, Lock))
+            is_conditional = bool(request.compare or enclosing(self, Fence))
             txn._plain_reads.add_own_writes(request, result, is_conditional=is_conditional)
         return result
 
@@ -1347,9 +1347,9 @@ class Client(Traceable):
         return [] if revision or level == "local" else enclosing(self, Transaction)
 
     async def _write(self, request: model.Mutation, timeout: float | None, on_submit: _OnSubmit = None) -> object:
-        if locks := guarding_locks(self, request):
+        if fences := required_fences(self, request):
             with outside_blocks():
-                return await write_fenced(request, locks, lambda fenced: self._write(fenced, timeout, on_submit))
+                return await write_fenced(request, fences, lambda fenced: self._write(fenced, timeout, on_submit))
         if self._tracing.around_request is not None:
             with self._tracing.around_request(request):
                 return await self._await_result(self._submit_write(request, timeout, on_submit), request)

@@ -2,57 +2,74 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
-from typing import cast
+from collections.abc import Awaitable, Callable, Sequence
+from typing import Protocol, cast
 
-from kvstore.client.blocks import enclosing
-from kvstore.client.coordination.lock import Lock
+from kvstore.client.blocks import Block, enclosing
 from kvstore.protocol import limits
 from kvstore.protocol.errors import ConditionFailed, Refused
+from kvstore.protocol.keys import Key
 from kvstore.protocol.model import OPERATION_TYPES, Compare, Mutation, Operation, Txn, TxnResult
 
 
-def guarding_locks(client: object, request: Mutation) -> list[Lock]:
-    """Return the locks that must still be held for `request` to run, except those whose `held` it tests itself."""
-    locks = enclosing(client, Lock)
-    if not locks or type(request) not in OPERATION_TYPES:
+class FenceClient(Protocol):
+    """The subset of `Client` that a fence uses."""
+
+    async def txn(self, compare: Sequence[Compare]) -> TxnResult: ...
+
+
+class Fence:
+    """One acquisition of the lock `name`, whose keys start with `prefix`. Creating it enters the lock's block."""
+
+    def __init__(self, client: FenceClient, name: Key, prefix: bytes, held: Compare) -> None:
+        self._client = client
+        self.name = name
+        self.prefix = prefix
+        self.held = held
+        self.block = Block(client, self)
+
+    async def is_held(self) -> bool:
+        return (await self._client.txn([self.held])).succeeded
+
+
+def required_fences(client: object, request: Mutation) -> list[Fence]:
+    """Return the fences of the locks that enclose `request`, except those whose `held` it tests itself."""
+    fences = enclosing(client, Fence)
+    if not fences or type(request) not in OPERATION_TYPES:
         return []
-    innermost = {lock._prefix: lock for lock in locks}  # a lost lock may have been acquired again
-    return [lock for lock in innermost.values() if not _tests(request, lock._fence)]
+    innermost = {fence.prefix: fence for fence in fences}  # a lost lock may have been acquired again
+    own_conditions = request.compare if isinstance(request, Txn) else ()
+    return [fence for fence in innermost.values() if fence.held not in own_conditions]
 
 
-def _tests(request: object, condition: Compare) -> bool:
-    return isinstance(request, Txn) and condition in request.compare
-
-
-async def write_fenced(request: Mutation, locks: list[Lock], send: Callable[[Txn], Awaitable[object]]) -> object:
+async def write_fenced(request: Mutation, fences: list[Fence], send: Callable[[Txn], Awaitable[object]]) -> object:
     """Send `request` inside a transaction that tests the locks, and return the request's own result.
 
     Raises `ConditionFailed` if a lock was lost.
     """
     limits.check_mutation(request, 0)  # so that the errors describe the caller's request
-    fenced = Txn(tuple([lock._fence for lock in locks]), (cast(Operation, request),))
+    fenced = Txn(tuple([fence.held for fence in fences]), (cast(Operation, request),))
     try:
         result = cast(TxnResult, await send(fenced))
     except Refused as error:
         error.operation = error.operation[1:]
         if error.code == "too_many_operations":
-            error._add_advice("in a lock's block, each lock counts as one more, and so does a nested transaction")
+            error._add_advice("a lock's block adds one level of nesting, one operation, and one condition per lock")
         raise
     if not result.succeeded:
-        lock = await _find_lost(locks)
-        lock._block.has_rejected = True
+        lost = await _find_lost(fences)
+        lost.block.has_rejected = True
         raise ConditionFailed(
-            f"the lock {lock._name!r} was lost, so nothing was written: leave its block, and acquire the lock again. "
+            f"the lock {lost.name!r} was lost, so nothing was written: leave its block, and acquire the lock again. "
             "To write in the block anyway, use `kv.txn(compare=[lock.held], failure=[...])`",
-            key=lock._prefix[:-1],
+            key=lost.prefix[:-1],
         )
     return result.results[0]
 
 
-async def _find_lost(locks: list[Lock]) -> Lock:
-    """Return the outermost lock that is no longer held. At least one of them is not."""
-    for lock in locks[:-1]:
-        if not await lock._client.txn([lock._fence]):
-            return lock
-    return locks[-1]
+async def _find_lost(fences: list[Fence]) -> Fence:
+    """Return the fence of the outermost lock that is no longer held. At least one of them is not."""
+    for fence in fences[:-1]:
+        if not await fence.is_held():
+            return fence
+    return fences[-1]

@@ -35,9 +35,10 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from types import TracebackType
 from typing import Protocol, TypeVar
 
-from kvstore.client.blocks import Block, enclosing, outside_blocks
+from kvstore.client.blocks import enclosing, outside_blocks
 from kvstore.client.checks.arguments import TIMEOUT_MAX_S, check_callback, ttl_ms, validate_wait
 from kvstore.client.checks.async_with import AsyncOnlyContext
+from kvstore.client.coordination.fence import Fence
 from kvstore.client.coordination.lease import Lease, LeaseClient
 from kvstore.client.coordination.watch import Watch
 from kvstore.client.transactions.inner_locks import InnerLock
@@ -144,7 +145,7 @@ class Lock(AsyncOnlyContext):
         """
         if not self.token:
             raise Refused("this lock is not held", code="lock_not_held")
-        return self._fence
+        return self._fence.held
 
     async def __aenter__(self) -> Lock:
         if self._lease is not None:
@@ -172,11 +173,11 @@ class Lock(AsyncOnlyContext):
             lease, self._lease = self._lease, None
             await lease.__aexit__(type(error), error, None)
             raise
-        self._fence = Compare(self.key, Target.CREATE_REVISION, Relation.EQUAL, self.token)
+        held = Compare(self.key, Target.CREATE_REVISION, Relation.EQUAL, self.token)
         if transactions:  # only the outermost can write
             no_plain_holder = Compare(self._prefix, Target.COUNT, Relation.EQUAL, 0, self._prefix + _IN_TRANSACTION)
-            self._inner = InnerLock(transactions[0], self._fence, no_plain_holder, self._client.txn)
-        self._block = Block(self._client, self)
+            self._inner = InnerLock(transactions[0], held, no_plain_holder, self._client.txn)
+        self._fence = Fence(self._client, self._name, self._prefix, held)
         return self
 
     async def __aexit__(
@@ -186,8 +187,8 @@ class Lock(AsyncOnlyContext):
         lease, self._lease = self._lease, None
         self.token = 0
         assert lease is not None
-        self._block.has_rejected |= lease.lost
-        self._block.close(has_failed=error is not None)
+        self._fence.block.has_rejected |= lease.lost
+        self._fence.block.close(has_failed=error is not None)
         inner, self._inner = self._inner, None
         if inner is not None and inner.guard_commit() and isinstance(error, Exception | None):
             inner.release_later(lambda: self._release(lease, None))
@@ -203,8 +204,8 @@ class Lock(AsyncOnlyContext):
 
     async def _check_not_held_by_caller(self) -> None:
         """Raise if the caller would wait for itself: `RuntimeError`, or `LockHeld` if `wait_s` limits the wait."""
-        for lock in enclosing(self._client, Lock):
-            if lock._prefix == self._prefix and lock._block.is_callers_own and await self._client.txn([lock._fence]):
+        for fence in enclosing(self._client, Fence):
+            if fence.prefix == self._prefix and fence.block.is_callers_own and await fence.is_held():
                 message = (
                     f"this task or thread already holds the lock {self._name!r}, and would wait for itself: acquire "
                     "it only in the outer block"

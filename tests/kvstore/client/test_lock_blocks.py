@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from concurrent.futures import ThreadPoolExecutor
+from contextvars import copy_context
 from typing import Any
 
 import pytest
@@ -134,6 +135,33 @@ async def test_siblings_of_a_rejected_write_stay_rejected_after_the_block(kv: Cl
     with pytest.raises(error):
         await tasks[0]
     assert await contents(kv) == {"failure": "recorded", "task": "recorded"}
+
+
+async def test_reusing_a_lock_does_not_revive_the_tasks_of_its_lost_block(kv: Client) -> None:
+    lock = kv.lock("a")
+    acquired_again = asyncio.Event()
+
+    async def write_later() -> None:
+        await acquired_again.wait()
+        await kv.put("b", "stale")
+
+    with pytest.raises(ConditionFailed):  # noqa: PT012  # the error must end the block
+        async with lock:
+            await lose(kv, lock)
+            sibling = asyncio.create_task(write_later())
+            await kv.put("a", "stale")
+    async with lock:
+        acquired_again.set()
+        with pytest.raises(ConditionFailed):
+            await sibling
+    assert await contents(kv) == {}
+
+
+def test_thread_that_is_given_the_context_is_inside_the_block(blocking_kv: SyncClient) -> None:
+    with blocking_kv.lock("a") as lock, ThreadPoolExecutor() as threads:
+        blocking_kv.revoke_lease(int(lock.key[-16:], 16))
+        error = threads.submit(copy_context().run, blocking_kv.put, "a", "stale").exception()
+    assert isinstance(error, ConditionFailed)
 
 
 async def test_holder_cannot_wait_for_itself(kv: Client) -> None:
