@@ -146,6 +146,21 @@ async def test_update_that_protects_itself_is_not_repeated(kv: Client, protectio
     assert await contents(kv) == {"commits": "4", "n": "4"}
 
 
+async def test_compaction_of_the_history_that_validation_needs_causes_a_retry(store: Client) -> None:
+    attempts = []
+
+    async def body(txn: Transaction) -> None:
+        attempts.append(txn)
+        await scan(store)
+        written = await store.txn(success=[Put("k/2", "")])
+        if len(attempts) == 1:
+            await store.compact(written.revision)
+        txn.put("result", str(len(attempts)))
+
+    await store.run_transaction(body)
+    assert (await contents(store))["result"] == "2"
+
+
 async def test_retry_takes_no_intent_on_what_the_body_writes_outside(kv: Client, monkeypatch: Any) -> None:
     intents = []
     release_intent = RetryState.release_intent

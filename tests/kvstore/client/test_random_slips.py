@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
+from contextlib import suppress
 from random import Random
 from typing import Any
 
@@ -11,6 +12,7 @@ import pytest
 
 import kvstore
 from kvstore import Client, Transaction
+from tests.kvstore.client.slips import elsewhere
 from tests.support.length import length
 
 ACCOUNTS = range(4)
@@ -23,6 +25,7 @@ class Clerk:
     def __init__(self, kv: Client, rng: Random) -> None:
         self.kv = kv
         self.rng = rng
+        self.moves = 0
         self.accounts = kv.collection("accounts", int)
         self.vault = kv.collection("vault", list[int])  # changed only under the lock
 
@@ -69,13 +72,15 @@ class Clerk:
                 raise error
 
     async def under_lock(self) -> None:
-        """Move 1 from the first number to the second, and sometimes stall until the lock has expired."""
+        """Move 1 from the first number to the second. Sometimes, stall until the next holder has done the same."""
         async with self.kv.lock("vault") as lock:
             first, second = await self.vault.get("balances")
             if self.rng.random() < 0.3:
                 await self.kv.revoke_lease(int(lock.key[-16:], 16))
-                await asyncio.sleep(0.005)
+                with suppress(kvstore.ConditionFailed):  # the next holder may stall too
+                    await elsewhere(self.under_lock())
             await self.vault.put("balances", [first - 1, second + 1])
+            self.moves += 1
 
     async def work(self, outcomes: Counter[tuple[str, str]]) -> None:
         for _ in range(TRANSFERS_PER_CLERK):
@@ -106,6 +111,6 @@ async def test_total_never_changes(kv: Client, request: pytest.FixtureRequest) -
     for revision in range(first.revision, kv.revision + 1):
         balances = [item.value async for item in accounts.scan(revision=revision)]
         assert sum(balances) == BALANCE * len(ACCOUNTS), revision
-    moved = outcomes["under_lock", "done"]
+    moved = sum(clerk.moves for clerk in clerks)
     assert await vault.get("balances") == [-moved, moved]
     assert {("transfer", "done"), ("gathered", "rejected"), ("under_lock", "rejected")} <= outcomes.keys()
