@@ -3,13 +3,14 @@
 A *caller* is a task, a call of `asyncio.to_thread`, or any other thread. A caller's read becomes *stale* when another
 caller writes that key. Stale reads alone are harmless, so only these writes are rejected:
 
-1. A write by a caller with a stale read, to a key that another caller has used. No order of the two callers might
-   explain the result (Cahill et al., "Serializable Isolation for Snapshot Databases", 2008).
+1. A write by a caller with a stale read, to a key that another caller has used. The result may then match no serial
+   order of the two callers (Cahill et al., "Serializable Isolation for Snapshot Databases", 2008).
 2. If the reader started the writer after its read, as with `wait_for(helper(txn))`, the two ran one after another. The
    reader may then write anything but that key, which it must read again first.
-3. A task may pass what it has read to another, as in `gather(txn.get(a), txn.get(b))`, and nothing shows to which. So
-   if a reader of the key is unknown to the writer, rule 2 applies to every task that exists at that moment, and with
-   several such readers, so does rule 1. The writer's ancestors are exempt, except from rule 2 after several reads.
+3. A task may pass what it has read to another, as in `gather(txn.get(a), txn.get(b))`, and nothing shows to which. If
+   a reader of the key is not an ancestor of the writer, any task that exists at that moment may hold its result. Rule 2
+   then applies to those tasks, and so does rule 1 if there are several such readers. The writer's ancestors are exempt
+   from rule 1, and also from rule 2 if the key was read only once.
 
 Each context carries a vector clock of the reads that precede it, which the tasks that it starts inherit.
 """
@@ -141,8 +142,8 @@ class Sharing:
 
     def _remember(self, history: _History) -> None:
         current = histories.get()
-        has_others = len(current) > (self in current)
-        histories.set({**_open_histories(), self: history} if has_others else {self: history})
+        others = {} if current.keys() <= {self} else _open_histories()
+        histories.set({**others, self: history})
 
     def _refresh(self, caller: int, start: bytes, end: bytes | None) -> None:
         stale = self._stale.get(caller, set())
