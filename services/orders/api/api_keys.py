@@ -1,4 +1,4 @@
-"""Admin endpoints for managing API keys."""
+"""Endpoints for managing API keys."""
 
 from __future__ import annotations
 
@@ -8,8 +8,9 @@ from aiohttp import web
 from msgspec import Meta
 
 from services.contracts.api_keys import ApiKeyBody
+from services.contracts.users import NAMES_MAX, NamesBody
 from services.orders.staff.api_keys import ApiKeys
-from services.shared.api.endpoints import Access, Call, get, post
+from services.shared.api.endpoints import Access, Call, Query, get, post
 from services.shared.auth.tokens import Scope
 from services.shared.http.bodies import Name, RequestBody
 from services.shared.http.responses import json_response
@@ -23,6 +24,17 @@ class ApiKeyInput(RequestBody, frozen=True):
 
     name: Name
     scopes: Annotated[tuple[Scope, ...], Meta(min_length=1, max_length=len(Scope))]
+
+
+class KeyNamesQuery(Query, frozen=True):
+    ids: Annotated[
+        str,
+        Meta(
+            pattern=rf"\A[0-9]{{1,16}}(,[0-9]{{1,16}}){{0,{NAMES_MAX - 1}}}\Z",
+            description=f"Up to {NAMES_MAX} API key ids, separated by commas.",
+            examples=["1,2"],
+        ),
+    ]
 
 
 class ApiKeyEndpoints:
@@ -48,6 +60,14 @@ class ApiKeyEndpoints:
     async def list_api_keys(self, call: Call) -> web.Response:
         """List API keys, oldest first"""
         return json_response(encode(await self._keys.read_all()))
+
+    @get("/v1/api-key-names", {200: NamesBody}, access=Access.STAFF)
+    async def read_api_key_names(self, call: Call, query: KeyNamesQuery) -> web.Response:
+        """Read the names of several API keys
+
+        Use this to show who made a change. A revoked key's name is available for 180 days.
+        """
+        return json_response(encode(NamesBody(await self._keys.names([int(id_) for id_ in query.ids.split(",")]))))
 
     @post("/v1/api-keys/{id}/revoke", {200: ApiKeyBody}, access=Access.ADMIN, idempotent=True)
     async def revoke_api_key(self, call: Call, id: Id) -> Response:

@@ -20,7 +20,7 @@ import hashlib
 import hmac
 import secrets
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from typing import Final
 
 import msgspec
@@ -30,6 +30,7 @@ import kvstore
 from services.contracts.api_keys import API_KEY_IDS, ApiKeyBody, ApiKeyState
 from services.orders.records.alerts import AlertKind, put_alert
 from services.orders.records.damage import decode_intact
+from services.shared.api.audit_api import AuditQuery, AuditReader
 from services.shared.auth.ended_sessions import EndedSessions
 from services.shared.auth.tokens import API_KEY_PREFIX, TOKEN_TTL_S, Caller, Role, Scope, token_problem
 from services.shared.events.records import Grant
@@ -90,6 +91,16 @@ class ApiKeys:
     async def read_all(self) -> list[ApiKeyBody]:
         keys = await self._decode_keys(await self._store.range(API_KEYS, _RANGE_END))
         return sorted(map(_body, keys), key=lambda key: key.created_at)
+
+    async def names(self, key_ids: Collection[int]) -> dict[int, str]:
+        """Return the keys' names by id. A revoked key is included for as long as its revocation is in the audit log."""
+        names = {key.id: key.name for key in await self.read_all() if key.id in key_ids}
+        audit = AuditReader(self._store, Service.ORDERS)
+        for key_id in set(key_ids) - set(names):
+            page = await audit.page(AuditQuery(about=f"api-keys/{key_id}", action="revoke_api_key"))
+            if page.data:
+                names[key_id] = str(page.data[0].before.get("name", ""))
+        return names
 
     async def create(self, command: IdempotentRequest, admin: int, name: str, scopes: tuple[Scope, ...]) -> Response:
         """Create a key. Replayed responses omit the secret. Raises `Problem` `too_many_api_keys`."""

@@ -7,6 +7,7 @@ from typing import Final
 from aiohttp import web
 
 from services.contracts.api_keys import ApiKeyBody
+from services.pages.presentation.staff_names import load_names
 from services.pages.presentation.wording import N_, SCOPES
 from services.pages.serving.rendering import View
 from services.pages.serving.routing import Access, Page
@@ -15,7 +16,9 @@ from services.pages.visitor.visit import Visit
 
 
 async def show_keys(visit: Visit) -> View:
-    return View("staff/api_keys.html", keys=await visit.orders.get("/v1/api-keys", list[ApiKeyBody]))
+    keys = await visit.orders.get("/v1/api-keys", list[ApiKeyBody])
+    await load_names(visit, (key.created_by for key in keys))
+    return View("staff/api_keys.html", keys=keys)
 
 
 async def create(visit: Visit) -> web.Response:

@@ -6,17 +6,21 @@ Cursors are time-based and mean the same in both services, so a single cursor pa
 from __future__ import annotations
 
 import asyncio
+import re
 from collections.abc import Mapping
 from typing import Final, NamedTuple
 
+from services.contracts.orders import is_guest
+from services.pages.presentation.staff_names import load_names
 from services.pages.presentation.wording import SERVICES
 from services.pages.serving.rendering import View
 from services.pages.serving.routing import Access, Page
-from services.pages.staff.overview import date_parameter
+from services.pages.staff.periods import date_parameter
 from services.pages.visitor.backend import Refusal
 from services.pages.visitor.visit import Visit
 from services.shared.api import paging
 from services.shared.api.audit_api import AuditEntryBody
+from services.shared.store.ids import order_number, parse_id, parse_order_number
 
 _ENTRIES_PER_PAGE: Final = 25
 
@@ -43,10 +47,19 @@ def merge_pages(pages: Mapping[str, paging.Page[AuditEntryBody]], limit: int) ->
     return paging.Page(page_rows, True, end)
 
 
+def _parse_target(text: str) -> str:
+    """Return the resource for an order number, which may follow a word as in "Order #…", and otherwise `text`."""
+    for number in (text, re.sub(r"^[^\W\d]+[\s:：/]+", "", text)):
+        if order_id := parse_order_number(number):
+            return f"orders/{order_id}"
+    return text
+
+
 async def show_audit(visit: Visit) -> View:
     last_day = date_parameter(visit, "to")
     filters = {
-        **{name: visit.parameter(name) for name in ("about", "user", "action", "starting_after")},
+        **{name: visit.parameter(name) for name in ("user", "action", "starting_after")},
+        "about": _parse_target(visit.parameter("about")),
         "until": visit.reader.midnight(last_day, 1) if last_day else None,
     }
     selected = [service for service in visit.services if visit.parameter("of") in ("", service.name)]
@@ -62,7 +75,14 @@ async def show_audit(visit: Visit) -> View:
         results = []
     pages = {str(service.name): page for service, page in zip(selected, results, strict=False) if page is not None}
     services = [(name, visit.reader.text(label)) for name, label in SERVICES.items()]
-    return View("staff/audit.html", page=merge_pages(pages, _ENTRIES_PER_PAGE), services=services)
+    page = merge_pages(pages, _ENTRIES_PER_PAGE)
+    await load_names(visit, (user_id for _, entry in page.data for user_id in (entry.actor, entry.subject)))
+    orders = {
+        entry.target: order_number(order_id)
+        for _, entry in page.data
+        if entry.target.startswith("orders/") and (order_id := parse_id(entry.target.removeprefix("orders/")))
+    }
+    return View("staff/audit.html", page=page, services=services, order_numbers=orders, is_guest=is_guest)
 
 
 PAGES: Final = [Page("/staff/audit", show_audit, Access.STAFF)]

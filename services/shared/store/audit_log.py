@@ -61,6 +61,7 @@ class Origin(Struct, frozen=True):
     address: str
     user_agent: str
     request_id: str
+    language: str = ""  # for the account emails that the request causes; never stored in the log
 
 
 OPERATOR: Final = Origin("", "python -m services", "")

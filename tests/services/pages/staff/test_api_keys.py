@@ -17,7 +17,7 @@ async def test_api_key_is_shown_once_and_named_in_audit_log(pages: Pages) -> Non
 
     key = Person(int(secret.split("_")[1]), "", secret)
     await pages.paid_shop.post_ok(key, "/v1/products/cup/stock", DELIVERY)
-    assert "an app" in (await admin.open("/staff/variant?sku=cup")).text()
+    assert "API key <b>Depot" in (await admin.open("/staff/variant?sku=cup")).text()
     assert "API key <b>Depot" in (await admin.open(f"/staff/audit?about=staff/{key.id}")).text()
     assert secret not in str((await admin.open("/staff/api-keys")).page)
     assert "Depot" not in (await admin.submit(f"revoke-{key.id}")).text()
