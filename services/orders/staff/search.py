@@ -243,6 +243,7 @@ class OrderSearch:
                 order.attention_codes,
                 order.version,
                 export_status(order),
+                order.events,
             )
             for order in page.data
         ]

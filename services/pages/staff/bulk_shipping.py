@@ -13,7 +13,8 @@ from typing import Annotated, Final, NamedTuple
 from aiohttp import web
 from msgspec import Meta
 
-from services.pages.presentation.wording import N_, refusal_text
+from services.pages.presentation.order_conflicts import Changes, read_changes, version_to_send
+from services.pages.presentation.wording import N_, REFUSALS, refusal_text
 from services.pages.serving.rendering import View
 from services.pages.staff.label_checks import LabelChecks, Remark
 from services.pages.staff.tracking_file import Label
@@ -26,7 +27,7 @@ _INTERRUPTED: Final = N_("Interrupted. Submit the same orders again; none will b
 
 
 class Parcel(NamedTuple):
-    """A parcel with all open units of an order, to be shipped only if the order is still at `version`."""
+    """A parcel with all open units of an order, to be shipped only if no change since `version` bears on that."""
 
     order_id: int
     version: Annotated[str, Meta(pattern=r"\A[!-~]+\Z")]  # it is sent as a header
@@ -42,11 +43,12 @@ class OrderLabels(NamedTuple):
 
 
 class _Skip(NamedTuple):
-    """Why an order was not shipped, and the parcels among which staff may choose."""
+    """Why an order was not shipped, the parcels among which staff may choose, and any changes they had not seen."""
 
     order_id: int | None
     remarks: list[Remark]
     choices: Sequence[Parcel] = ()
+    changes: Changes | None = None
 
 
 def group_by_order(labels: list[Label]) -> list[OrderLabels]:
@@ -67,7 +69,7 @@ async def ship_orders(visit: Visit, entries: Sequence[Parcel | OrderLabels]) -> 
         except Refusal as refusal:
             if refusal.status == 401:
                 raise
-            skip = _skip(entry, refusal_text(Refusal("order_changed") if refusal.status == 412 else refusal))
+            skip = _skip(entry, refusal_text(refusal))
             if refusal.is_transient or refusal.status == 429:
                 skip = _skip(entry, _INTERRUPTED)
                 deadline = 0
@@ -90,10 +92,25 @@ async def _ship(visit: Visit, entry: Parcel | OrderLabels, checks: LabelChecks) 
     parcel = entry if isinstance(entry, Parcel) else await _find_parcel(entry, checks)
     if isinstance(parcel, _Skip):
         return parcel
+    if await _ship_if_unchanged(visit, parcel, parcel.version):
+        return None
+    version = await version_to_send(visit, parcel.order_id, "ship", parcel.version)
+    if version is not None and await _ship_if_unchanged(visit, parcel, version):
+        return None
+    changes = await read_changes(visit, parcel.order_id, parcel.version)
+    return _skip(entry, REFUSALS["order_changed"])._replace(changes=changes)
+
+
+async def _ship_if_unchanged(visit: Visit, parcel: Parcel, version: str) -> bool:
     body = {"carrier": parcel.carrier or None, "tracking": parcel.tracking or None}
-    headers = {"If-Match": parcel.version, "Idempotency-Key": secrets.token_hex(16)}
-    await visit.orders.send("POST", f"/v1/orders/{parcel.order_id}/shipments", body, headers=headers)
-    return None
+    headers = {"If-Match": version, "Idempotency-Key": secrets.token_hex(16)}
+    try:
+        await visit.orders.send("POST", f"/v1/orders/{parcel.order_id}/shipments", body, headers=headers)
+    except Refusal as refusal:
+        if refusal.code != "precondition_failed":
+            raise
+        return False
+    return True
 
 
 async def _find_parcel(entry: OrderLabels, checks: LabelChecks) -> Parcel | _Skip:

@@ -8,6 +8,7 @@ from aiohttp import web
 
 from services.contracts.orders import OrderListBody
 from services.contracts.shop import RestoreBody, UnknownPaymentBody
+from services.pages.presentation.order_conflicts import GuardedAction, with_seen_tags
 from services.pages.presentation.wording import N_
 from services.pages.serving.rendering import View
 from services.pages.serving.routing import Access, Page
@@ -36,6 +37,7 @@ async def show_restore(visit: Visit) -> View | web.Response:
             "/v1/staff-orders", OrderListBody, state="confirmed", placed_to=restore.orders.until, limit=_PAGE_SIZE,
             starting_after=visit.parameter("starting_after"),
         )  # fmt: skip
+        orders = with_seen_tags(orders)
     return View("staff/restore.html", restore=restore, payments=payments, orders=orders)
 
 
@@ -52,4 +54,6 @@ async def confirm(visit: Visit) -> str:
     return "/staff/packing"
 
 
-PAGES: Final = [Page("/staff/restore", show_restore, Access.STAFF, {"has-left": record_parcel, "confirm": confirm})]
+PAGES: Final = [
+    Page("/staff/restore", show_restore, Access.STAFF, {"has-left": GuardedAction(record_parcel), "confirm": confirm})
+]

@@ -9,6 +9,7 @@ const pageUrl = location.pathname + location.search;
 let source = null;
 let timer = 0;
 let failures = 0;
+let submittedForm = null;
 
 // If the visitor has lost access, reload the page so that the server can ask them to sign in.
 // Skip this while a form is being edited, to keep its input. The server will hold the form when it is submitted.
@@ -17,6 +18,22 @@ async function checkAccess() {
   const isDenied = response && ([403, 404].includes(response.status) || new URL(response.url).pathname === "/sign-in");
   if (isDenied && !document.querySelector("[data-keep]")) location.replace(pageUrl);
   else if (failures > 0) document.body.dataset.stream = "lost";
+}
+
+// Show the events that made an update remove forms in use, followed by their text so that it can be copied.
+function reportRemoved(forms, events) {
+  const create = (tag, properties) => Object.assign(document.createElement(tag), properties);
+  const history = create("ol", { className: "story" });
+  for (const event of events) history.appendChild(event.cloneNode(true)).removeAttribute("id");
+  const message = create("div", { className: "note bad", role: "alert", tabIndex: -1 });
+  message.append(create("strong", { textContent: document.querySelector(".stream-lost").dataset.formGone }), history);
+  const inputs = forms.flatMap((form) => [...form.querySelectorAll("[data-keep] .field :is(textarea, input)")]);
+  const fields = inputs.filter((input) => input.value).map((input) => {
+    input.readOnly = true;
+    return input.closest(".field");
+  });
+  document.getElementById("content").before(message, ...fields);
+  message.focus();
 }
 
 // Only a page that has just loaded passes `shownEvent`. Later streams start with the whole page, because some changes
@@ -36,13 +53,11 @@ function connect(shownEvent = "") {
       for (const message of document.querySelectorAll("#notice, #refusal")) message.remove();
     }
     const page = new DOMParser().parseFromString(event.data, "text/html");
-    const fields = [...document.querySelectorAll("[data-keep] .field :is(textarea, [type=text])")];
+    const formsInUse = [...document.querySelectorAll("form[data-keep], details[open] > form")];
+    const newEvents = [...page.querySelectorAll("#story li")].filter(({ id }) => !document.getElementById(id));
     update(document.getElementById("content"), page.getElementById("content"));
-    // If the update removed a form, move its edited fields to the end of the page so that they can be copied.
-    for (const field of fields.filter((input) => !input.isConnected && input.value !== input.defaultValue)) {
-      field.readOnly = true;
-      document.getElementById("main").append(field.closest(".field"));
-    }
+    const removedForms = formsInUse.filter((form) => !form.isConnected && form !== submittedForm);
+    if (removedForms.length) reportRemoved(removedForms, newEvents);
   };
   source.onerror = () => {
     source.close();
@@ -55,6 +70,7 @@ function connect(shownEvent = "") {
 for (const type of ["input", "submit"]) {
   document.addEventListener(type, (event) => event.target.closest("form")?.setAttribute("data-keep", ""));
 }
+document.addEventListener("submit", (event) => (submittedForm = event.target));
 // If this page is a POST response, stop the browser from offering to resubmit it on Back.
 history.replaceState(null, "", location.href);
 if (document.querySelector(".stream-lost")) {

@@ -1,0 +1,209 @@
+"""An order's forms neither overwrite nor repeat a change that their user has not seen, and say what happened."""
+
+from __future__ import annotations
+
+from copy import copy
+
+import pytest
+from playwright.async_api import Browser, expect
+
+from tests.services.pages.browsing import ADDRESS, Visitor
+from tests.services.pages.conftest import Pages
+from tests.services.pages.purchases import open_paid_order
+from tests.services.pages.staff.colleagues import GRACE, GRACE_EMAIL, sign_in_grace
+from tests.support.browser import NO_CHROMIUM, TIMEOUT_MS, find_chromium
+from tests.support.shop.shop import PASSWORD
+
+integration = pytest.mark.integration
+
+
+async def order_by_transfer(pages: Pages) -> Visitor:
+    buyer = await (await pages.customer()).start_checkout("cup")
+    await buyer.submit("order", {**ADDRESS, "way": "bank_transfer"})
+    await buyer.wait_for_text("IBAN")
+    return buyer
+
+
+async def set_metadata(pages: Pages, customer: Visitor) -> None:
+    path = f"/v1{customer.url.path}/metadata"
+    await pages.paid_shop.post_ok(pages.paid_shop.staff, path, {"metadata": {"erp": "17"}})
+
+
+async def test_form_names_the_colleague_who_cancelled_the_order(pages: Pages) -> None:
+    customer, staff = await open_paid_order(pages)
+    packing = await copy(staff).open("/staff/packing")
+    bulk = copy(packing)
+    checkbox = bulk.page.select("#to-pack [type=checkbox]")[0]
+    await (await sign_in_grace(pages, staff.url.path)).submit("cancel", {"reason": "a duplicate"})
+
+    await staff.submit("ship", {"tracking": "JJD01"}, 412)
+    await packing.submit(f"ship-{customer.url.name}", {"tracking": "JJD01"}, 412)
+    selection = {str(checkbox["name"]): checkbox["value"], "then": "ship"}
+    await bulk.request("POST", bulk.url, data=bulk.fields("selected") | selection)
+    await customer.submit("address", {"line1": "1 New Road"}, 412)
+
+    for report in (staff.text("#refusal"), packing.text("#refusal"), bulk.text("#skipped")):
+        assert "Cancellation started" in report
+        assert GRACE in report
+    assert "no longer applies" in staff.text("#refusal")
+    assert "JJD01" in staff.text("#typed")
+    assert "a duplicate" in customer.text("#refusal")
+    assert "Grace" not in customer.html
+
+
+@integration
+async def test_bulk_cancellation_says_why_each_order_was_skipped(pages: Pages) -> None:
+    cancelled, paid, untouched = [await order_by_transfer(pages) for _ in range(3)]
+    staff = await (await pages.staff()).open("/staff/orders")
+    grace = await sign_in_grace(pages, f"/staff{cancelled.url.path}")
+    await grace.submit("cancel", {"reason": "a duplicate"})
+    await (await grace.open(f"/staff{paid.url.path}")).submit("mark-paid-1", {"reference": "statement 1"})
+
+    await staff.submit("cancel-unpaid", {f"order-{buyer.url.name}": "on" for buyer in (cancelled, paid, untouched)})
+
+    report = staff.text("#refusal")
+    for text in ("1 of 3", "a duplicate", "Order confirmed", GRACE, cancelled.text("h1"), paid.text("h1")):
+        assert text in report
+    assert untouched.text("h1") not in report
+
+
+@integration
+@pytest.mark.parametrize(
+    ("form", "theirs", "mine", "event"),
+    [
+        ("address", {"line1": "1 Their Road"}, {"line1": "2 My Road"}, "Delivery address changed"),
+        ("email", {"email": "theirs@example.com"}, {"email": "mine@example.com"}, "Email address changed"),
+        ("refund", {"reduction:cup": "1", "reason": "a scratch"}, {"reduction:cup": "1", "reason": "mine"}, "€1.00"),
+    ],
+)
+async def test_second_colleague_is_stopped_once(
+    pages: Pages, form: str, theirs: dict[str, str], mine: dict[str, str], event: str
+) -> None:
+    path = f"/staff{(await pages.guest_with_paid_order('guest@example.com')).url.path}"
+    staff = await (await pages.staff()).open(path)
+    await (await sign_in_grace(pages, path)).submit(form, theirs)
+
+    await staff.submit(form, mine, 412)
+
+    assert event in staff.text("#refusal")
+    assert GRACE in staff.text("#refusal")
+    assert staff.fields(form).items() >= mine.items()
+    await staff.submit(form)
+
+
+@integration
+async def test_parts_are_not_shipped_twice_nor_tracking_overwritten(pages: Pages) -> None:
+    _, staff = await open_paid_order(pages, cups=3)
+    grace = await sign_in_grace(pages, staff.url.path)
+    await grace.submit("ship", {"pieces:cup": 1})
+    assert GRACE in (await staff.submit("ship", {"pieces:cup": 1}, 412)).text("#refusal")
+
+    await grace.submit("tracking-1", {"tracking": "THEIRS"})
+    await staff.submit("tracking-1", {"tracking": "MINE"}, 412)
+    assert "THEIRS" in staff.text("#shipment-1")
+    assert "MINE" in (await staff.submit("tracking-1")).text("#shipment-1")
+
+
+@integration
+async def test_hold_is_not_released_after_the_customer_changed_the_address(pages: Pages) -> None:
+    customer, staff = await open_paid_order(pages)
+    await staff.submit("hold")
+    await customer.submit("address", {"line1": "1 New Road"})
+    await staff.submit("release", status=412)
+    assert "Delivery address changed" in staff.text("#refusal")
+    assert "the customer" in staff.text("#refusal")
+    await staff.submit("release")
+
+
+@integration
+async def test_invalid_form_also_reports_the_change(pages: Pages) -> None:
+    _, staff = await open_paid_order(pages)
+    await (await sign_in_grace(pages, staff.url.path)).submit("refund", {"amount": "1", "reason": "a scratch"})
+    await staff.submit("refund", {"amount": "one", "reason": "a scratch"}, 422)
+    assert GRACE in staff.text("#refusal")
+
+
+@integration
+async def test_staff_do_not_cancel_an_order_that_was_paid_meanwhile(pages: Pages) -> None:
+    shop = pages.paid_shop
+    order = await shop.place_order()
+    payment = await shop.start_bank_challenge(order)
+    staff = await (await pages.staff()).open(f"/staff/orders/{order['id']}")
+    await shop.answer_bank_challenge(payment)
+    await shop.wait_for_order(order, payment_status="paid")
+    assert "Order confirmed" in (await staff.submit("cancel", status=412)).text("#refusal")
+
+
+@integration
+async def test_customer_neither_overwrites_an_address_nor_repeats_a_return(pages: Pages) -> None:
+    customer, staff = await open_paid_order(pages, cups=2)
+    await staff.submit("address", {"line1": "1 Their Road"})
+    await customer.submit("address", {"name": "Zoë Smith"}, 412)
+    assert "1 Their Road" in customer.text("#ship-to address")
+    assert "Zoë Smith" in (await customer.submit("address")).text("#ship-to address")
+
+    await (await (await staff.open()).submit("ship")).submit("deliver-1")
+    await customer.open()
+    await staff.submit("return", {"pieces:cup": 1})
+    assert "Return 1" in (await customer.submit("return", {"pieces:cup": 1}, 412)).text("#refusal")
+    assert not customer.page.select("#return-2")
+
+
+@integration
+async def test_customer_is_told_why_an_order_can_no_longer_be_paid(pages: Pages) -> None:
+    buyer = await order_by_transfer(pages)
+    grace = await (await sign_in_grace(pages, f"/staff{buyer.url.path}")).submit("cancel", {"reason": "a duplicate"})
+    await grace.wait_for_text("Cancelled", "#state")
+    assert "a duplicate" in (await buyer.submit("pay", {"way": "sandbox:tok_ok"}, 409)).text("#refusal")
+
+
+@integration
+async def test_irrelevant_changes_block_nothing(pages: Pages) -> None:
+    customer, staff = await open_paid_order(pages, cups=2)
+    bulk = await copy(staff).open("/staff/packing")
+    checkbox = bulk.page.select("#to-pack [type=checkbox]")[0]
+    await set_metadata(pages, customer)
+    await bulk.request(
+        "POST", bulk.url, data=bulk.fields("selected") | {str(checkbox["name"]): checkbox["value"], "then": "ship"}
+    )
+    assert "1 of 1" in bulk.text("#shipped")
+
+    customer, staff = await open_paid_order(pages, cups=2)
+    await customer.submit("address", {"line1": "1 New Road"})
+    await staff.submit("refund", {"amount": "1", "reason": "a scratch"})
+    await customer.submit("address", {"line1": "2 New Road"})
+    await staff.open()
+    await set_metadata(pages, customer)
+    await staff.submit("ship")
+
+
+@integration
+async def test_resubmitted_form_does_not_conflict_with_itself(pages: Pages) -> None:
+    _, staff = await open_paid_order(pages)
+    form = staff.fields("refund", {"amount": "1", "reason": "a scratch"})
+    await staff.request("POST", staff.url, data=form)
+    await pages.serve()  # another process, which does not remember the form
+    await staff.request("POST", pages.server.make_url(staff.url.path), data=form)
+    assert (staff.status, len(staff.page.select("[id^=grant-]"))) == (200, 1)
+
+
+@integration
+@pytest.mark.skipif(find_chromium() is None, reason=NO_CHROMIUM)
+async def test_live_page_explains_why_an_open_form_has_gone(pages: Pages, browser: Browser) -> None:
+    customer, staff = await open_paid_order(pages)
+    await sign_in_grace(pages, "/staff")
+    page = await browser.new_page()
+    await page.goto(str(pages.server.make_url(f"/sign-in?next={staff.url.path}")))
+    await page.fill("#sign-in [name=email]", GRACE_EMAIL)
+    await page.fill("#sign-in [name=password]", PASSWORD)
+    await page.press("#sign-in [name=password]", "Enter")
+    await page.click("#open-ship summary")
+    await page.fill("#ship-tracking", "JJD01")
+    await page.fill("#note-text", "Half a sentence")
+
+    await customer.submit("cancel", {"reason": "too slow"})
+
+    for text in ("no longer applies", "too slow", "the customer"):
+        await expect(page.get_by_role("alert")).to_contain_text(text, timeout=TIMEOUT_MS)
+    await expect(page.locator("#ship-tracking")).to_have_value("JJD01")
+    await expect(page.locator("#note-text")).to_have_value("Half a sentence")
