@@ -41,6 +41,7 @@ from services.orders.catalogue.images import Images
 from services.orders.catalogue.limits import Limits
 from services.orders.catalogue.search.search import ProductSearch
 from services.orders.catalogue.stock_counts import StockCounts
+from services.orders.checkout.availability import watch_availability
 from services.orders.checkout.cart_bodies import Quotes
 from services.orders.checkout.carts import Carts
 from services.orders.checkout.placement import OrderPlacement
@@ -234,6 +235,7 @@ def create_app(
     app.cleanup_ctx.append(background_task(partial(watch_schedules, store)))
     app.cleanup_ctx.append(background_task(partial(finish_confirmations, store)))
     app.cleanup_ctx.append(background_task(partial(watch_backups, store)))
+    app.cleanup_ctx.append(background_task(partial(watch_availability, store)))
     checks = (
         app[CERTIFICATES].check,
         delivery.check_given_up,

@@ -21,6 +21,7 @@ from services.orders.invoices.issuing import (
     retry_failed_documents,
 )
 from services.orders.migrations import MIGRATIONS
+from services.orders.order.account_email import MOVE_ORDERS_JOB, move_orders
 from services.orders.order.order_store import OrderStore
 from services.orders.payments.payment_jobs import (
     PAYMENT_MOVED,
@@ -85,6 +86,7 @@ class OrderJobs:
             IMPORT_JOB: partial(_run_import, store, Imports(store)),
             FORGET_CUSTOMER_JOB: partial(forget_customer, store, orders),
             FORGET_ORDER_JOB: partial(forget_order, store, orders),
+            MOVE_ORDERS_JOB: partial(move_orders, store, orders),
             CHECK_CORRECTION_JOB: partial(_check_correction, orders),
         }
 

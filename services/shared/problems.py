@@ -111,6 +111,8 @@ PROBLEMS: dict[str, ProblemKind] = {
     "coupon_used_up": ProblemKind(409, "The coupon has reached its usage limit"),
     "coupon_not_applicable": ProblemKind(409, "The coupon does not apply to this order"),
     "coupon_needs_account": ProblemKind(409, "The coupon requires an account"),
+    "coupon_needs_online_payment": ProblemKind(409, "The coupon is not available for this payment method"),
+    "not_reservable": ProblemKind(409, "The goods cannot be reserved for this payment method"),
     "coupon_throttled": ProblemKind(429, "Too many invalid coupon codes", retryable=True),
     "too_many_reissues": ProblemKind(409, "The invoice has been reissued too many times"),
     "no_e_invoice": ProblemKind(409, "This document cannot be represented in EN 16931"),

@@ -42,7 +42,8 @@ from services.orders.records.compliance import (
 from services.orders.records.prices import TABLES_KEY, decode_tables
 from services.orders.records.products import PRODUCTS_CHANGED, build_item
 from services.orders.records.settings import read_shop
-from services.shared.api.endpoints import Access, Call, Query, delete, get, post, put
+from services.shared.api.endpoints import Access, Call, Condition, Query, delete, get, post, put
+from services.shared.api.etags import check_match, etag
 from services.shared.api.uploads import Media, Upload
 from services.shared.http.bodies import Name, RequestBody, Text
 from services.shared.http.responses import json_response
@@ -50,7 +51,7 @@ from services.shared.problems import Problem, field_problem
 from services.shared.store.audit_log import AuditLog, Change, diff_fields
 from services.shared.store.ids import ID_MAX, Id, now_ms
 from services.shared.store.owners import Service
-from services.shared.store.records import encode, read_values
+from services.shared.store.records import encode, read_values, revision_of
 
 _WEBP_TYPE: Final = "image/webp"
 _LISTED_BRANDS_MAX: Final = 200  # not paginated, but brands without a manufacturer sort first
@@ -135,12 +136,13 @@ class ComplianceApi:
     @get("/v1/catalogue/manufacturer", {200: Manufacturer}, reads_token=False, problems=("not_found",))
     async def read_manufacturer(self, call: Call, query: BrandQuery) -> web.Response:
         """Read the manufacturer of a brand"""
-        manufacturer = manufacturer_from_record(await self._store.get(manufacturer_key(query.brand)))
+        record = await self._store.get(manufacturer_key(query.brand))
+        manufacturer = manufacturer_from_record(record)
         if manufacturer is None:
             raise Problem("not_found", "This brand has no manufacturer yet")
-        return json_response(encode(manufacturer))
+        return json_response(encode(manufacturer), headers={"ETag": etag(revision_of(record))})
 
-    @put("/v1/catalogue/manufacturer", {200: Manufacturer}, access=Access.STAFF)
+    @put("/v1/catalogue/manufacturer", {200: Manufacturer}, access=Access.STAFF, condition=Condition.OPTIONAL)
     async def put_manufacturer(self, call: Call, query: BrandQuery, body: ManufacturerInput) -> web.Response:
         """Set the manufacturer of a brand
 
@@ -155,7 +157,7 @@ class ComplianceApi:
         await self._change_manufacturer(call, query.brand, convert(to_builtins(body), StoredManufacturer))
         return json_response(encode(body))
 
-    @delete("/v1/catalogue/manufacturer", {204: None}, access=Access.STAFF)
+    @delete("/v1/catalogue/manufacturer", {204: None}, access=Access.STAFF, condition=Condition.OPTIONAL)
     async def delete_manufacturer(self, call: Call, query: BrandQuery) -> web.Response:
         """Remove the manufacturer of a brand"""
         await self._change_manufacturer(call, query.brand, None)
@@ -245,6 +247,7 @@ class ComplianceApi:
         key = manufacturer_key(brand)
 
         def plan(old: kvstore.Record | None) -> tuple[Change, list[kvstore.Operation]]:
+            check_match(call.request, revision_of(old))
             before, after = to_builtins(diff_fields(manufacturer_from_record(old), new, Manufacturer.__struct_fields__))
             change = Change(target="shop/manufacturers", before=before, after={"brand": brand, **after})
             return change, [kvstore.Delete(key) if new is None else kvstore.Put(key, encode(new))]

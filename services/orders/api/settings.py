@@ -61,8 +61,8 @@ from services.orders.records.settings import (
     decode_test_email,
     decode_text,
     default_owner_language,
+    owner_from_record,
     owner_write,
-    read_owner,
     read_shop,
     read_shop_and_revision,
     read_text,
@@ -70,7 +70,7 @@ from services.orders.records.settings import (
     texts_prefix,
 )
 from services.shared.api.endpoints import Access, Call, Condition, Query, delete, get, post, put
-from services.shared.api.etags import check_match, etag, etag_response
+from services.shared.api.etags import check_match, check_tags, etag, etag_response
 from services.shared.api.uploads import Media, Upload
 from services.shared.emails.incidents import send_tracked
 from services.shared.emails.mailers import Mailer, NotSent
@@ -176,10 +176,10 @@ class ShopApi:
     @get("/v1/shop", {200: ShopBody, 304: None}, reads_token=False)
     async def read_shop(self, call: Call) -> web.Response:
         """Read the shop's name and logo hash"""
-        shop, revision = await read_shop_and_revision(self._store)
-        return etag_response(call.request, encode(shop), revision, int(shop.charges_vat))
+        shop, revisions = await read_shop_and_revision(self._store)
+        return etag_response(call.request, encode(shop), *revisions)
 
-    @put("/v1/shop", {200: ShopBody}, access=Access.ADMIN)
+    @put("/v1/shop", {200: ShopBody}, access=Access.ADMIN, condition=Condition.OPTIONAL)
     async def put_shop(self, call: Call, body: ShopInput) -> web.Response:
         """Set the shop's name and colour
 
@@ -214,9 +214,12 @@ class ShopApi:
             file = await asyncio.to_thread(resize_logo, body)
         return await self._change_shop(call, [kvstore.Put(LOGO_KEY, file)], logo=logo_hash(file))
 
-    @delete("/v1/shop/logo", {200: ShopBody}, access=Access.ADMIN)
+    @delete("/v1/shop/logo", {200: ShopBody}, access=Access.ADMIN, condition=Condition.OPTIONAL)
     async def delete_logo(self, call: Call) -> web.Response:
-        """Remove the shop's logo"""
+        """Remove the shop's logo
+
+        `If-Match` takes the shop's ETag.
+        """
         return await self._change_shop(call, [kvstore.Delete(LOGO_KEY)], logo="")
 
     @get("/v1/shop/texts/{name}/{language}", {200: TextBody}, reads_token=False, allows_stale=True)
@@ -275,9 +278,17 @@ class ShopApi:
     async def read_owner_mails(self, call: Call) -> web.Response:
         """Read the owner's notification settings"""
         await self._audit.record_view(call.staff)
-        return json_response(encode((await read_owner(self._store)).body()))
+        record = await self._store.get(OWNER_KEY)
+        owner = await owner_from_record(self._store, record)
+        return json_response(encode(owner.body()), headers={"ETag": etag(revision_of(record))})
 
-    @put("/v1/shop/owner-mails", {200: OwnerMailsBody}, access=Access.ADMIN, grants_access=True)
+    @put(
+        "/v1/shop/owner-mails",
+        {200: OwnerMailsBody},
+        access=Access.ADMIN,
+        grants_access=True,
+        condition=Condition.OPTIONAL,
+    )
     async def put_owner_mails(self, call: Call, body: OwnerMailsInput) -> web.Response:
         """Update the owner's notification settings
 
@@ -288,15 +299,21 @@ class ShopApi:
         new = StoredOwner(email, language, body.kinds, Grant(call.staff.user_id, now_ms()))
         change = Change(target="shop/owner-mails", after={"kinds": " ".join(new.kinds if new.email else ())})
         write = await owner_write(self._store, new)
-        await self._audit.update(call.staff, OWNER_KEY, lambda _: (change, [write]))
+
+        def plan(old: kvstore.Record | None) -> tuple[Change, list[kvstore.Operation]]:
+            check_match(call.request, revision_of(old))
+            return change, [write]
+
+        await self._audit.update(call.staff, OWNER_KEY, plan)
         return json_response(encode(new.body()))
 
     @get("/v1/shop/unpaid-budget", {200: Budget}, access=Access.STAFF)
     async def read_budget(self, call: Call) -> web.Response:
         """Read the budget for unpaid orders"""
-        return json_response(encode(budget_from_record(await self._store.get(BUDGET_KEY))))
+        record = await self._store.get(BUDGET_KEY)
+        return json_response(encode(budget_from_record(record)), headers={"ETag": etag(revision_of(record))})
 
-    @put("/v1/shop/unpaid-budget", {200: Budget}, access=Access.ADMIN)
+    @put("/v1/shop/unpaid-budget", {200: Budget}, access=Access.ADMIN, condition=Condition.OPTIONAL)
     async def put_budget(self, call: Call, body: BudgetInput) -> web.Response:
         """Set the budget for unpaid orders
 
@@ -305,6 +322,7 @@ class ShopApi:
         new = Budget(**asdict(body))
 
         def plan(old: kvstore.Record | None) -> tuple[Change, list[kvstore.Operation]]:
+            check_match(call.request, revision_of(old))
             before, after = diff_fields(budget_from_record(old), new, Budget.__struct_fields__)
             write = kvstore.Put(BUDGET_KEY, encode(StoredBudget(**asdict(new))))
             return Change(target="shop/unpaid-budget", before=before, after=after), [write]
@@ -382,16 +400,19 @@ class ShopApi:
         return ""
 
     async def _change_shop(self, call: Call, writes: list[kvstore.Operation], **fields: Any) -> web.Response:
+        _, (_, *other_revisions) = await read_shop_and_revision(self._store)
+
         def plan(old: kvstore.Record | None) -> tuple[Change, list[kvstore.Operation]]:
+            check_tags(call.request, [etag(revision_of(old), *other_revisions)])
             new = replace(shop_from_record(old), **fields)
             before, after = diff_fields(shop_from_record(old), new, fields)
             put_identity = kvstore.Put(IDENTITY_KEY, encode(StoredShop(**asdict(new))))
             return Change(target="shop/identity", before=before, after=after), [put_identity, *writes]
 
-        await self._audit.update(call.staff, IDENTITY_KEY, plan)
+        _, revision = await self._audit.update(call.staff, IDENTITY_KEY, plan)
         shop = await read_shop(self._store)
         self._shop_cache.set(shop)
-        return json_response(encode(shop))
+        return json_response(encode(shop), headers={"ETag": etag(revision, *other_revisions)})
 
     async def _change_text(self, call: Call, name: str, language: str, new: StoredText | None) -> int:
         key = texts_prefix(name) + language.encode()

@@ -128,7 +128,10 @@ async def default_owner_language(store: kvstore.Client) -> str:
 
 
 async def read_owner(store: kvstore.Client) -> StoredOwner:
-    record = await store.get(OWNER_KEY)
+    return await owner_from_record(store, await store.get(OWNER_KEY))
+
+
+async def owner_from_record(store: kvstore.Client, record: kvstore.Record | None) -> StoredOwner:
     return await personal_data(store, Service.ORDERS).decode(StoredOwner, record.value) if record else StoredOwner()
 
 
@@ -143,17 +146,18 @@ async def read_shop(store: kvstore.Client) -> ShopBody:
     return (await read_shop_and_revision(store))[0]
 
 
-async def read_shop_and_revision(store: kvstore.Client) -> tuple[ShopBody, int]:
-    """Return the shop settings and a version number that changes with them. Raises `KvError`."""
+async def read_shop_and_revision(store: kvstore.Client) -> tuple[ShopBody, tuple[int, ...]]:
+    """Return the shop settings and the parts of their ETag, starting with the identity's revision. Raises `KvError`."""
     reads = map(kvstore.Range, (IDENTITY_KEY, TABLES_KEY, SETTINGS_KEY))
     *results, titles = (await store.txn(success=[*reads, kvstore.Range(TITLES, kvstore.prefix_end(TITLES))])).ranges
-    records = identity, prices, invoicing = tuple(map(record_of, results))
+    identity, prices, invoicing = map(record_of, results)
     pages = tuple(PageLink(*astuple(decode_title(record.value))) for record in titles.records)
     tables = decode_tables(prices.value) if prices else StoredTables()
     country = tables.home or (decode_settings(invoicing.value).seller.address.country if invoicing else "")
     charges_vat = _charges_tax_now(tables)
     shop = replace(shop_from_record(identity), is_in_eu=country in EU_COUNTRIES, charges_vat=charges_vat, pages=pages)
-    return shop, sum(map(revision_of, (*records, *titles.records)))
+    others = sum(map(revision_of, (prices, invoicing, *titles.records)))
+    return shop, (revision_of(identity), others, int(charges_vat))
 
 
 def _charges_tax_now(tables: StoredTables) -> bool:

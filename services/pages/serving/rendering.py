@@ -37,6 +37,7 @@ from services.contracts.orders import OrderBody
 from services.contracts.shop import ShopBody, ShopCache
 from services.pages.presentation import next_steps, plots, wording
 from services.pages.serving.compression import accepts_gzip, deflate_segment, gzip_encode, may_compress_secrets
+from services.pages.visitor.edits import Edits
 from services.pages.visitor.localization import Reader, language_name
 from services.pages.visitor.visit import Site, Visit
 from services.shared.colours import readable_colour, text_colour_for
@@ -147,6 +148,7 @@ class View:
         notice = ""
         if not visit.is_stream:
             notice, visit.memory.notice = visit.memory.notice, ""
+        visit.edits = Edits(visit.form, visit.refusal)
         name = self._template
         values = {**self._values, "visit": visit, "reader": visit.reader, "notice": notice}
         values["style_path"] = _build_stylesheet(visit.site.overlay, visit.shop.colour).path

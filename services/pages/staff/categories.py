@@ -16,7 +16,9 @@ _PAGE_PATH: Final = "/staff/categories"
 
 async def show_categories(visit: Visit) -> View:
     categories = await read_categories(visit)
-    selected = next((category for category in categories if str(category.id) == visit.parameter("change")), None)
+    selected, etag = None, ""
+    if any(str(category.id) == visit.parameter("change") for category in categories):
+        selected, etag = await visit.orders.find_with_etag(f"/v1/categories/{visit.parameter('change')}", CategoryBody)
     valid_parents = [
         category for category in categories if selected is None or category.path[: len(selected.path)] != selected.path
     ]
@@ -24,7 +26,7 @@ async def show_categories(visit: Visit) -> View:
     children: dict[int, list[CategoryBody]] = {}
     for category in categories:
         children.setdefault(category.parent_id, []).append(category)
-    return View("staff/categories.html", children=children, chosen=selected, parents=parents)
+    return View("staff/categories.html", children=children, chosen=selected, parents=parents, etag=etag)
 
 
 def _parse_category(visit: Visit) -> dict[str, object]:
@@ -38,13 +40,13 @@ async def add(visit: Visit) -> str:
 
 
 async def save(visit: Visit) -> str:
-    await visit.orders.send("PUT", f"/v1/categories/{visit.number('category')}", _parse_category(visit))
+    await visit.save(visit.orders, "PUT", f"/v1/categories/{visit.number('category')}", _parse_category(visit))
     visit.flash(N_("Your changes have been saved."))
     return _PAGE_PATH
 
 
 async def remove(visit: Visit) -> str:
-    await visit.orders.send("DELETE", f"/v1/categories/{visit.number('category')}")
+    await visit.save(visit.orders, "DELETE", f"/v1/categories/{visit.number('category')}")
     visit.flash(N_("Category deleted."))
     return _PAGE_PATH
 

@@ -29,8 +29,8 @@ _CONFIRM_BUDGET_S: Final = 10.0  # stays below proxy timeouts; the page then lis
 async def show_compliance(visit: Visit) -> View:
     if "brand" in visit.request.query:
         brand = visit.parameter("brand")
-        manufacturer = await visit.orders.find(_MANUFACTURER_PATH, Manufacturer, brand=brand)
-        return View("staff/eu_law.html", brand=brand, manufacturer=manufacturer)
+        manufacturer, etag = await visit.orders.find_with_etag(_MANUFACTURER_PATH, Manufacturer, brand=brand)
+        return View("staff/eu_law.html", brand=brand, manufacturer=manufacturer, etag=etag)
     brands, prices, notices = await asyncio.gather(
         visit.orders.get("/v1/catalogue/brands", list[BrandBody]),
         visit.orders.get(_PRIOR_PRICES_PATH, UnconfirmedPrices),
@@ -47,7 +47,7 @@ async def save_manufacturer(visit: Visit) -> str:
     person = _parse_contact(visit, "eu_")
     body = _parse_contact(visit, "") | {"responsible_person": person if any(person.values()) else None}
     try:
-        await visit.orders.send("PUT", _MANUFACTURER_PATH, body, parameters={"brand": visit.parameter("brand")})
+        await visit.save(visit.orders, "PUT", _MANUFACTURER_PATH, body, parameters={"brand": visit.parameter("brand")})
     except Refusal as refusal:
         for error in refusal.errors:
             if error.pointer.startswith("/responsible_person/"):
@@ -58,7 +58,7 @@ async def save_manufacturer(visit: Visit) -> str:
 
 
 async def remove_manufacturer(visit: Visit) -> str:
-    await visit.orders.send("DELETE", _MANUFACTURER_PATH, parameters={"brand": visit.parameter("brand")})
+    await visit.save(visit.orders, "DELETE", _MANUFACTURER_PATH, parameters={"brand": visit.parameter("brand")})
     visit.flash(N_("Your changes have been saved."))
     return _PAGE_PATH
 

@@ -18,10 +18,8 @@ _BANNER_PATH: Final = "/v1/shop/banner"
 
 
 async def show_home(visit: Visit) -> View:
-    reply = await visit.orders.send("GET", _HOME_PATH)
+    body, etag = await visit.orders.find_with_etag(_HOME_PATH, home.HomeBody)
     categories = [(str(category.id), " › ".join(category.path)) for category in await read_categories(visit)]
-    body = reply.decoded(home.HomeBody)
-    etag = reply.headers["ETag"]
     return View("staff/home.html", home=body, etag=etag, categories=categories, limits=home)
 
 
@@ -41,11 +39,8 @@ async def save(visit: Visit) -> None:
         if len(ids) > limit:
             raise invalid_field(name, "too_many_featured")
     text_fields = {name: visit.text(name) for name in ("headline", "intro")}
-    etag = visit.header_value("etag")
-    headers = {"If-None-Match": "*"} if etag == '"0"' else {"If-Match": etag}
     body = {**text_fields, "product_ids": products, "category_ids": categories}
-    reply = await visit.orders.send("PUT", _HOME_PATH, body, headers=headers)
-    visit.form["etag"] = reply.headers["ETag"]  # if the image is rejected, the redisplayed form needs the new ETag
+    await visit.save(visit.orders, "PUT", _HOME_PATH, body)
     if visit.uploads:
         await visit.orders.send("PUT", _BANNER_PATH, visit.uploads[0])
     elif "no_banner" in visit.form:

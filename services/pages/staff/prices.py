@@ -2,14 +2,19 @@
 
 from __future__ import annotations
 
+import hashlib
 import re
-from collections.abc import Callable
+from collections import Counter
+from collections.abc import Callable, Sequence
+from datetime import UTC, datetime
 from decimal import Decimal
 from functools import partial
 from typing import Any, Final
 
+import msgspec
+
 from services.contracts.addresses import COUNTRIES
-from services.contracts.price_tables import COUPON_CODE_PATTERN, Coupon, CouponBody, PriceTables
+from services.contracts.price_tables import COUPON_CODE_PATTERN, Coupon, CouponBody, PriceTables, ShippingRate, TaxRate
 from services.contracts.prices import PERCENT
 from services.pages.presentation.wording import N_
 from services.pages.serving.rendering import View
@@ -32,41 +37,57 @@ async def show_tables(visit: Visit) -> View:
     shipping_countries = {country for row in tables.shipping_rates for country in row.countries}
     without_rate = sorted(shipping_countries - tax_countries - set(tables.export_countries)) if tax_countries else []
     currency = await default_currency(visit)
-    etag = reply.headers["ETag"]
-    return View("staff/prices.html", tables=tables, without_rate=without_rate, currency=currency, etag=etag)
-
-
-async def _update_tables(visit: Visit, change: Callable[[Json], None]) -> None:
-    """Apply `change` to the tables, unless they were modified after the form was rendered. Raises `Refusal`."""
-    reply = await visit.orders.send("GET", TABLES_PATH)
-    etag = visit.header_value("etag")
-    if reply.headers["ETag"] != etag:
-        raise Refusal("precondition_failed", 412)
-    tables = reply.decoded(Json)
-    change(tables)
-    await visit.orders.send(
-        "PUT", TABLES_PATH, tables, headers={"If-None-Match": "*"} if etag == '"0"' else {"If-Match": etag}
+    return View(
+        "staff/prices.html",
+        tables=tables,
+        tax_rows=_rows_by_id(tables.tax_rates),
+        shipping_rows=_rows_by_id(tables.shipping_rates),
+        without_rate=without_rate,
+        currency=currency,
+        etag=reply.headers["ETag"],
     )
+
+
+def _rows_by_id(rows: Sequence[TaxRate | ShippingRate]) -> dict[str, TaxRate | ShippingRate]:
+    """Identify each row by the orders that it applies to, which is not affected by changes to other rows.
+
+    Rows that apply to the same orders are identified by their content and position instead.
+    """
+    scopes = [_scope(row) for row in rows]
+    counts = Counter(scopes)
+    identified = {}
+    for index, (scope, row) in enumerate(zip(scopes, rows, strict=True)):
+        identity = msgspec.json.encode(scope if counts[scope] == 1 else (index, row))
+        identified[hashlib.blake2b(identity, digest_size=6).hexdigest()] = row
+    return identified
+
+
+def _scope(row: TaxRate | ShippingRate) -> tuple[object, ...]:
+    if isinstance(row, TaxRate):
+        return row.countries, row.tax_class, row.starts_at
+    return row.countries, row.currency, row.name, row.is_pickup, row.weight_max_g, row.goods_min
+
+
+async def _save_tables(visit: Visit, tables: PriceTables, changes: Json) -> None:
+    await visit.save(visit.orders, "PUT", TABLES_PATH, msgspec.structs.asdict(tables) | changes)
     visit.flash(N_("Your changes have been saved."))
 
 
 async def save_settings(visit: Visit) -> None:
     exports = _parse_countries(visit, "export_countries")
     settings = {"prices": visit.text("prices"), "home": visit.text("home"), "export_countries": exports}
-    await _update_tables(visit, lambda tables: tables.update(settings))
+    await _save_tables(visit, await visit.orders.get(TABLES_PATH, PriceTables), settings)
 
 
 async def set_row(table: str, parse_row: Callable[[Visit], Json] | None, visit: Visit) -> str:
-    """Replace or append the row at the form's index. If `parse_row` is None, delete the row."""
-    index = visit.number("row")
-    rows = [] if parse_row is None else [parse_row(visit)]
-
-    def change(tables: Json) -> None:
-        if not 0 <= index <= len(tables[table]):
-            raise Refusal("outdated_form", 409)
-        tables[table][index : index + 1] = rows
-
-    await _update_tables(visit, change)
+    """Replace the row that the form names, or append one if it names none. If `parse_row` is None, delete the row."""
+    tables = await visit.orders.get(TABLES_PATH, PriceTables)
+    rows: Json = _rows_by_id(getattr(tables, table))
+    row_id = visit.text("row")
+    if row_id and row_id not in rows:
+        raise Refusal("rate_gone", 409)
+    rows[row_id] = parse_row(visit) if parse_row else None
+    await _save_tables(visit, tables, {table: [row for row in rows.values() if row is not None]})
     return "/staff/prices"
 
 
@@ -111,7 +132,21 @@ def _optional_amount(visit: Visit, name: str, currency: str) -> int:
 async def show_coupons(visit: Visit) -> View:
     after = visit.parameter("starting_after")
     page = await visit.orders.get("/v1/coupons", paging.Page[CouponBody], limit=_COUPONS_PER_PAGE, starting_after=after)
-    return View("staff/coupons.html", page=page, blank=Coupon(""))
+    return View("staff/coupons.html", page=page, blank=Coupon(""), status=_coupon_status)
+
+
+def _coupon_status(coupon: CouponBody) -> str:
+    """Return why customers cannot use the coupon now, or an empty string if they can."""
+    now = datetime.now(UTC)
+    if not coupon.is_active:
+        return N_("Archived")
+    if coupon.ends_at and datetime.fromisoformat(coupon.ends_at) <= now:
+        return N_("Expired")
+    if coupon.limit and coupon.used >= coupon.limit:
+        return N_("Used up")
+    if coupon.starts_at and datetime.fromisoformat(coupon.starts_at) > now:
+        return N_("Scheduled")
+    return ""
 
 
 async def show_coupon(visit: Visit) -> View:
@@ -148,8 +183,7 @@ async def create_coupon(visit: Visit) -> str:
 
 
 async def save_coupon(visit: Visit) -> None:
-    headers = {"If-Match": visit.header_value("etag")}
-    await visit.orders.send("PUT", f"/v1/coupons/{visit.path_param('code')}", _parse_coupon(visit), headers=headers)
+    await visit.save(visit.orders, "PUT", f"/v1/coupons/{visit.path_param('code')}", _parse_coupon(visit))
     visit.flash(N_("Your changes have been saved."))
 
 

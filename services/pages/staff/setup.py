@@ -29,12 +29,13 @@ from services.contracts.shop import (
 from services.pages.presentation.wording import N_
 from services.pages.serving.rendering import View
 from services.pages.serving.routing import Access, Page
-from services.pages.visitor.backend import Refusal
+from services.pages.visitor.backend import MISSING_ETAG, Refusal
 from services.pages.visitor.visit import Visit
 from services.shared.emails.rendering import SHOP_COLOUR
 
 _SHOP_PATH: Final = "/v1/shop"
-_MISSING_ETAG: Final = '"0"'  # the ETag of a page that does not exist yet
+_OWNER_PATH: Final = f"{_SHOP_PATH}/owner-mails"
+_BUDGET_PATH: Final = f"{_SHOP_PATH}/unpaid-budget"
 
 
 class Step(NamedTuple):
@@ -84,30 +85,41 @@ def _eu_steps(eu: EuDuties) -> list[Step]:
 
 
 async def show_setup(visit: Visit) -> View:
-    visit.known_shop.set(await visit.orders.get(_SHOP_PATH, ShopBody))  # the steps depend on the shop's country
+    reply = await visit.orders.send("GET", _SHOP_PATH)
+    shop = reply.decoded(ShopBody)
+    visit.known_shop.set(shop)  # the steps depend on the shop's country
     setup, steps = await read_steps(visit)
-    owner = await visit.orders.get(f"{_SHOP_PATH}/owner-mails", OwnerMailsBody) if visit.is_admin else None
-    budget = await visit.orders.get(f"{_SHOP_PATH}/unpaid-budget", Budget)
-    return View("staff/setup.html", owner=owner, budget=budget, setup=setup, steps=steps, name_chars_max=NAME_CHARS_MAX)
+    owner, owner_etag = await visit.orders.find_with_etag(_OWNER_PATH, OwnerMailsBody) if visit.is_admin else (None, "")
+    budget, budget_etag = await visit.orders.find_with_etag(_BUDGET_PATH, Budget)
+    return View(
+        "staff/setup.html",
+        shop=shop,
+        owner=owner,
+        budget=budget,
+        etags={"shop": reply.headers["ETag"], "owner": owner_etag, "budget": budget_etag},
+        setup=setup,
+        steps=steps,
+        name_chars_max=NAME_CHARS_MAX,
+    )
 
 
 async def save_branding(visit: Visit) -> None:
     colour = "" if visit.text("colour") == SHOP_COLOUR else visit.text("colour")  # a colour picker is never empty
     body = {"name": visit.text("name"), "colour": colour, "shows_name": "shows_name" in visit.form}
-    await visit.orders.send("PUT", _SHOP_PATH, body)
+    await visit.save(visit.orders, "PUT", _SHOP_PATH, body)
     if visit.uploads:
         await visit.orders.send("PUT", f"{_SHOP_PATH}/logo", visit.uploads[0])
     visit.flash(N_("Your changes have been saved."))
 
 
 async def remove_logo(visit: Visit) -> None:
-    await visit.orders.send("DELETE", f"{_SHOP_PATH}/logo")
+    await visit.save(visit.orders, "DELETE", f"{_SHOP_PATH}/logo")
     visit.flash(N_("Your changes have been saved."))
 
 
 async def save_budget(visit: Visit) -> None:
     body = {name: visit.number(name) for name in ("stock_percent", "emails_per_hour")}
-    await visit.orders.send("PUT", f"{_SHOP_PATH}/unpaid-budget", body)
+    await visit.save(visit.orders, "PUT", _BUDGET_PATH, body)
     visit.flash(N_("Your changes have been saved."))
 
 
@@ -124,7 +136,7 @@ async def save_owner_emails(visit: Visit) -> None:
     body = {"email": visit.text("email") or None, "kinds": kinds}
     if visit.reader.language != visit.reader.default_language:  # otherwise, follow the shop's language if it changes
         body["language"] = visit.reader.language
-    await visit.orders.send("PUT", f"{_SHOP_PATH}/owner-mails", body)
+    await visit.save(visit.orders, "PUT", _OWNER_PATH, body)
     visit.flash(N_("Your changes have been saved."))
 
 
@@ -144,27 +156,18 @@ async def add_page(visit: Visit) -> str:
 
 
 async def show_text(visit: Visit) -> View:
-    body = TextBody("", "", visit.parameter("title"))
-    etag = _MISSING_ETAG
-    try:
-        reply = await visit.orders.send("GET", _text_path(visit))
-    except Refusal as refusal:
-        if refusal.code != "not_found":
-            raise
-    else:
-        etag, stored = reply.headers["ETag"], reply.decoded(TextBody)
-        body = TextBody(stored.language, "", body.title) if etag == _MISSING_ETAG else stored
+    body, etag = await visit.orders.find_with_etag(_text_path(visit), TextBody)
+    if body is None or etag == MISSING_ETAG:  # it exists at most in another language
+        body = TextBody(body.language if body else "", "", visit.parameter("title"))
     if body.is_html:
         body = replace(body, text=as_typed(body.text))
     return View("staff/text.html", found=body, etag=etag, chars_max=TEXT_CHARS_MAX, title_max=NAME_CHARS_MAX)
 
 
 async def save_text(visit: Visit) -> str:
-    etag = visit.header_value("etag")
     text = visit.lines("text")
-    headers = {"If-None-Match": "*"} if etag == _MISSING_ETAG else {"If-Match": etag}
     method, body = ("PUT", {"text": text, "title": visit.text("title") or None}) if text else ("DELETE", None)
-    await visit.orders.send(method, _text_path(visit), body, headers=headers)
+    await visit.save(visit.orders, method, _text_path(visit), body)
     visit.flash(N_("Your changes have been saved."))
     if embedded_images(text):
         visit.extend_flash(N_("Images were removed from the text, because pages cannot contain them."))

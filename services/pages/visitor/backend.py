@@ -36,6 +36,7 @@ _LARGE_TIMEOUT: Final = aiohttp.ClientTimeout(total=55.0)  # proxies usually wai
 _STREAM_TIMEOUT: Final = aiohttp.ClientTimeout(connect=5.0, sock_read=45.0)  # a stream has a heartbeat every 15 s
 # A search may return a short page even though more results exist. This limits the requests made to fill one page.
 _REQUESTS_MAX: Final = 4
+MISSING_ETAG: Final = '"0"'  # the ETag of a record that does not exist yet
 _VISITS_MAX: Final = IN_FLIGHT_MAX * 2 // 5  # leaves a fifth of the capacity free even if both services hang
 # These codes mean that the service is temporarily unavailable and the request had no effect.
 _UNAVAILABLE_CODES: Final = frozenset({"store_unavailable", "overloaded", "shutting_down"})
@@ -170,12 +171,17 @@ class Service:
 
     async def find(self, path: str, body_type: type[T], **parameters: str) -> T | None:
         """Like `get`, but return None if the resource does not exist."""
+        return (await self.find_with_etag(path, body_type, **parameters))[0]
+
+    async def find_with_etag(self, path: str, body_type: type[T], **parameters: str) -> tuple[T | None, str]:
+        """Like `find`, but also return the ETag for a form that edits or creates the resource."""
         try:
-            return await self.get(path, body_type, **parameters)
+            reply = await self.send("GET", path, parameters=parameters)
         except Refusal as refusal:
             if refusal.code != "not_found":
                 raise
-            return None
+            return None, MISSING_ETAG
+        return reply.decoded(body_type), reply.headers.get("ETag", "")
 
     async def page(self, path: str, page_type: type[Page[T]], limit: int, **parameters: str | int | None) -> Page[T]:
         """Return one page of a list, making up to `_REQUESTS_MAX` requests to fill it."""

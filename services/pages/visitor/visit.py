@@ -22,14 +22,25 @@ from services.contracts.catalogue.product_lists import CategoryCount
 from services.contracts.currency_symbols import contradicts_currency
 from services.contracts.shop import ShopBody, ShopCache, fetch_shop
 from services.contracts.users import SessionBody
-from services.pages.visitor.backend import Backend, Refusal, Reply, Service, ServiceName, invalid_field
+from services.pages.visitor.backend import (
+    MISSING_ETAG,
+    Backend,
+    Parameters,
+    Refusal,
+    Reply,
+    Service,
+    ServiceName,
+    invalid_field,
+)
 from services.pages.visitor.cache import Cache, Entry, Region
 from services.pages.visitor.cookie import Memory, UserSession, is_plain_http
+from services.pages.visitor.edits import Edits
 from services.pages.visitor.localization import Reader
 from services.pages.visitor.renewals import Renewals
 from services.shared.auth.tokens import Role
 from services.shared.http.client_addresses import HEADER as FORWARDED_FOR
 from services.shared.http.client_addresses import client_address, storefront_forwarded_for, user_agent
+from services.shared.language import EMAIL_LANGUAGE_HEADER
 from services.shared.http.responses import CONTEXT, REQUEST_ID_HEADER
 from services.shared.overlay import NO_OVERLAY, Overlay
 from services.shared.private_files import Reloadable
@@ -157,10 +168,14 @@ class Visit:
         self.is_form_shown = False
         """Whether the page contains the submitted form. If not, the input is displayed as text."""
         self.refusal: Refusal | None = None
+        self.edits = Edits({}, None)
+        """Merges the submitted form into the page. Each rendering replaces it."""
         self.wrong_fields: dict[str, tuple[str, str]] = {}
         """The label and error message of each invalid field rendered so far, by element id."""
         self.unavailable: set[ServiceName] = set()
         """The services whose data is missing from the page. A banner reports them."""
+        self.staff_names: dict[int, str] = {}
+        """The names of the colleagues and API keys that the page mentions (`staff_names.py`)."""
         self.known_shop = backends.known_shop
         self.top_categories = backends.top_categories
         self._renewals = backends.renewals
@@ -171,7 +186,7 @@ class Visit:
         headers = {"User-Agent": user_agent(request), str(REQUEST_ID_HEADER): request[CONTEXT].request_id}
         if address := client_address(request):
             headers[FORWARDED_FOR] = storefront_forwarded_for(address)
-        self._users_headers = headers
+        self._users_headers = headers | {EMAIL_LANGUAGE_HEADER: self.reader.language}
         self._orders_headers = dict(headers)
         self.users = Service(backends.users, lambda _: self._users_headers)
         self.orders = Service(backends.orders, self._headers_for_orders)
@@ -263,12 +278,8 @@ class Visit:
         self.set_user(UserSession(session.user_id, session.role, *tokens, expires_s, session.needs_second_factor))
 
     def start_session(self, session: SessionBody) -> None:
-        """Switch to a new session, and rotate the CSRF token in case someone else knows the old one."""
-        old = self.memory
-        self.clear_session()
-        self.memory.guest_cart, self.memory.cart_units = old.guest_cart, old.cart_units
-        self.memory.cart_secret, self.memory.cart_number = old.cart_secret, old.cart_number
-        self.memory.cart_copy = old.cart_copy
+        """Switch to a new session of the same user, and rotate the CSRF token in case someone else knows the old one."""
+        self.memory.form_token = Memory().form_token
         self.store_tokens(session)
 
     def clear_session(self) -> None:
@@ -329,6 +340,15 @@ class Visit:
     def flash(self, message: str, **values: object) -> None:
         """Show a message at the top of the next page."""
         self.memory.notice = self.reader.text(message, **values)
+        self.memory.is_warning = False
+
+    def warn(self, message: str) -> None:
+        """Like `flash`, for bad news. An earlier warning is kept."""
+        if not (self.memory.notice and self.memory.is_warning):
+            self.flash(message)
+        elif self.reader.text(message) not in self.memory.notice:
+            self.extend_flash(message)
+        self.memory.is_warning = True
 
     def extend_flash(self, message: str) -> None:
         """Append a sentence to the message set by `flash`."""
@@ -412,18 +432,17 @@ class Visit:
         checked = [field.partition(":")[2] for field in self.form if field.startswith(f"{name}:")]
         return list(dict.fromkeys([*checked, *self.text(name).replace(",", " ").split()]))
 
-    def etag(self, form_id: str, current: str) -> str:
-        """Return the ETag to embed in a form.
-
-        A redisplayed form keeps its original ETag until the user has been warned of a conflict. Otherwise it would
-        silently overwrite the other change.
-        """
-        is_conflict_reported = self.refusal is not None and self.refusal.code in (
-            "precondition_failed",
-            "outdated_form",
-        )
-        keep_original = self.refusal is not None and not is_conflict_reported and self.form.get("form") == form_id
-        return self.form.get("etag", current) if keep_original else current
+    async def save(
+        self, service: Service, method: str, path: str, body: Any = None, *, parameters: Parameters | None = None
+    ) -> Reply:
+        """Write the record that the form edits, unless it has changed since (`edits.py`). Raises `Refusal`."""
+        if not self.text("etag"):
+            raise Refusal("precondition_failed", 412)
+        etag = self.header_value("etag")
+        headers = {"If-None-Match": "*"} if etag == MISSING_ETAG else {"If-Match": etag}
+        reply = await service.send(method, path, body, parameters=parameters, headers=headers)
+        self.form["etag"] = reply.headers.get("ETag", etag)  # in case a later step fails and redisplays the form
+        return reply
 
     def hidden_value(self, form_id: str, name: str, new_value: str) -> str:
         """Return the value for a form's hidden `key` or `seen` field.

@@ -20,13 +20,21 @@ GATED: Final[dict[str, Release]] = {
     "contracts.catalogue.imports.Remark.code.stock_untracked": RELEASE_4_0,
     "contracts.catalogue.imports.Remark.code.unknown_word": RELEASE_4_0,
     "orders.catalogue.import_export.imports.Import.answers": RELEASE_4_0,
+    "orders.records.orders.Order.availability_changes": RELEASE_4_0,
+    "orders.records.orders.Order.coupon_claim": RELEASE_4_0,
 }
 
 # Written immediately. Say what the last release does with each, and why that does no harm.
 HARMLESS: Final[dict[str, str]] = {
+    "key.orders/discarded-stock/": "3.6.0 never reads it, and restocks a removed variant's units as it always did",
+    "key.orders/stock-discarded": "3.6.0 never reads it",
+    "key.orders/former-category/": "3.6.0 never reads it, and ignores a deleted category as it always did",
+    "orders.records.products.CategoryHistory": "3.6.0 never reads its keys",
     "contracts.catalogue.imports.Remark.column": "3.6.0 shows the remark without it",
     "contracts.catalogue.imports.Remark.current": "3.6.0 shows the remark without it",
     "contracts.catalogue.imports.Remark.product": "3.6.0 shows the remark without it",
     "orders.catalogue.import_export.imports.Import.questions": "3.6.0 shows a failed import, which changed nothing",
+    "pages.visitor.cookie.Memory.checkout_entries": "it has its own cookie, which 3.6.0 ignores",
+    "pages.visitor.cookie.Memory.is_warning": "3.6.0 shows the notice in green",
     "pages.visitor.cookie.Memory.file_answers": "3.6.0 drops it, which only loses a preselection",
 }

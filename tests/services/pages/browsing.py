@@ -52,6 +52,12 @@ class Visitor:
         links = [link for link in self.page.select(selector) if link.get_text().startswith(prefix)]
         return await self.open(str(links[0]["href"]))
 
+    async def open_rate(self, table: str, index: int) -> str:
+        """Open a row of the `tax` or `shipping` table for editing, and return the id of its form."""
+        await self.open("/staff/prices")
+        await self.open(str(self.page.select(f"#{table}-rates li > a")[index]["href"]))
+        return self.url.query["change"]
+
     async def request(self, method: str, url: URL, **options: object) -> Visitor:
         async with self.session.request(method, url, **options) as response:  # type: ignore[arg-type]
             self.url, self.status, self.headers = response.url, response.status, response.headers

@@ -231,6 +231,8 @@ def all_pages(shop: RunningShop, customer: Person, staff: Person) -> dict[str, t
     customer.page.goto("/account/addresses")
     address = str(customer.page.get_by_role("link", name="Edit", exact=True).get_attribute("href"))
     account = str(staff.page.locator("#customer a").get_attribute("href"))
+    staff.page.goto("/staff/prices")
+    tax_rate = str(staff.page.locator("#tax-rates li > a").first.get_attribute("href")).partition("#")[0]
     for person in (customer, staff, guest):
         person.page.goto("about:blank")  # closes their event streams
     public_pages = {
@@ -251,7 +253,7 @@ def all_pages(shop: RunningShop, customer: Person, staff: Person) -> dict[str, t
         "staff-product": editor, "staff-new-product": "/staff/new-product",
         "staff-categories": "/staff/categories", "staff-home": "/staff/home",
         "staff-customers": "/staff/customers", "staff-customer": account, "staff-jobs": "/staff/jobs",
-        "staff-prices": "/staff/prices?change=tax-0", "staff-coupons": "/staff/coupons",
+        "staff-prices": f"/staff/prices{tax_rate}", "staff-coupons": "/staff/coupons",
         "staff-coupon": "/staff/coupons/FIVE", "staff-setup": "/staff/setup",
         "staff-packing": "/staff/packing", "staff-restore": "/staff/restore", "staff-withdrawals": "/staff/withdrawals",
         "staff-slips": f"/staff/packing/slips?order={returned_order_id}", "staff-export": "/staff/packing/export",

@@ -38,9 +38,9 @@ async def test_guest_is_only_charged_the_shipping_price_shown(pages: Pages) -> N
         "order", {**BERLIN_ADDRESS, "email": "ada@example.com", "shipping_method": shipping_methods(guest)[1]}, 409
     )
     assert "· Express 12,90 €" in guest.text("#sums")
-    await (await staff.open("/staff/prices?change=shipping-2")).submit("shipping-2", {"price": "14"})
+    await staff.submit(await staff.open_rate("shipping", 2), {"price": "14"})
     assert "· Express 14,00 €" in (await guest.submit("order", status=409)).text("#sums")
-    await (await staff.open("?change=shipping-2")).submit("remove-shipping-2")
+    await staff.submit("remove-" + await staff.open_rate("shipping", 2))
     assert "nicht mehr verfügbar" in (await guest.submit("order", status=409)).text("#refusal")
     assert (len(shipping_methods(guest)), guest.fields("order")["city"]) == (2, "Berlin")
     assert (await pages.paid_shop.get("/v1/orders", pages.paid_shop.staff))["data"] == []
@@ -51,7 +51,7 @@ async def test_guest_is_only_charged_the_shipping_price_shown(pages: Pages) -> N
     await guest.submit("order", {"then": "update"})
     await guest.submit("order", {"shipping_method": shipping_methods(guest)[1], "then": "update"})
     await guest.submit("order")
-    await (await staff.open("?change=shipping-6")).submit("remove-shipping-6")
+    await staff.submit("remove-" + await staff.open_rate("shipping", 6))
     await guest.wait_for_text("32,50 €", "#sums")
     await staff.open("/staff/packing")
     await staff.wait_for_text("<b>Kurier", "#to-pack")

@@ -31,10 +31,10 @@ async def test_edited_rates_and_coupons_apply_to_quotes(pages: Pages) -> None:
     await staff.submit("add-shipping", {"countries": "de fi", "price": "9"})
     assert staff.text("#without-rate").endswith(": Finland")
     assert "exclude tax" in (await (await pages.guest()).open("/products/cup")).text("#price-note")
-    stale_form = (await staff.open("?change=tax-0")).fields("remove-tax-0")
-    await (await staff.open("?change=shipping-0")).submit("shipping-0", {"price": "7.50", "weight_max_g": 1000})
+    stale_form = staff.fields("remove-" + await staff.open_rate("tax", 0))
+    await staff.submit(await staff.open_rate("shipping", 0), {"price": "7.50", "weight_max_g": 1000})
     assert (await staff.request("POST", staff.url, data=stale_form)).status == 412
-    await (await staff.open("?change=tax-1")).submit("remove-tax-1")
+    await staff.submit("remove-" + await staff.open_rate("tax", 1))
     assert "5.5 % · standard · Germany, France" in staff.text("#tax-rates")
     assert "no tax is charged" not in staff.text()
     assert await quote_total() == 2110  # (12.50 + 7.50) × 1.055

@@ -157,7 +157,7 @@ async def test_setup_explains_why_imported_variants_cannot_be_bought(pages: Page
     assert admin.text("#step-delivery-times .badge") == "To do"
     await admin.open("/staff/prices")
     for row in range(len(admin.page.select("#shipping-rates li"))):
-        await (await admin.open(f"?change=shipping-{row}")).submit(f"shipping-{row}", {"days_max": 3})
+        await admin.submit(await admin.open_rate("shipping", row), {"days_max": 3})
     assert (await admin.open("/staff/setup")).text("#step-delivery-times .badge") == "Done"
 
 
