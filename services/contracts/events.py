@@ -24,6 +24,7 @@ GUEST_ERASED: Final = "guest.erased"
 CONTACT_ERASED: Final = "contact.erased"
 CONTACT_CORRECTED: Final = "contact.corrected"
 ROLE_CHANGED: Final = "account.role_changed"
+EMAIL_CHANGED: Final = "account.email_changed"
 ACCOUNT_BLOCKED: Final = "account.blocked"
 ACCOUNT_UNBLOCKED: Final = "account.unblocked"
 ADDRESS_ADDED: Final = "address.added"
@@ -82,6 +83,14 @@ class AccountBlocked(Struct, frozen=True):
 
 class AccountUnblocked(AccountBlocked, frozen=True):
     """The payload of `account.unblocked`."""
+
+
+class EmailChanged(Struct, frozen=True):
+    """The payload of `account.email_changed`. The addresses are sent only to the order service."""
+
+    user_id: Id
+    former_email: Annotated[str, Meta(max_length=254)] = ""
+    email: Annotated[str, Meta(max_length=254)] = ""
 
 
 class AccountErased(Struct, frozen=True):
@@ -150,7 +159,7 @@ _STOCK_LEVELS: Final = (("on_hand", int), ("reserved", int), ("allocated", int))
 _CAUSES: Final = (("order_id", int, UNSET), ("adjustment_id", int, UNSET))
 _OTHER_ORDER_EVENTS: Final = (
     "address_changed", "email_confirmed", "invoice_reissued", "needs_attention", "attended", "withdrawal_received",
-    "withdrawal_decided", "email_changed", "link_revoked", "handed_over",
+    "withdrawal_decided", "email_changed", "link_revoked", "handed_over", "sold_out", "back_in_stock",
 )  # fmt: skip
 
 
@@ -166,6 +175,7 @@ USER_TYPES: Final = _by_type(
     ([ACCOUNT_CREATED, ROLE_CHANGED], RoleChanged),
     ([ACCOUNT_UPDATED], _payload("AccountData", [_USER, ("fields", list[str])])),
     ([ACCOUNT_BLOCKED, ACCOUNT_UNBLOCKED], _payload("BlockData", [_USER, ("sealed", str, UNSET)])),
+    ([EMAIL_CHANGED], _payload("EmailChangeData", [_USER, ("sealed", str)])),
     ([ADDRESS_ADDED, ADDRESS_CHANGED, ADDRESS_DELETED], _payload("AddressData", [_USER, ("address_id", int)])),
     ([SESSION_ENDED], SessionEnded),
     ([ALL_SESSIONS_ENDED], AllSessionsEnded),

@@ -143,6 +143,14 @@ class FulfilmentStatus(StrEnum):
     DELIVERED = "delivered"
 
 
+class DeliveryKind(StrEnum):
+    """How an order reaches its customer. A `service` has only lines that need no shipping."""
+
+    PARCEL = "parcel"
+    PICKUP = "pickup"
+    SERVICE = "service"
+
+
 class OrderLineBody(Struct, frozen=True):
     """An order line, with the product's name and price at the time of ordering.
 
@@ -174,11 +182,14 @@ class OrderBody(Struct, frozen=True):
 
     - `refunded`: excludes pending refunds.
     - `return_status`: the state of the latest return.
-    - `is_unreserved`: stock and coupon are claimed only on payment or, for cash on delivery, when staff accept the
+    - `is_unreserved`: stock is claimed only on payment or, for cash on delivery, when staff accept the
       order. Warn the customer before they pay. If either has run out by then, staff wait for stock or refund the order
       with the `cancel_reason` `sold_out`.
     - `is_handed_over`: the warehouse has been instructed to ship the remaining units.
     - `may_have_left`: the order was handed over, or an upgrade or restore has left that unknown.
+    - `is_on_hold`: a ready pickup must not be handed over, or undelivered goods await a decision by staff. Other
+      holds are hidden from customers.
+    - `needs_shipping`: false if no line needs shipping.
     - `has_limited_release`: the order counts towards a limit per customer, and must be paid online.
     - `proof_kept_until`: after an erasure, a paid order retains its contact details and tracking numbers as hidden
       evidence until this time, or until a dispute that is then open ends.
@@ -208,6 +219,14 @@ class OrderBody(Struct, frozen=True):
     is_handed_over: bool = False
     may_have_left: bool = False
     has_limited_release: bool = False
+    is_on_hold: bool = False
+    needs_shipping: bool = True
+
+    @property
+    def delivery_kind(self) -> DeliveryKind:
+        if self.quote.is_pickup:
+            return DeliveryKind.PICKUP
+        return DeliveryKind.PARCEL if self.needs_shipping else DeliveryKind.SERVICE
 
 
 class GuestOrderBody(Struct, frozen=True):
@@ -292,6 +311,7 @@ class ListedOrderBody(Struct, frozen=True):
     """An order in a staff list. `contact` is null if absent or erased. `version` is the value for `If-Match`.
 
     `export_status` applies to orders that wait for shipment, and is null if the shipping export excludes the order.
+    `last_event` is the `seq` of its latest event.
     """
 
     order: OrderBody
@@ -299,6 +319,7 @@ class ListedOrderBody(Struct, frozen=True):
     attention_codes: tuple[str, ...]
     version: str
     export_status: ExportStatus | None = None
+    last_event: int = 0
 
 
 class OrderListBody(Struct, frozen=True):
@@ -628,7 +649,8 @@ class ActionBody(Struct, frozen=True, omit_defaults=True):
 class HoldReason(StrEnum):
     """Why an order is on hold. Each reason is also an attention code, and is visible only to staff.
 
-    A held order is left off the packing list, and cannot be shipped until it is released manually.
+    A held order is left off the packing list, and cannot be shipped or picked up until it is released manually.
+    Shipping `undelivered` units again is itself the decision that their hold asks for.
     """
 
     REFUNDED_AT_PROVIDER = "refunded_at_provider"
@@ -643,6 +665,7 @@ class HoldReason(StrEnum):
     WITHDRAWN = "withdrawn_by_customer"
     LOST_AFTER_REFUND = "lost_after_refund"
     UNRESERVED = "unreserved"
+    UNDELIVERED = "undelivered"
 
 
 class ShippingHold(StrEnum):
@@ -806,6 +829,9 @@ class IntervalStatistics(Struct, frozen=True):
 
     `placed`, `paid` and `lost` count the orders placed, confirmed, and cancelled or expired. `revenue` is captures
     minus successful refunds, in minor units per currency. Currencies without activity are omitted.
+
+    An order that is reopened is removed from `lost`, and one whose authorisation lapses from `paid`, in the interval
+    in which it was counted.
     """
 
     begins_at: Timestamp

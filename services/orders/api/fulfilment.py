@@ -10,7 +10,15 @@ from msgspec import Meta, Struct
 
 import kvstore
 from services.contracts.order_inputs import LineItemInput
-from services.contracts.orders import LINES_BYTES_MAX, LINES_MAX, LineItem, OrderBody, ReturnBody, ShipmentBody
+from services.contracts.orders import (
+    LINES_BYTES_MAX,
+    LINES_MAX,
+    HoldReason,
+    LineItem,
+    OrderBody,
+    ReturnBody,
+    ShipmentBody,
+)
 from services.orders.api.orders import LineItems, line_items
 from services.orders.api.payments import Number
 from services.orders.fulfilment.blocked_customers import block_keys, block_writes
@@ -20,7 +28,7 @@ from services.orders.providers.methods import PaymentMethods
 from services.orders.providers.provider import AMOUNT_MAX
 from services.orders.records.orders import Return, Shipment
 from services.orders.records.restores import read_restore
-from services.orders.records.software_releases import RELEASE_3_2
+from services.orders.records.software_releases import RELEASE_3_2, RELEASE_4_0
 from services.orders.rules import fulfilment_rules
 from services.orders.rules.actions import lines_to_pack
 from services.orders.rules.bodies import encode_order_body, part_body, redact_part
@@ -141,13 +149,16 @@ class FulfilmentEndpoints:
         """Ship all or part of an order
 
         The order must have a delivery address. This can also reship the contents of a lost parcel, in which case the
-        new units are taken from the stock on hand.
+        new units are taken from the stock on hand. Staff can reship a parcel that was returned to sender, which ends
+        its hold. An API key must wait until they have released the order.
         """
         restore = await read_restore(self._store)
 
         def ship(draft: Draft) -> Shipment:
             if restore.is_open and not (body.has_left and call.caller.role is Role.ADMIN):
                 raise Problem("order_held", _UNCONFIRMED_RESTORE_MESSAGE)
+            if call.caller.api_key and HoldReason.UNDELIVERED in draft.order.holds:
+                raise Problem("order_held", "The order is on hold: staff must review and release it first")
             unshipped = tuple(LineItem(line.sku, line.open) for line in draft.order.lines if line.open)
             items = unshipped if body.lines is None else line_items(draft, body.lines)
             if not items:
@@ -218,8 +229,8 @@ class FulfilmentEndpoints:
     async def hold_order(self, call: Call, id: Id) -> Response:
         """Put an order on hold
 
-        The order is removed from the packing list, and cannot be shipped until it is released. The customer is not
-        notified.
+        The order is removed from the packing list, and cannot be shipped or picked up until it is released. The
+        customer is not notified.
         """
         return await self._orders.change(call.command, call.caller, id, fulfilment_rules.hold_manually)
 
@@ -325,10 +336,13 @@ class FulfilmentEndpoints:
         scope=Scope.SHIP_ORDERS,
         idempotent=True,
         condition=Condition.OPTIONAL,
-        problems=("order_state",),
+        problems=("order_state", "order_held"),
     )
     async def deliver_shipment(self, call: Call, id: Id, number: Number) -> Response:
-        """Mark a shipment as delivered"""
+        """Mark a shipment as delivered
+
+        For a pickup, this records the handover, which fails while the order is on hold.
+        """
         return await self._orders.change(call.command, call.caller, id, fulfilment_rules.deliver, number)
 
     @post(
@@ -362,11 +376,14 @@ class FulfilmentEndpoints:
     async def take_back_shipment(self, call: Call, id: Id, number: Number, body: TakeBackInput) -> Response:
         """Receive a shipment that was returned to sender
 
-        You can then reship the affected lines, possibly to another address, or cancel them for a refund.
+        Use this for an uncollected pickup too. The order is on hold (`undelivered`) until you release it, reship the
+        affected lines, possibly to another address, or cancel them for a refund.
         """
+        may_hold = await RELEASE_4_0.is_enabled(self._store)
 
         def take_back(draft: Draft) -> Shipment:
-            return fulfilment_rules.take_back(draft, number, line_items(draft, body.restocked), body.reason)
+            restocked = line_items(draft, body.restocked)
+            return fulfilment_rules.take_back(draft, number, restocked, body.reason, may_hold=may_hold)
 
         return await self._orders.change(call.command, call.caller, id, take_back)
 

@@ -46,7 +46,6 @@ from services.orders.payments.long_polling import WAIT_MAX_S, PaymentResults
 from services.orders.providers.methods import PaymentMethods
 from services.orders.providers.provider import AMOUNT_MAX, InvalidWebhook, News, ProviderUnknown
 from services.orders.records.orders import Grant, Payment, Refund, Reservation, part_key
-from services.orders.records.prices import coupon_key, decode_coupon
 from services.orders.records.products import Currency
 from services.orders.records.restores import read_restore
 from services.orders.records.software_releases import RELEASE_3_4
@@ -218,6 +217,7 @@ class PaymentEndpoints:
             "insufficient_stock",
             "email_not_verified",
             "release_needs_online_payment",
+            "coupon_needs_online_payment",
             "payment_needs_account",
             "payment_method_unavailable",
             "amount_too_small",
@@ -382,7 +382,7 @@ class PaymentEndpoints:
         `amount` must equal the amount due. If the customer has overpaid, send back the difference. If they have
         underpaid, wait for the rest.
 
-        An unreserved order claims its stock and coupon now. If they are no longer available, the response is 409 unless
+        An unreserved order claims its stock now. If that is no longer available, the response is 409 unless
         `if_sold_out` is set: `refund` cancels the order, and `wait` flags it and suspends its expiry until it is paid.
 
         If a transfer arrives after the order has expired or been cancelled, use `accept-late`. Marking it as paid
@@ -409,12 +409,10 @@ class PaymentEndpoints:
         and send the money back.
         """
         order = (await self._orders.read_for(call.caller, id)).order
-        coupon = await self._store.get(coupon_key(order.quote.coupon)) if order.quote.coupon else None
-        limit = decode_coupon(coupon.value).limit if coupon else 0
         is_blocked = await is_customer_blocked(self._store, order.user_id, await read_ship_to(self._store, id))
 
         def accept(draft: Draft) -> Payment:
-            payment = payment_rules.accept_late(draft, attempt, body.amount, body.reference, limit)
+            payment = payment_rules.accept_late(draft, attempt, body.amount, body.reference)
             if is_blocked:  # blocking a customer only puts open orders on hold
                 draft.hold(HoldReason.CUSTOMER_BLOCKED)
             return payment

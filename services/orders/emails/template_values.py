@@ -7,22 +7,22 @@ from collections.abc import Iterable
 from datetime import datetime
 from decimal import Decimal
 from functools import lru_cache
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from babel import Locale, UnknownLocaleError, dates, numbers
 
 from services.contracts.addresses import PostalAddress, address_lines
 from services.contracts.currencies import MINOR_DIGITS
-from services.contracts.orders import GrantOrigin, LineItem, PaymentFlow
-from services.contracts.prices import PriceMode, format_rate
+from services.contracts.orders import GrantOrigin, LineItem, PaymentFlow, is_guest
+from services.contracts.prices import PriceMode, format_rate, prorate_units
 from services.contracts.shipping import tracking_link
 from services.contracts.states import ReturnState, ShipmentState
 from services.contracts.withdrawals import WithdrawalSource, WithdrawalState
 from services.orders.emails.seller import LegalInfo
-from services.orders.records.orders import Order, Payment, Return, Shipment
-from services.orders.rules.bodies import withdrawal_body
+from services.orders.records.orders import Order, OrderLine, Payment, Return, Shipment
+from services.orders.rules.bodies import needs_shipping, withdrawal_body
 from services.orders.rules.draft import FullOrder
-from services.orders.rules.notifications import CONFIRMATIONS, Notice, OrderEmail
+from services.orders.rules.notifications import CONFIRMATIONS, Notice, OrderEmail, cancelled_units
 from services.shared.time_zone import shop_zone
 from services.shared.transfer_image import transfer_image_name
 
@@ -39,6 +39,7 @@ _ORDER: Final = {
     "shipping": "€2.90",
     "shipping_method": {"name": "Express", "days": "1–2", "details": "Signature required"},
     "is_pickup": False,
+    "needs_shipping": True,
     "taxes": [{"rate": "19", "amount": "€1.90"}],
     "is_tax_included": True,
     "total": "€11.90",
@@ -58,30 +59,37 @@ _DOCUMENT: Final = "https://shop.example/orders/1/documents"
 EXAMPLES: Final[dict[str, dict[str, Any]]] = {
     OrderEmail.RECEIVED: {
         **_CONFIRMATION, "is_due_on_delivery": False, "needs_confirmation": False, "pay_by": _PAY_BY,
-        "is_unreserved": False,
+        "is_unreserved": False, "is_free": False,
     },
     OrderEmail.PAYMENT_DUE: {
         **_CONFIRMATION, "instructions": "IBAN DE00 1234", "pay_by": _PAY_BY, "is_unreserved": True,
         "has_qr_code": True,
     },
     OrderEmail.PAY_AGAIN: {**_ORDER, "pay_by": _PAY_BY},
+    OrderEmail.AVAILABILITY: {**_ORDER, "pay_by": _PAY_BY, "is_sold_out": True, "is_due_on_delivery": False},
     OrderEmail.PAID: {**_CONFIRMATION, "document_link": _DOCUMENT},
     OrderEmail.SHIPPED: {
         **_ORDER, "parcel": _GOODS, "carrier": "DHL", "tracking": "1", "tracking_link": "https://carrier.example/1",
+        "amount_due": "€11.90",
     },
-    OrderEmail.PARCEL_FAILED: {**_ORDER, "goods": _GOODS, "came_back": False},
+    OrderEmail.PARCEL_FAILED: {
+        **_ORDER, "goods": _GOODS, "came_back": False, "is_replacement": False, "is_undecided": True, "has_paid": True,
+        "message": _MESSAGE,
+    },
     OrderEmail.LINES_CANCELLED: {
-        **_ORDER, "goods": _GOODS, "has_paid": True, "is_disputed": False, "message": _MESSAGE,
+        **_ORDER, "goods": _GOODS, "has_paid": True, "is_disputed": False, "message": _MESSAGE, "new_total": "€5.00",
     },
     OrderEmail.CANCELLED: {
         **_ORDER, "has_paid": False, "is_disputed": False, "is_sold_out": False, "message": _MESSAGE,
+        "may_have_paid": True, "may_be_reopened": True,
     },
     OrderEmail.EXPIRED: {**_ORDER, "has_paid": False},
-    OrderEmail.NEW_LINK: _ORDER,
+    OrderEmail.NEW_LINK: {**_ORDER, "is_account_deleted": False},
     OrderEmail.RETURN: {**_ORDER, **_SELLER, "goods": _GOODS, "state": "approved", "message": _MESSAGE},
     OrderEmail.INVOICE_REISSUED: {**_ORDER, "document_link": _DOCUMENT},
     OrderEmail.REFUNDED: {
         **_ORDER, "amount": "€5.00", "is_credit": False, "message": _MESSAGE, "document_link": _DOCUMENT,
+        "is_cash": False,
     },
     OrderEmail.REFUND_FAILED: {**_ORDER, "amount": "€5.00", "is_credit": False, "is_owed": True},
     OrderEmail.REFUND_WITHDRAWN: {**_ORDER, "amount": "€5.00", "message": _MESSAGE},
@@ -117,6 +125,8 @@ def email_values(
     order = full_order.order
     kind = notice.kind
     values = _summary_values(order, language, link)
+    if kind is OrderEmail.NEW_LINK:
+        values["is_account_deleted"] = order.forget_by_ms > 0 and not is_guest(order.user_id)
     if kind in CONFIRMATIONS:
         values["address"] = _trusted_address(order, kind, ship_to, language)
         values["has_terms"] = bool(legal.attachments)
@@ -124,7 +134,7 @@ def email_values(
         seller = legal.invoicing.seller if legal.invoicing else None
         values["seller"] = _format_address(seller.address, language) if seller else []
         values["vat_id"] = seller.vat_id if seller else ""
-    if kind in (OrderEmail.RECEIVED, OrderEmail.PAYMENT_DUE, OrderEmail.PAY_AGAIN):
+    if kind in (OrderEmail.RECEIVED, OrderEmail.PAYMENT_DUE, OrderEmail.PAY_AGAIN, OrderEmail.AVAILABILITY):
         values["pay_by"] = _format_local_time(order.expires_ms, language, legal)
     if kind in (OrderEmail.PAID, OrderEmail.INVOICE_REISSUED, OrderEmail.REFUNDED):
         values["document_link"] = _document_link(full_order, notice.number, link)
@@ -133,7 +143,7 @@ def email_values(
 
 
 def _summary_values(order: Order, language: str, link: str) -> dict[str, Any]:
-    """Return the values that every order email has."""
+    """Return the values that every order email has. The figures omit units that were cancelled before payment."""
 
     def money(amount: int) -> str:
         return format_money(amount, order.currency, language)
@@ -143,21 +153,50 @@ def _summary_values(order: Order, language: str, link: str) -> dict[str, Any]:
 
     quote = order.quote
     method = quote.shipping_method
+    days = method.days if method and not order.shipments else ""  # an estimate is misleading once goods have left
+    figures = _charged_figures(order)
     return {
         "number": order.number,
         "link": link,
         "lines": [
-            {"name": line.name, "quantity": line.quantity, "price": money(line.unit_price * line.quantity)}
-            for line in order.lines
+            {"name": line.name, "quantity": quantity, "price": money(line.unit_price * quantity)}
+            for line, quantity in figures.lines
         ],
-        "discount": money(quote.discount) if quote.discount else "",
+        "discount": money(figures.discount) if figures.discount else "",
         "shipping": money(quote.shipping_price) if quote.shipping_price else "",
-        "shipping_method": method and {"name": method.name, "days": method.days, "details": method.details},
+        "shipping_method": method and {"name": method.name, "days": days, "details": method.details},
         "is_pickup": quote.is_pickup,
-        "taxes": [{"rate": percent(part.rate), "amount": money(part.tax)} for part in quote.by_rate if part.tax],
+        "needs_shipping": needs_shipping(order),
+        "taxes": [{"rate": percent(rate), "amount": money(tax)} for rate, tax in figures.taxes.items() if tax],
         "is_tax_included": quote.prices is PriceMode.GROSS,
-        "total": money(order.total),
+        "total": money(figures.total),
     }
+
+
+class _Figures(NamedTuple):
+    """The lines with their quantities, and amounts in minor units. `taxes` is keyed by rate."""
+
+    lines: list[tuple[OrderLine, int]]
+    discount: int
+    taxes: dict[int, int]
+    total: int
+
+
+def _charged_figures(order: Order) -> _Figures:
+    """Return the figures of what the customer has paid or has to pay."""
+    quote = order.quote
+    taxes = {part.rate: part.tax for part in quote.by_rate}
+    if order.captured >= order.total or order.owed == order.total:
+        return _Figures([(line, line.quantity) for line in order.lines], quote.discount, taxes, order.total)
+    discount = quote.discount
+    for line in order.lines:
+        cancelled = prorate_units(line, 0, line.cancelled)
+        taxes[line.rate] = taxes.get(line.rate, 0) - cancelled.tax
+        if line.discount:
+            price = cancelled.gross if quote.prices is PriceMode.GROSS else cancelled.net
+            discount -= line.unit_price * line.cancelled - price
+    lines = [(line, line.quantity - line.cancelled) for line in order.lines if line.quantity > line.cancelled]
+    return _Figures(lines, discount, taxes, order.owed)
 
 
 def _trusted_address(order: Order, kind: OrderEmail, ship_to: PostalAddress, language: str) -> list[str]:
@@ -187,19 +226,21 @@ def _specific_values(
             return {
                 "is_due_on_delivery": order.is_due_on_delivery,
                 "is_unreserved": order.is_unreserved,
+                "is_free": not order.total,
                 "needs_confirmation": False,  # still used by templates written for 2.0.0
             }
+        case OrderEmail.AVAILABILITY:
+            return {"is_sold_out": order.is_reported_sold_out, "is_due_on_delivery": order.is_due_on_delivery}
         case OrderEmail.PAYMENT_DUE:
             return _transfer_values(order, full_order.payments[notice.number])
         case OrderEmail.SHIPPED:
-            return _shipped_values(order, full_order.shipments[notice.number])
+            return _shipped_values(order, full_order.shipments[notice.number], language)
         case OrderEmail.PARCEL_FAILED:
             return _failed_parcel_values(order, full_order.shipments[notice.number], is_partial=bool(notice.detail))
         case OrderEmail.LINES_CANCELLED:
-            cancelled = (LineItem(line.sku, line.cancelled) for line in order.lines if line.cancelled)
-            return _cancellation_values(order, message) | {"goods": _goods(order, cancelled)}
+            return _cancellation_values(order, message) | _cancelled_lines_values(order, notice, language)
         case OrderEmail.CANCELLED:
-            return _cancellation_values(order, message) | {"is_sold_out": _was_cancelled_as_sold_out(full_order)}
+            return _cancellation_values(order, message) | _cancelled_order_values(full_order)
         case OrderEmail.EXPIRED:
             return {"has_paid": order.captured > 0}
         case OrderEmail.RETURN:
@@ -223,8 +264,14 @@ def _transfer_values(order: Order, transfer: Payment) -> dict[str, Any]:
     }
 
 
-def _shipped_values(order: Order, parcel: Shipment) -> dict[str, Any]:
+def _shipped_values(order: Order, parcel: Shipment, language: str) -> dict[str, Any]:
+    # The shop does not know how much of the cash is collected with each of several parcels.
+    is_whole_order = sum(item.quantity for item in parcel.lines) == sum(
+        line.quantity - line.cancelled for line in order.lines
+    )
+    is_cash_due = order.is_due_on_delivery and is_whole_order
     return {
+        "amount_due": format_money(order.owed, order.currency, language) if is_cash_due else "",
         "parcel": _goods(order, parcel.lines or parcel.replacements),
         "carrier": parcel.carrier,
         "tracking": parcel.tracking,
@@ -236,11 +283,33 @@ def _failed_parcel_values(order: Order, parcel: Shipment, *, is_partial: bool) -
     return {
         "goods": _goods(order, parcel.missing if is_partial else parcel.goods or parcel.replacements),
         "came_back": parcel.state is ShipmentState.RETURNED_TO_SENDER,
+        "is_replacement": bool(parcel.replacements),
+        "is_undecided": order.is_in_progress and any(line.missed for line in order.lines),
+        "has_paid": order.refundable > 0,
+        "message": parcel.reason,
     }
 
 
 def _cancellation_values(order: Order, message: str) -> dict[str, Any]:
     return {"has_paid": order.captured > 0, "is_disputed": order.disputes.taken > 0, "message": message}
+
+
+def _cancelled_lines_values(order: Order, notice: Notice, language: str) -> dict[str, Any]:
+    return {
+        "goods": _goods(order, cancelled_units(order, notice)),
+        "has_paid": order.captured > order.owed,
+        "new_total": format_money(order.owed, order.currency, language) if order.captured < order.owed else "",
+    }
+
+
+def _cancelled_order_values(full_order: FullOrder) -> dict[str, Any]:
+    order = full_order.order
+    has_transfer = any(payment.flow is PaymentFlow.TRANSFER for payment in full_order.payments.values())
+    return {
+        "is_sold_out": _was_cancelled_as_sold_out(full_order),
+        "may_have_paid": has_transfer or any(line.delivered for line in order.lines),
+        "may_be_reopened": has_transfer and order.is_cancelled_by_shop,
+    }
 
 
 def _was_cancelled_as_sold_out(full_order: FullOrder) -> bool:
@@ -285,6 +354,7 @@ def _refund_values(full_order: FullOrder, notice: Notice, language: str) -> dict
     }
     if notice.kind is OrderEmail.REFUNDED:
         is_from_staff = refund.grant and full_order.grants[refund.grant].origin is GrantOrigin.STAFF
+        values["is_cash"] = full_order.payments[refund.attempt].flow is PaymentFlow.ON_DELIVERY
         values["message"] = refund.reason if is_from_staff else ""
     else:  # a refund issued in the provider's dashboard may not correspond to a debt
         values["is_owed"] = order.outstanding >= refund.amount

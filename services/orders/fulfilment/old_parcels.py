@@ -3,6 +3,8 @@
 Many shops never receive a delivery confirmation. Without one, the order cannot complete, and retains the address of an
 erased customer. Periodic reconciliation (`payments/reconciliation_rounds.py`) enqueues a job for each confirmed order
 that may be affected, so shipping does not need to schedule one.
+
+Pickups are exempt: the shop hands them over itself, so an old one is probably uncollected or on hold.
 """
 
 from __future__ import annotations
@@ -23,14 +25,14 @@ TRANSIT_TIME_MAX_MS: Final = 30 * 24 * 3_600_000
 
 
 def may_have_old_parcels(order: Order, now_ms: int) -> bool:
-    return order.created_ms + TRANSIT_TIME_MAX_MS <= now_ms and any(
-        line.shipped > line.delivered for line in order.lines
-    )
+    is_old = order.created_ms + TRANSIT_TIME_MAX_MS <= now_ms
+    return is_old and not order.quote.is_pickup and any(line.shipped > line.delivered for line in order.lines)
 
 
 def deliver_if_old(draft: Draft, number: int) -> None:
     shipment = draft.shipments[number]
-    if shipment.state is ShipmentState.SHIPPED and shipment.created_ms + TRANSIT_TIME_MAX_MS <= draft.now_ms:
+    is_old = shipment.created_ms + TRANSIT_TIME_MAX_MS <= draft.now_ms
+    if shipment.state is ShipmentState.SHIPPED and is_old and not draft.order.quote.is_pickup:
         deliver(draft, number)
 
 

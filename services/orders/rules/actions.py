@@ -37,7 +37,7 @@ from services.orders.rules import (
     replacements,
     staff_permissions,
 )
-from services.orders.rules.bodies import build_order_body, payment_body, redact_part, withdrawal_body
+from services.orders.rules.bodies import awaits_pickup, build_order_body, payment_body, redact_part, withdrawal_body
 from services.orders.rules.draft import Draft, FullOrder
 from services.orders.rules.next_steps import pending_steps
 from services.orders.rules.refund_parts import GrantTotals
@@ -235,9 +235,10 @@ def _fulfilment_actions(dry_run: _DryRun) -> Iterator[ActionBody]:
         and dry_run.allows(fulfilment_rules.send_replacement, replaceable, "", "")
     ):
         yield ActionBody(OrderAction.SEND_REPLACEMENT, lines=replaceable)
+    can_be_stopped = unshipped or awaits_pickup(dry_run.snapshot.order)
     if dry_run.allows(fulfilment_rules.release):
         yield ActionBody(OrderAction.RELEASE)
-    elif unshipped and not dry_run.snapshot.order.holds and dry_run.allows(fulfilment_rules.hold_manually):
+    elif can_be_stopped and not dry_run.snapshot.order.holds and dry_run.allows(fulfilment_rules.hold_manually):
         yield ActionBody(OrderAction.HOLD)
     if unshipped and dry_run.allows(cancellation_rules.cancel_lines, (LineItem(unshipped[0].sku, 1),), "", (), 0):
         needs_amount = dry_run.snapshot.has_lost_goods and any(map(dry_run.grant_totals.needs_decision, open_lines))

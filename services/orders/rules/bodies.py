@@ -15,6 +15,7 @@ from services.contracts.orders import (
     EventDetails,
     FulfilmentStatus,
     GrantBody,
+    HoldReason,
     LineItem,
     OrderBody,
     OrderLineBody,
@@ -68,6 +69,15 @@ def fulfilment_status(lines: tuple[OrderLine, ...]) -> FulfilmentStatus:
     return FulfilmentStatus.DELIVERED if shipped == sum(line.delivered for line in lines) else FulfilmentStatus.SHIPPED
 
 
+def awaits_pickup(order: Order) -> bool:
+    """Return whether units are ready for pickup and have not been collected."""
+    return order.quote.is_pickup and any(line.shipped > line.delivered for line in order.lines)
+
+
+def needs_shipping(order: Order) -> bool:
+    return any(line.needs_shipping for line in order.lines)
+
+
 def build_order_body(order: Order) -> OrderBody:
     can_expire = order.state is OrderState.PENDING_PAYMENT and not order.waits_for_stock
     return OrderBody(
@@ -111,6 +121,8 @@ def build_order_body(order: Order) -> OrderBody:
         has_limited_release=order.limited_release is not None,
         is_handed_over=order.is_handed_over,
         may_have_left=order.may_have_left,
+        is_on_hold=bool(order.holds) and (HoldReason.UNDELIVERED in order.holds or awaits_pickup(order)),
+        needs_shipping=needs_shipping(order),
     )
 
 
@@ -156,7 +168,7 @@ def placed_body(order: Order, expires_ms: int) -> bytes:
         expires_at=timestamp(expires_ms) if order.total else None,
         cart_id=order.cart_id or None,
         return_status=None, authorised=0, captured=0, refunded=0, cancel_reason=None, quote=order.quote,
-        metadata=order.metadata, is_unreserved=order.is_unreserved,
+        metadata=order.metadata, is_unreserved=order.is_unreserved, needs_shipping=needs_shipping(order),
     )  # fmt: skip
     return encode(body)
 

@@ -5,11 +5,12 @@ from __future__ import annotations
 import msgspec
 from msgspec.structs import replace
 
-from services.contracts.orders import HoldReason, LineItem
+from services.contracts.orders import LineItem
 from services.contracts.prices import prorate_units
 from services.contracts.states import CAPTURED_STATES, OrderEvent, OrderState, PaymentState
-from services.orders.records.orders import StockHeld
-from services.orders.rules import payment_rules, refund_rules, replacements
+from services.contracts.withdrawals import WithdrawalState
+from services.orders.records.orders import Attention, StockHeld
+from services.orders.rules import obsolete_flags, payment_rules, refund_rules, replacements
 from services.orders.rules.draft import EXPIRY_JOB, PAYMENT_JOB, Draft, job_subject, settle
 from services.orders.rules.fulfilment_rules import require_new_label, resolve_lines
 from services.shared.problems import Problem
@@ -26,7 +27,22 @@ def cancel(draft: Draft, reason: str, written_off: tuple[LineItem, ...] = ()) ->
         raise Problem("order_state", "Part of the order has shipped: cancel the remaining lines, or request a return")
     if replacements.has_returned_replaced_goods(draft):
         raise Problem("order_state", "A replacement was sent: staff must mark the order as paid, or write it off")
+    _fulfil_open_withdrawals(draft)
     _cancel_order(draft, reason, written_off)
+
+
+def _fulfil_open_withdrawals(draft: Draft) -> None:
+    """Mark the withdrawals that awaited staff as applied, because cancelling the order is all that they can ask."""
+    if not draft.order.has_open_withdrawal:
+        return
+    withdrawals = list(draft.order.withdrawals)
+    for index, withdrawal in enumerate(withdrawals):
+        if withdrawal.state is WithdrawalState.OPEN:
+            withdrawals[index] = replace(withdrawal, state=WithdrawalState.APPLIED)
+            draft.add_event("order.withdrawal_decided")
+    draft.set(withdrawals=tuple(withdrawals))
+    if not any(withdrawal.state.is_pending for withdrawal in withdrawals):
+        draft.clear_flags(Attention.PENDING_WITHDRAWAL)
 
 
 def write_off(draft: Draft, reason: str) -> None:
@@ -47,7 +63,7 @@ def write_off(draft: Draft, reason: str) -> None:
 def _cancel_order(draft: Draft, reason: str, written_off: tuple[LineItem, ...]) -> None:
     draft.advance(OrderEvent.CANCEL, reason=reason)
     draft.set(cancel_reason=reason, is_handed_over=False)
-    draft.clear_flags(HoldReason.UNRESERVED)
+    obsolete_flags.clear_after_abort(draft)
     if written_off and draft.order.is_unreserved:
         raise Problem(
             "order_state", "No stock is reserved for this order: cancel it without a write-off, then adjust the stock"
@@ -124,6 +140,7 @@ def cancel_lines(
         refund_rules.check_grant(draft, amount)
     refund_rules.grant_cancelled(draft, due, amount)
     payment_rules.void_if_nothing_owed(draft)
+    obsolete_flags.clear_for_handled_lines(draft)
     settle(draft)
 
 
@@ -147,3 +164,4 @@ def expire(draft: Draft) -> None:
     if draft.live_payment is None or draft.live_payment.state in CAPTURED_STATES:
         draft.hold_stock_as(StockHeld.NONE)
         draft.advance(OrderEvent.EXPIRE)
+        obsolete_flags.clear_after_abort(draft)

@@ -20,7 +20,7 @@ from services.contracts.states import (
     ShipmentState,
 )
 from services.orders.records.orders import Attention, OrderLine, Return, Shipment, StockHeld
-from services.orders.rules import replacements
+from services.orders.rules import obsolete_flags, replacements
 from services.orders.rules.draft import Draft, settle
 from services.orders.rules.refund_rules import (
     add_grant,
@@ -105,14 +105,16 @@ def ship(draft: Draft, items: tuple[LineItem, ...], carrier: str, tracking: str,
     draft.set(shipments=number, is_handed_over=order.is_handed_over and any(line.open for line in draft.order.lines))
     if any(line.needs_shipping for line, _ in goods):
         require_new_label(draft)
+    obsolete_flags.clear_for_handled_lines(draft)
     now_ms = draft.now_ms
     return draft.put(Shipment(order.id, number, state, items, carrier, tracking, now_ms, now_ms))
 
 
 def _check_dispatch(draft: Draft, *, has_left: bool = False) -> None:
     order = draft.order
-    withdrawn_after_handover = order.may_have_left and order.holds == {HoldReason.WITHDRAWN}
-    if order.is_unreserved or (order.holds and not (has_left or withdrawn_after_handover)):
+    holds = order.holds - {HoldReason.UNDELIVERED}
+    withdrawn_after_handover = order.may_have_left and holds == {HoldReason.WITHDRAWN}
+    if order.is_unreserved or (holds and not (has_left or withdrawn_after_handover)):
         # Omit the hold reasons, because an API key may be allowed to ship orders but not to read them.
         raise Problem("order_held", "The order is on hold: review and release it first")
     if order.shipments >= SHIPMENTS_MAX:
@@ -175,12 +177,11 @@ def release(draft: Draft) -> None:
         raise Problem("order_state", "The customer has withdrawn: apply or close the withdrawal first")
     if HoldReason.UNRESERVED in draft.order.holds:
         if draft.is_sold_out:
-            raise Problem(
-                "insufficient_stock", "This order's stock or coupon has run out: restock, or cancel the order"
-            )
+            raise Problem("insufficient_stock", "This order's stock has run out: restock, or cancel the order")
         draft.hold_stock_as(StockHeld.ALLOCATED)
+    if draft.order.holds != {HoldReason.UNDELIVERED}:  # that hold is no review of the address or payment
+        draft.set(was_released=True)
     draft.clear_flags(*draft.order.holds)
-    draft.set(was_released=True)
 
 
 def change_tracking(draft: Draft, number: int, carrier: str, tracking: str) -> Shipment:
@@ -230,8 +231,17 @@ def _missing_address_advice(draft: Draft) -> str:
 
 
 def deliver(draft: Draft, number: int) -> Shipment:
-    """Mark a parcel as delivered, even if it was recorded as lost. Raises `Problem`: `not_found`, `order_state`."""
-    before = draft.find(Shipment, number)
+    """Mark a parcel as delivered, even if it was recorded as lost, or a pickup as handed over.
+
+    Raises `Problem`: `not_found`, `order_state`, `order_held`.
+    """
+    shipment = draft.find(Shipment, number)
+    if draft.order.quote.is_pickup and draft.order.holds and shipment.state is ShipmentState.SHIPPED:
+        raise Problem("order_held", "The order is on hold: review and release it before you hand it over")
+    return _record_delivery(draft, shipment)
+
+
+def _record_delivery(draft: Draft, before: Shipment) -> Shipment:
     shipment = draft.transition_part(before, ShipmentEvent.DELIVER, reason=before.reason if before.missing else "")
     if before.state is ShipmentState.LOST and shipment.replacements:
         _recover_replacement(draft, shipment)
@@ -263,8 +273,12 @@ def mark_lost(draft: Draft, number: int, lost: tuple[LineItem, ...] | None, reas
     return draft.put(shipment, state=state, missing=missing, reason=reason)
 
 
-def take_back(draft: Draft, number: int, restocked: tuple[LineItem, ...], reason: str) -> Shipment:
-    """Record that a parcel was returned to sender, even if it was recorded as lost.
+def take_back(
+    draft: Draft, number: int, restocked: tuple[LineItem, ...], reason: str, *, may_hold: bool = False
+) -> Shipment:
+    """Record that a parcel was returned to sender, even if it was recorded as lost, or that a pickup was not collected.
+
+    With `may_hold`, which requires `RELEASE_4_0`, the order is held until staff send the units again or cancel them.
 
     `restocked` units are allocated to this order if it still needs them, and otherwise go back on hand. The rest are
     scrapped. Raises `Problem`: `not_found`, `order_state`, `not_in_order`, `invalid_body`.
@@ -273,6 +287,8 @@ def take_back(draft: Draft, number: int, restocked: tuple[LineItem, ...], reason
     state = _fail_shipment(draft, shipment, ShipmentEvent.COME_BACK)
     if shipment.state is ShipmentState.SHIPPED:
         _reopen(draft, shipment.goods)
+        if may_hold and shipment.goods:
+            draft.hold(HoldReason.UNDELIVERED)
     goods = {item.sku: item.quantity for item in shipment.goods or shipment.replacements}
     changed_lines = []
     for line, quantity in resolve_lines(
@@ -470,7 +486,7 @@ def _infer_deliveries(draft: Draft, received: tuple[LineItem, ...]) -> None:
                 raise Problem(
                     "order_state", f"Too many lines for one update: mark shipment {number} as delivered first"
                 )
-            deliver(draft, number)
+            _record_delivery(draft, shipment)
 
 
 def _remove_from_return(draft: Draft, items: tuple[LineItem, ...], *, are_returned: bool = False) -> None:

@@ -16,7 +16,7 @@ from collections.abc import Iterator
 from enum import StrEnum
 from typing import Final, NamedTuple
 
-from services.contracts.orders import HoldReason, Party, PaymentFlow, Step, Turn
+from services.contracts.orders import HoldReason, LineItem, Party, PaymentFlow, Step, Turn
 from services.contracts.states import OrderState, RefundState, ShipmentState
 from services.orders.records.orders import Order
 from services.orders.records.public_events import DueEmail
@@ -36,6 +36,7 @@ class OrderEmail(StrEnum):
     RECEIVED = "order-received"
     PAYMENT_DUE = "order-payment-due"
     PAY_AGAIN = "order-pay-again"
+    AVAILABILITY = "unreserved-items"
     PAID = "order-paid"
     SHIPPED = "order-shipped"
     PARCEL_FAILED = "order-parcel-failed"
@@ -71,12 +72,28 @@ def new_customer_notices(before: OrderWithParts | None, after: OrderWithParts) -
     if before and before.order.email_changed_ms != after.order.email_changed_ms:
         previous = {notice for notice in previous if notice.kind not in (*CONFIRMATIONS, OrderEmail.WITHDRAWAL)}
     return [
-        notice
+        _with_cancelled_units(notice, before, after) if notice.kind is OrderEmail.LINES_CANCELLED else notice
         for notice in _customer_notices(after)
         if notice not in previous
         # Report a failed refund only if we had reported its success. Otherwise staff first decide how to pay.
         and (notice.kind is not OrderEmail.REFUND_FAILED or Notice(OrderEmail.REFUNDED, notice.number) in previous)
     ]
+
+
+def _with_cancelled_units(notice: Notice, before: OrderWithParts | None, after: OrderWithParts) -> Notice:
+    """Set the notice's detail to the units of each line that the update cancelled, as in "0 2 0"."""
+    earlier = {line.sku: line.cancelled for line in before.order.lines} if before else {}
+    return notice._replace(
+        detail=" ".join(str(line.cancelled - earlier.get(line.sku, 0)) for line in after.order.lines)
+    )
+
+
+def cancelled_units(order: Order, notice: Notice) -> list[LineItem]:
+    """Return the units that a `LINES_CANCELLED` notice reports."""
+    counts = [int(count) for count in notice.detail.split()]
+    if len(counts) != len(order.lines):  # releases before 4.0.0 queued only the total
+        counts = [line.cancelled for line in order.lines]
+    return [LineItem(line.sku, count) for line, count in zip(order.lines, counts, strict=True) if count]
 
 
 def new_shop_notices(before: OrderWithParts | None, after: OrderWithParts) -> list[str]:
@@ -86,6 +103,8 @@ def new_shop_notices(before: OrderWithParts | None, after: OrderWithParts) -> li
 
 
 def is_outdated(current: OrderWithParts, notice: Notice) -> bool:
+    if notice.kind is OrderEmail.PAYMENT_DUE and current.order.is_reported_sold_out:
+        return True
     return notice.kind not in _RECEIPTS and notice not in _customer_notices(current)
 
 
@@ -103,6 +122,10 @@ def _customer_notices(snapshot: OrderWithParts) -> Iterator[Notice]:
             yield Notice(OrderEmail.WITHDRAWAL, withdrawal.number, "closed")
     if order.withdrawn_links:
         yield Notice(OrderEmail.NEW_LINK, 0, str(order.withdrawn_links))
+    if order.availability_changes and order.is_waiting_unreserved and not order.waits_for_stock:
+        is_payable = order.state is OrderState.PENDING_PAYMENT  # for cash on delivery, the next news is the shipment
+        if order.is_reported_sold_out or is_payable:
+            yield Notice(OrderEmail.AVAILABILITY, 0, str(order.availability_changes))
     if not (order.is_proved or snapshot.shipments or any(payment.authorised for payment in snapshot.payments.values())):
         yield from _unverified_notices(snapshot)
         return

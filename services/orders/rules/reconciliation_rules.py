@@ -18,7 +18,15 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from services.contracts.orders import Disputes, HoldReason, RefundOrigin
-from services.contracts.states import LIVE_STATES, PAYMENT, PaymentEvent, PaymentState, RefundEvent, RefundState
+from services.contracts.states import (
+    LIVE_STATES,
+    PAYMENT,
+    OrderState,
+    PaymentEvent,
+    PaymentState,
+    RefundEvent,
+    RefundState,
+)
 from services.orders.providers.provider import Charge
 from services.orders.records.orders import Attention, Payment, Refund
 from services.orders.rules import payment_rules, refund_rules
@@ -86,8 +94,12 @@ def _compare_disputes(draft: Draft, charge: Charge) -> None:
         draft.flag_for_review(Attention.DISPUTE_WON)
         if not charge.charged_back and not draft.order.is_in_progress:  # otherwise staff decide whether to ship
             draft.clear_flags(HoldReason.CHARGED_BACK)
-    if "dispute_lost" in events:
+    if "dispute_lost" not in events:
+        return
+    if draft.order.state not in (OrderState.CANCELLING, OrderState.CANCELLED):
         draft.flag_for_review(Attention.DISPUTE_LOST)
+    elif not draft.order.has_open_dispute:  # the loss settles the cancellation's refund, so nothing is left to do
+        draft.clear_flags(HoldReason.CHARGED_BACK)
 
 
 def set_disputes(draft: Draft, taken: int, lost: int) -> list[str]:

@@ -22,6 +22,7 @@ from services.contracts.states import OrderState, ReturnState
 from services.contracts.withdrawals import WithdrawalSource, WithdrawalState
 from services.orders.records.orders import Attention, Withdrawal
 from services.orders.rules import cancellation_rules, fulfilment_rules, replacements
+from services.orders.rules.bodies import awaits_pickup
 from services.orders.rules.draft import Draft, FullOrder
 from services.shared.problems import Problem, field_problem
 
@@ -192,16 +193,18 @@ def _cancel_and_return(draft: Draft, withdrawal: Withdrawal) -> None:
         )
     if to_return:
         fulfilment_rules.approve_return(draft, fulfilment_rules.request_return(draft, to_return, "").number, "")
-        if order.quote.is_pickup and any(line.shipped > line.delivered for line in order.lines):
+        if awaits_pickup(order):
             draft.flag_for_review(Attention.PICKUP_WITHDRAWN)
 
 
 def _decide(draft: Draft, withdrawal: Withdrawal, state: WithdrawalState) -> Withdrawal:
     """Store the new state, and flag the order for as long as a withdrawal is pending."""
+    is_recorded = not draft.order.withdrawals[withdrawal.number - 1].state.is_pending  # by cancelling the order
     decided = replace(withdrawal, state=state)
     draft.set(withdrawals=tuple(decided if old.number == withdrawal.number else old for old in draft.order.withdrawals))
     if state is not WithdrawalState.OPEN:
-        draft.add_event("order.withdrawal_decided")
+        if not is_recorded:
+            draft.add_event("order.withdrawal_decided")
     elif draft.order.is_in_progress and any(line.open for line in draft.order.lines):
         draft.hold(HoldReason.WITHDRAWN)
     else:

@@ -6,14 +6,15 @@ The order service reports which actions are allowed, so the storefront contains 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, Iterable
 
 import msgspec
 
 from services.contracts.addresses import PostalAddress
-from services.contracts.invoices import Summary
+from services.contracts.invoices import Invoicing, Summary
 from services.contracts.orders import (
     ActionBody,
+    DeliveryKind,
     EventBody,
     GrantOrigin,
     HoldReason,
@@ -24,17 +25,35 @@ from services.contracts.orders import (
     PaymentFlow,
     ShipmentBody,
     StaffOrderBody,
+    Step,
     is_guest,
 )
+from services.contracts.prices import remaining_total
 from services.contracts.shipping import tracking_link
 from services.contracts.states import AWAITING_PROVIDER, OrderState, PaymentState, ShipmentState
-from services.pages.presentation.wording import N_, STAFF_ONLY_EVENTS
+from services.pages.presentation.wording import N_, STAFF_ONLY_EVENTS, state_key
 from services.pages.visitor.visit import Visit
 
 _EVENTS_PER_PAGE = 50  # a typical order has a dozen; older events are paginated
 
 # Bank transfers and cash payments involve no provider, so these states are labelled differently.
 _MANUAL_PAYMENT_STATES = {"authorising": "created", "authorised": "due_on_delivery", "voided": "cancelled"}
+
+
+def owed(order: OrderBody) -> int:
+    """Return the order total less cancelled items, in minor units. It includes shipping."""
+    return remaining_total(order.total, [(line, line.cancelled) for line in order.lines])
+
+
+def unshipped_units(order: OrderBody) -> int:
+    units = sum(line.quantity - line.cancelled - line.shipped for line in order.lines)
+    return units if order.state is OrderState.CONFIRMED else 0
+
+
+def reveal_holds(order: OrderBody, attention_codes: Iterable[str]) -> OrderBody:
+    """Return the order as staff see it: `is_on_hold` also if a hold that is hidden from the customer stops shipping."""
+    is_stopped = unshipped_units(order) and not set(HoldReason).isdisjoint(attention_codes)
+    return msgspec.structs.replace(order, is_on_hold=True) if is_stopped else order
 
 
 class OrderView(OrderPageBody, frozen=True, kw_only=True):
@@ -44,6 +63,7 @@ class OrderView(OrderPageBody, frozen=True, kw_only=True):
     ship_to: PostalAddress | None
     attention_codes: tuple[str, ...] = ()
     is_email_blocked: bool = False
+    return_address: PostalAddress | None = None
 
     def action(self, name: str, number: int | None = None) -> ActionBody | None:
         """Return the named `OrderAction` if the visitor may take it now, or None.
@@ -92,12 +112,23 @@ class OrderView(OrderPageBody, frozen=True, kw_only=True):
 
     def shown_state(self, kind: str, number: int, state: str) -> str:
         """Return the `wording.STATES` key for the state of a payment, shipment, return or refund."""
-        if kind == "shipment" and self.order.quote.is_pickup and state in ("shipped", "delivered"):
-            return f"pickup_{state}"
+        if state == PaymentState.PARTIALLY_CAPTURED and self.order.captured >= owed(self.order):
+            return PaymentState.CAPTURED  # the rest was cancelled
         is_manual = kind == "payment" and any(
             payment.flow.is_manual for payment in self.payments if payment.attempt == number
         )
-        return _MANUAL_PAYMENT_STATES.get(state, state) if is_manual else state
+        return state_key(self.order.delivery_kind, _MANUAL_PAYMENT_STATES.get(state, state) if is_manual else state)
+
+    def is_shown(self, event: EventBody) -> bool:
+        """Return False for the steps of a transfer or cash payment that exist only for payments at a provider."""
+        is_manual = any(
+            payment.flow.is_manual for payment in self.payments if payment.attempt == event.data.get("attempt")
+        )
+        return not (is_manual and event.type in ("payment.capturing", "payment.voiding"))
+
+    @property
+    def is_pickup_held(self) -> bool:
+        return self.order.delivery_kind is DeliveryKind.PICKUP and self.order.is_on_hold
 
     @property
     def payment(self) -> PaymentBody | None:
@@ -124,6 +155,8 @@ class OrderView(OrderPageBody, frozen=True, kw_only=True):
         """The progress step: 1 placed, 2 paid, 3 shipped, 4 delivered, or 0 if cancelled or expired."""
         if self.order.state not in (OrderState.CONFIRMED, OrderState.COMPLETED):
             return int(self.order.state is OrderState.PENDING_PAYMENT)
+        if self.is_pickup_held:
+            return 2
         return {"shipped": 3, "delivered": 4}.get(self.order.fulfilment_status, 2)
 
 
@@ -145,11 +178,15 @@ async def read_order(visit: Visit, *, with_details: bool = False) -> OrderView:
         details = await get(f"{path}/details", StaffOrderBody)
         fields["contact"] = details.contact
         if with_details:
+            fields["order"] = reveal_holds(page.order, details.attention_codes)
             fields |= {"attention_codes": details.attention_codes, "is_email_blocked": details.is_email_blocked}
     # Listing documents also issues the pending ones, which is slow. Skip it on the confirmation page, which only needs
     # a link to its one invoice.
     if page.waiting_documents and (with_details or page.waiting_documents + len(page.documents) > 1):
         fields["documents"] = await get(f"{path}/documents", list[Summary])
+    awaits_return = page.order.needs_shipping and any(turn.step is Step.SEND_GOODS_BACK for turn in page.turns)
+    if awaits_return and (invoicing := await visit.orders.find("/v1/invoicing", Invoicing)):
+        fields["return_address"] = invoicing.seller.address
     names = {line.sku: line.name for line in page.order.lines}
     return OrderView(**fields, names=names, ship_to=fields["contact"] and fields["contact"].ship_to)
 
@@ -159,11 +196,18 @@ def order_changes(visit: Visit) -> AsyncGenerator[None, None]:
     return visit.orders.changes(order_path(visit, "/events/stream"), lambda: visit.shown_event)
 
 
+def stopping_message(order: OrderBody) -> str:
+    """Return the untranslated reply to a customer who cancels an order that is already with the warehouse."""
+    if order.delivery_kind is DeliveryKind.PARCEL:
+        return N_("We are checking whether the parcel can still be stopped.")
+    return N_("We are reviewing your request to cancel.")
+
+
 async def cancel_order(visit: Visit) -> None:
     body = {"reason": visit.text("reason") or None, "written_off": visit.quantities("written_off", allow_empty=True)}
     order = (await visit.command(order_path(visit, "/cancel"), body)).decoded(OrderBody)
     if order.may_have_left:
-        visit.flash(N_("We are checking whether the parcel can still be stopped."))
+        visit.flash(stopping_message(order))
     else:
         visit.flash(N_("The order is being cancelled."))
 

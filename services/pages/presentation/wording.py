@@ -22,6 +22,7 @@ def N_(message: str) -> str:  # noqa: N802  # the conventional gettext name
 
 BILLING: Final = "billing_"  # prefix of the billing address field names
 # The label and badge colour of each state. Orders, payments, shipments, returns and refunds share this table.
+# An entry with the prefix of a `DeliveryKind` takes precedence for such an order (`state_key`).
 STATES: Final = {
     "pending_payment": (N_("Unpaid"), "warn"),
     "confirmed": (N_("Confirmed"), "info"),
@@ -51,6 +52,12 @@ STATES: Final = {
     "delivered": (N_("Delivered"), "good"),
     "pickup_shipped": (N_("Ready for pickup"), "info"),
     "pickup_delivered": (N_("Picked up"), "good"),
+    "pickup_returned_to_sender": (N_("Not picked up"), "warn"),
+    "pickup_due_on_delivery": (N_("Due at pickup"), "info"),
+    "service_shipped": (N_("Fulfilled"), "info"),
+    "service_delivered": (N_("Completed"), "good"),
+    "service_returned_to_sender": (N_("Not provided"), "warn"),
+    "on_hold": (N_("On hold"), "warn"),
     "lost": (N_("Lost"), "bad"),
     "returned_to_sender": (N_("Returned to sender"), "warn"),
     "requested": (N_("Requested"), "warn"),
@@ -66,6 +73,8 @@ PARTS: Final = {
     "grant": N_("Refund %(number)s"),
     "refund": N_("Payout %(number)s"),
     "shipment": N_("Parcel %(number)s"),
+    "pickup_shipment": N_("Pickup %(number)s"),
+    "service_shipment": N_("Fulfilment %(number)s"),
     "return": N_("Return %(number)s"),
 }
 ORDER_EVENTS: Final = {
@@ -81,11 +90,13 @@ ORDER_EVENTS: Final = {
     "order.dispute_opened": N_("Payment disputed"),
     "order.dispute_won": N_("Dispute resolved in the shop's favour"),
     "order.dispute_lost": N_("Dispute resolved in the customer's favour"),
-    "order.email_changed": N_("Email address corrected"),
+    "order.email_changed": N_("Email address changed"),
     "order.link_revoked": N_("Order link replaced"),
     "order.handed_over": N_("Order sent to the warehouse"),
     "order.address_changed": N_("Delivery address changed"),
     "order.needs_attention": N_("Order flagged for review"),
+    "order.sold_out": N_("Items sold out"),
+    "order.back_in_stock": N_("Items back in stock"),
     "order.email_confirmed": N_("Email address confirmed"),
     "order.withdrawal_received": N_("Withdrawal received"),
     "order.withdrawal_decided": N_("Withdrawal processed"),
@@ -112,12 +123,12 @@ PARTIES: Final = {
 }
 WORK_LISTS: Final = {
     "return_decision": N_("Return requests"),
-    "capture": N_("Payments to capture"),
+    "capture": N_("Payments to capture or collect"),
     "shipment": N_("Orders to ship"),
     "cancellation": N_("Refunded items to cancel"),
     "transfer": N_("Pending bank transfers"),
     "return_goods": N_("Returns in transit"),
-    "delivery": N_("Shipments in transit"),
+    "delivery": N_("Awaiting delivery or pickup"),
 }
 ATTENTION: Final = {
     "late_capture": N_("The payment arrived after the order was closed. Check that it was refunded."),
@@ -138,18 +149,17 @@ ATTENTION: Final = {
     "partly_paid": N_("The payment was only partially captured. Cancel the unpaid items or the whole order."),
     "capture_refused": N_("The provider declined the capture. Try again or cancel the order."),
     "hold_lost": N_("The payment authorisation has expired. The customer must pay again."),
-    "refunded_at_provider": N_("A refund was issued directly through the provider. Review it before shipping."),
-    "charged_back": N_("The customer's bank issued a chargeback. Review it before shipping."),
+    "refunded_at_provider": N_("A refund was issued directly through the provider. Check which items it covers."),
+    "charged_back": N_("The customer's bank issued a chargeback. Review it with your payment provider."),
     "given_twice": N_("The customer was refunded twice. Contact your payment provider."),
-    "payment_risky": N_("The payment provider suspects fraud. Review the payment before shipping."),
+    "payment_risky": N_("The payment provider suspects fraud. Review the payment."),
     "fraud_warning": N_("The bank reports that the card may be stolen. Refunding now may avoid a chargeback."),
-    "payment_inquiry": N_(
-        "The bank opened an inquiry into this payment. Respond through your provider before shipping."
-    ),
-    "customer_blocked": N_("The customer's account or email is blocked. Cancel the order or release the hold."),
+    "payment_inquiry": N_("The bank opened an inquiry into this payment. Respond through your provider."),
+    "customer_blocked": N_("The customer's account or email is blocked. Review the order."),
     "held_by_staff": N_("A staff member put this order on hold. Check the notes."),
-    "changed_after_release": N_(
-        "The address or payment changed after the hold was released. Review the order before shipping."
+    "changed_after_release": N_("The address or payment changed after the hold was released. Review the order."),
+    "undelivered": N_(
+        "Items were refused, returned or not picked up. Ask the customer, then try again or cancel them."
     ),
     "withdrawal": N_("A withdrawal is awaiting review. Check the sender and the withdrawal period."),
     "withdrawn_by_customer": N_("The customer submitted a withdrawal. Confirm it, close it or cancel the items."),
@@ -285,7 +295,7 @@ PAYMENT_FLOWS: Final = {
     "redirect": N_("Pay securely on the payment provider's page"),
     "qr": N_("Scan a QR code with your phone"),
     "account": N_("Pay with your store credit balance"),
-    "transfer": N_("We ship once your payment arrives"),
+    "transfer": N_("We process your order once your payment arrives"),
     "on_delivery": N_("Pay when you receive your order"),
 }
 # Postal code and region labels, keyed by google-i18n-address field type.
@@ -326,6 +336,8 @@ REFUSALS: Final = {
         "The upload exceeded the time limit of %(limit)s. Upload less at a time, or use a faster connection."
     ),
     "no_quantity": N_("Choose at least one item."),
+    "stock_changed": N_("The stock changed after you opened this page, so your count was not saved. Count again."),
+    "removal_unconfirmed": N_("Nothing was saved yet. Confirm the removal of variants that have stock or open orders."),
     "sku_taken": N_("A product with this SKU already exists."),
     "handle_taken": N_("Another product already uses this URL handle."),
     "no_variants": N_("A product needs at least one variant. To stop selling it, untick “For sale”."),
@@ -342,7 +354,13 @@ REFUSALS: Final = {
     "refund_owed": N_(
         "We cannot delete your details while a refund is outstanding. Please try again once it has been paid."
     ),
+    "pickup_needs_local_address": N_(
+        "Local pickup is only available with a billing address in the shop's country (%(country)s). Please change the "
+        "address and select pickup again, or check the shipping method and the new total."
+    ),
     "not_quoted": N_("We have updated your total. Please review it and place your order."),
+    "removed_coupon": N_("%(reason)s We have removed the coupon. Please check the new total."),
+    "coupon_needs_other_method": N_("%(reason)s Please choose another payment method, or remove the coupon."),
     "shipping_not_quoted": N_(
         "We have updated the total for your shipping method. Please check it and place your order."
     ),
@@ -362,6 +380,11 @@ REFUSALS: Final = {
     "coupon_used_up": N_("This coupon has reached its usage limit."),
     "coupon_not_applicable": N_("This coupon does not apply to your cart. It may require a higher order amount."),
     "coupon_needs_account": N_("Sign in to use this coupon."),
+    "coupon_needs_online_payment": N_(
+        "This coupon cannot be used with bank transfer or cash on delivery right now, because too many orders with it "
+        "are still unpaid."
+    ),
+    "not_reservable": N_("We can no longer reserve these items for this payment method. Please review your order."),
     "coupon_throttled": N_("Too many coupon attempts. Please wait a few minutes or check out without a coupon."),
     "payment_needs_account": N_("Sign in to use this payment method."),
     "amount_too_small": N_("The total is too low for this payment method. Please choose another."),
@@ -387,8 +410,11 @@ REFUSALS: Final = {
     "cancels_whole_order": N_("To cancel all remaining items, choose “Cancel order”."),
     "too_many_damaged": N_("Include the damaged or missing items in the quantity to cancel."),
     "precondition_failed": N_(
-        "Your changes were not saved because someone else edited this page. Open it in a new tab to see their changes, "
-        "or save again to overwrite them."
+        "This was changed after you opened the page, so nothing was saved. The page now shows those changes together "
+        "with yours. Please review it and try again."
+    ),
+    "rate_gone": N_(
+        "Someone else has changed or removed this rate, so nothing was saved. The current rates are below."
     ),
     "idempotency_key_reused": _OUTDATED,
     "order_state": N_("This is no longer possible for this order."),
@@ -456,6 +482,10 @@ REFUSALS: Final = {
         "An earlier refund or replacement may cover these items. Enter the amount to refund now."
     ),
     "export_changed": N_("Some of these orders have since been exported or changed. Check the updated selection."),
+    "orders_skipped": N_(
+        "Cancelled orders: %(count)s of %(selected)s. These were skipped, because they are already paid, being packed "
+        "or closed:"
+    ),
     "nothing_selected": N_("Select at least one order."),
     "refund_outstanding": N_(
         "An earlier refund is still outstanding. Pay it, or confirm that this is an additional refund."
@@ -525,6 +555,7 @@ _FIELD_ERRORS: Final = {
     "invalid_region": N_("Enter a valid region for this country."),
     "duplicate": N_("Duplicate value. Option names, SKUs and option combinations must be unique."),
     "too_many_variants": N_("A product can have at most 250 variants."),
+    "sku_in_stock": N_("Cannot be changed while in stock."),
     "count_and_delta": N_("Enter either a quantity to add or a count, not both."),
     "stock_of_variants": N_("Stock is tracked per variant. Clear this field and save, then add stock to each variant."),
     "other_digits": N_("This currency uses a different number of decimal places. Enter one price for all variants."),
@@ -542,6 +573,11 @@ LEGAL_TEXTS: Final = {
     "privacy": (N_("Privacy policy"), N_("Explain what data you store, why, for how long and who you share it with.")),
     "imprint": (N_("Legal notice"), N_("Provide your business name, address, email, phone and registration number.")),
 }
+
+
+def state_key(delivery_kind: str, state: str) -> str:
+    """Return the key in `STATES` that describes `state` for an order of this `DeliveryKind`."""
+    return key if (key := f"{delivery_kind}_{state}") in STATES else state
 
 
 def refusal_text(refusal: Refusal) -> str:
@@ -568,7 +604,7 @@ def field_text(refusal: Refusal, name: str, value: str) -> str:
     error = next((error for error in refusal.errors if field_name(error) == name), None)
     if error is None:
         return ""
-    if not value.strip() and "password" not in name and error.code != "percent_or_amount":
+    if not value.strip() and "password" not in name and error.code not in ("percent_or_amount", "stock_changed"):
         return N_("This field is required.")
     if refusal.code not in _VALIDATION_CODES:
         return refusal_text(refusal)

@@ -7,12 +7,14 @@ from typing import Final
 from services.contracts.invoices import Invoicing
 from services.contracts.orders import Step
 from services.contracts.states import OrderState
+from services.pages.presentation.order_conflicts import guard, seen_tags
 from services.pages.presentation.order_view import (
     cancel_order,
     change_address,
     confirm_order,
     order_changes,
     order_path,
+    owed,
     read_order,
     request_return,
 )
@@ -46,16 +48,14 @@ async def show_order(visit: Visit) -> View:
     options = (
         await payment_options(
             visit,
-            view.order.total,
+            owed(view.order),
             view.order.currency,
-            as_guest=view.is_guest_order,
+            as_guest=view.is_guest_order or bool(visit.order_token(view.order.id)),
             online_only=view.order.has_limited_release,
         )
         if view.action("pay")
         else []
     )
-    # Staff can cancel and readdress a handed-over order here too, so their forms need the same check.
-    version = {"seen": view.strict_version or view.version} if visit.is_staff else {}
     return View(
         "shop/order.html",
         view=view,
@@ -64,7 +64,7 @@ async def show_order(visit: Visit) -> View:
         qr_image=qr_image(view.payment),
         transfer_image_url=visit.site.transfer_image_url,
         is_paid_confirmation=is_confirmation and is_paid and awaits_only_shipment,
-        **version,
+        seen=seen_tags(view),
     )
 
 
@@ -89,7 +89,14 @@ _ORDER_ACTIONS: Final = {
     **withdrawals.ORDER_ACTIONS,
 }
 PAGES: Final = [
-    Page(f"/orders/{ID_PATTERN}", show_order, Access.BUYER, _ORDER_ACTIONS, order_changes, stage=Stage.CONFIRMATION),
+    Page(
+        f"/orders/{ID_PATTERN}",
+        show_order,
+        Access.BUYER,
+        guard(_ORDER_ACTIONS),
+        order_changes,
+        stage=Stage.CONFIRMATION,
+    ),
     Page(f"/orders/{ID_PATTERN}/to-bank", go_to_bank, Access.BUYER, stage=Stage.CONFIRMATION),
     Page(f"/orders/{ID_PATTERN}/from-bank", return_from_bank, Access.BUYER, stage=Stage.CONFIRMATION),
 ]

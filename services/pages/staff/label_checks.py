@@ -15,7 +15,7 @@ from typing import Final, NamedTuple
 from services.contracts.orders import OrderListBody, OrderPageBody, PaymentStatus, ShipmentBody, StaffOrderBody
 from services.contracts.states import OrderState
 from services.contracts.withdrawals import WithdrawalState
-from services.pages.presentation.wording import N_
+from services.pages.presentation.wording import N_, REFUSALS
 from services.pages.staff.tracking_file import Label, Place
 from services.pages.staff.tracking_numbers import normalise
 from services.pages.visitor.backend import Service
@@ -133,6 +133,8 @@ def _find_obstacle(page: OrderPageBody) -> str | None:
     """Return why no label can ship the order."""
     if page.order.state in (OrderState.CANCELLING, OrderState.CANCELLED):
         return _CANCELLED
+    if page.order.is_on_hold:
+        return REFUSALS["order_held"]
     has_open_units = any(line.quantity > line.shipped + line.cancelled for line in page.order.lines)
     return None if has_open_units else _FULLY_SHIPPED
 

@@ -1,4 +1,4 @@
-"""The back office's order list, order page and order actions."""
+"""The back office's order page and order actions."""
 
 from __future__ import annotations
 
@@ -6,21 +6,21 @@ import asyncio
 import re
 from typing import Any, Final
 
+from aiohttp import web
 from msgspec.structs import replace
 
 from services.contracts import credit
 from services.contracts.orders import (
     NoteBody,
     OrderBody,
-    OrderListBody,
     PaymentBody,
     PaymentMethodBody,
     Payout,
     ProofBody,
     is_guest,
 )
-from services.contracts.states import OrderState
 from services.contracts.users import AccountForStaffBody
+from services.pages.presentation.order_conflicts import guard, seen_tags
 from services.pages.presentation.order_view import (
     OrderView,
     cancel_order,
@@ -30,92 +30,24 @@ from services.pages.presentation.order_view import (
     read_order,
     request_return,
 )
-from services.pages.presentation.wording import BILLING, N_, ORDER_JOB_KINDS, STATES, WORK_LISTS
+from services.pages.presentation.staff_names import load_names
+from services.pages.presentation.wording import BILLING, N_, ORDER_JOB_KINDS
 from services.pages.serving.rendering import View
 from services.pages.serving.routing import Access, Action, Page
 from services.pages.shop import withdrawals
 from services.pages.shop.orders import ID_PATTERN
-from services.pages.staff.overview import JOB_ACTIONS, date_parameter
+from services.pages.staff import order_list
+from services.pages.staff.overview import JOB_ACTIONS
 from services.pages.staff.packing import parse_tracking
+from services.pages.staff.shipment_notices import flash_shipment_state
+from services.pages.staff.slips import print_parcel_slip
 from services.pages.visitor.backend import Refusal, field_pointer
 from services.pages.visitor.visit import Visit
 from services.shared.api import paging
 from services.shared.work.api import ParkedJobBody, WaitingJobBody
 
-_ORDERS_PER_PAGE: Final = 25
-_UNPAID_PER_PAGE: Final = 100  # also the maximum for one bulk cancellation
-_ORDER_CHECKBOX: Final = re.compile(r"order-([0-9]{1,16})")
-_EMAIL: Final = re.compile(r"[^\s@]+@[^\s@]+")
 _REFUNDED_AS_CREDIT: Final = N_("The refund will be issued as store credit.")
 _JOBS_MAX: Final = 100  # an order page may miss failed jobs beyond this limit; the jobs page lists them all
-
-
-async def _find_account_id(visit: Visit, query: str) -> int | None:
-    """Look up an account by email, so that a search also finds its orders that have a different email or none."""
-    if not _EMAIL.fullmatch(query):
-        return None
-    try:
-        accounts = await visit.optional(
-            visit.users, visit.users.get("/v1/users", paging.Page[AccountForStaffBody], email=query)
-        )
-    except Refusal as refusal:
-        if refusal.code != "invalid_parameter":
-            raise
-        return None  # not a valid email address
-    return accounts.data[0].id if accounts and accounts.data else None
-
-
-async def show_orders(visit: Visit) -> View:
-    query = visit.parameter("q")
-    waits_for = visit.parameter("waits_for")
-    first_day = date_parameter(visit, "from")
-    last_day = date_parameter(visit, "to")
-    filters = {
-        "state": visit.parameter("state"),
-        "user_id": visit.parameter("user_id"),
-        "placed_from": visit.reader.midnight(first_day) if first_day else None,
-        "placed_to": visit.reader.midnight(last_day, 1) if last_day else None,
-        "starting_after": visit.parameter("starting_after"),
-        **({"needs_attention": "true"} if waits_for == "attention" else {"waits_for": waits_for}),
-    }
-    try:
-        account_id = await _find_account_id(visit, query)
-        limit = _UNPAID_PER_PAGE if filters["state"] == OrderState.PENDING_PAYMENT else _ORDERS_PER_PAGE
-        page = await visit.orders.get(
-            "/v1/staff-orders", OrderListBody, q=query, or_user_id=account_id, limit=limit, **filters
-        )
-    except Refusal as refusal:
-        if refusal.code != "invalid_parameter":
-            raise
-        visit.refusal, page = refusal, OrderListBody([], False, None, {}, True, False)
-    translate = visit.reader.text
-    return View(
-        "staff/orders.html",
-        page=page,
-        unpaid=[entry.order for entry in page.data if _is_unpaid(entry.order)],
-        state_options=[(state, translate(STATES[state][0])) for state in OrderState],
-        work_options=[
-            (name, translate(label)) for name, label in {"attention": N_("Needs attention"), **WORK_LISTS}.items()
-        ],
-    )
-
-
-def _is_unpaid(order: OrderBody) -> bool:
-    return bool(order.expires_at) or (order.payment_status == "due_on_delivery" and order.fulfilment_status == "none")
-
-
-async def cancel_unpaid(visit: Visit) -> None:
-    """Cancel the selected orders, skipping any that were paid, shipped or closed since the list was rendered."""
-    ids = [match[1] for name in visit.form if (match := _ORDER_CHECKBOX.fullmatch(name))][:_UNPAID_PER_PAGE]
-    cancelled = 0
-    for order_id in ids:
-        try:
-            await visit.command(f"/v1/orders/{order_id}/cancel", {"if_unpaid": True})
-            cancelled += 1
-        except Refusal as refusal:
-            if refusal.code != "order_state":
-                raise
-    visit.flash(N_("Cancelled orders: %(count)s of %(selected)s."), count=cancelled, selected=len(ids))
 
 
 async def show_proof(visit: Visit) -> View:
@@ -138,6 +70,8 @@ async def show_order(visit: Visit) -> View:
         visit.orders.get("/v1/waiting-jobs", paging.Page[WaitingJobBody], limit=_JOBS_MAX),
         visit.orders.get("/v1/payment-methods", list[PaymentMethodBody], amount=1, currency=order.currency),
     )
+    actors = [event.actor for event in view.events.data if event.actor != order.user_id]
+    await load_names(visit, [*actors, *(note.user_id for note in notes)])
 
     def belongs_to_order(job: ParkedJobBody | WaitingJobBody) -> bool:
         return job.kind in ORDER_JOB_KINDS and job.subject.split("-")[0] == str(order.id)
@@ -145,12 +79,12 @@ async def show_order(visit: Visit) -> View:
     return View(
         "staff/order.html",
         view=view,
-        seen=view.strict_version or view.version,
+        seen=seen_tags(view),
         missing_units=_missing_units(view),
         notes=notes,
         customer=customer,
         titles={method.provider: method.title for method in methods},
-        has_link=is_guest(order.user_id),
+        has_link=customer is None and "users" not in visit.unavailable,  # a guest, or an erased account
         has_credit=not is_guest(order.user_id) and any(method.provider == credit.PROVIDER for method in methods),
         parked=list(filter(belongs_to_order, parked.data)),
         waiting=list(filter(belongs_to_order, waiting.data)),
@@ -213,14 +147,17 @@ async def refund(visit: Visit) -> None:
     visit.flash(_REFUNDED_AS_CREDIT if body["to_credit"] else N_("Refund recorded."))
 
 
-async def ship(visit: Visit) -> None:
+async def ship(visit: Visit) -> web.Response | None:
+    if visit.text("then") == "slip":
+        return await print_parcel_slip(visit)
     await visit.command(order_path(visit, "/shipments"), {"lines": visit.quantities(), **parse_tracking(visit)})
-    visit.flash(N_("Marked as shipped."))
+    flash_shipment_state(visit, "shipped")
+    return None
 
 
 async def send_replacement(visit: Visit) -> None:
     await visit.command(order_path(visit, "/replacements"), {"lines": visit.quantities(), **parse_tracking(visit)})
-    visit.flash(N_("Marked as shipped."))
+    flash_shipment_state(visit, "shipped")
 
 
 async def correct_email(visit: Visit) -> None:
@@ -255,7 +192,7 @@ async def change_tracking(visit: Visit) -> None:
 
 async def mark_delivered(visit: Visit) -> None:
     await visit.command(_action_path(visit, "shipments", "deliver"))
-    visit.flash(N_("Marked as delivered."))
+    flash_shipment_state(visit, "delivered")
 
 
 async def mark_lost(visit: Visit) -> None:
@@ -267,7 +204,7 @@ async def mark_lost(visit: Visit) -> None:
 async def mark_returned_to_sender(visit: Visit) -> None:
     body = {"restocked": visit.quantities("restocked", allow_empty=True), "reason": visit.text("reason")}
     await visit.command(_action_path(visit, "shipments", "take-back"), body)
-    visit.flash(N_("Shipment marked as returned to sender."))
+    flash_shipment_state(visit, "returned_to_sender")
 
 
 def _missing_units(view: OrderView) -> str:
@@ -418,7 +355,7 @@ _ACTIONS: Final[dict[str, Action]] = {
     **withdrawals.ORDER_ACTIONS,
 }
 PAGES: Final = [
-    Page("/staff/orders", show_orders, Access.STAFF, {"cancel-unpaid": cancel_unpaid}),
-    Page(f"/staff/orders/{ID_PATTERN}", show_order, Access.STAFF, _ACTIONS, order_changes),
+    *order_list.PAGES,
+    Page(f"/staff/orders/{ID_PATTERN}", show_order, Access.STAFF, guard(_ACTIONS), order_changes),
     Page(f"/staff/orders/{ID_PATTERN}/proof", show_proof, Access.STAFF),
 ]
