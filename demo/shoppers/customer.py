@@ -23,7 +23,7 @@ from demo.sandbox.failures import REQUEST_FAILURES, WEBHOOK_FAILURES
 from demo.shoppers.accounts import ADDRESSES, Account, Guest
 from demo.shoppers.client import Refused, RetryTimeout, UnexpectedResponse
 from demo.shoppers.ledger import Ledger, TrackedOrder
-from demo.shoppers.staff import COUPONS, ReturnsDesk
+from demo.shoppers.staff import COUPON_SCARCE, COUPONS, ReturnsDesk
 from demo.shoppers.tally import Tally
 from services.contracts.orders import PaymentFlow
 from services.shared.emails.rendering import SHOP_URL
@@ -160,6 +160,8 @@ class Customer:
                 (self._preferred_method,) = rng.choices(
                     methods, [_NON_CARD_FLOW_WEIGHTS[method["flow"]] for method in methods]
                 )
+                if self._preferred_method["flow"] == "transfer" and self._with_probability(0.5):
+                    self._coupon = {"coupon": COUPON_SCARCE}  # or transfers would rarely compete for its uses
 
     def _choose_lines(self) -> dict[str, int]:
         skus = self._rng.sample(self._settings.skus, min(len(self._settings.skus), self._rng.choice((1, 1, 2, 3))))
@@ -234,6 +236,7 @@ class Customer:
                 "insufficient_stock",
                 "total_changed",
                 "coupon_used_up",
+                "coupon_needs_online_payment",
                 *(["coupon_needs_account"] if self._is_guest else []),
                 "unpaid_limit",
                 "email_not_verified",
@@ -283,6 +286,7 @@ class Customer:
             "order_state",
             "payment_in_progress",
             "insufficient_stock",  # the order had no reservation, and its items sold out
+            "coupon_needs_online_payment",
             "email_not_verified",
             "payment_method_unavailable",
         )

@@ -92,6 +92,7 @@ class QuoteBody(Struct, frozen=True):
     quote: Quote | None
     problem: QuoteProblem | None
     shipping_options: tuple[ShippingOption, ...] = ()
+    can_be_reserved: bool = True
 
 
 class CartBody(Struct, frozen=True):
@@ -100,6 +101,7 @@ class CartBody(Struct, frozen=True):
     - `total`, `quote`: the price including tax, shipping and any coupon, and its breakdown. Both are null if the cart
       cannot be priced.
     - `can_be_ordered`: true if the cart is active, is not empty and has no problems.
+    - `can_be_reserved`: false if an order paid by bank transfer or cash on delivery would not reserve its goods.
 
     `currency` and `quote` are null while the cart is empty.
     """
@@ -118,6 +120,7 @@ class CartBody(Struct, frozen=True):
     created_at: Timestamp
     updated_at: Timestamp
     shipping_options: tuple[ShippingOption, ...] = ()
+    can_be_reserved: bool = True
 
 
 class CartItemBody(Struct, frozen=True):

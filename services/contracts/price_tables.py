@@ -148,6 +148,6 @@ class Coupon(Struct, frozen=True):
 
 
 class CouponBody(Coupon, frozen=True):
-    """A coupon. `used` counts its orders, unless they are unreserved, ended unpaid or were cancelled by the shop."""
+    """A coupon. `used` counts its orders, unless they ended unpaid or were cancelled by the shop."""
 
     used: int = 0

@@ -20,6 +20,7 @@ from services.orders.records.orders import (
     ATTENTION_INDEX,
     EVENTS,
     Attention,
+    CouponClaim,
     Reservation,
     decode_event,
     decode_order,
@@ -43,6 +44,7 @@ from services.orders.records.software_releases import (
     RELEASE_4_0,
 )
 from services.orders.records.unpaid_counts import LONG_RESERVATION_LINES_MAX, reservation_counts
+from services.orders.records.unreserved import waiting_entry, waiting_key
 from services.orders.rules import refund_rules
 from services.orders.rules.draft import REFUND_JOB, Draft
 from services.shared.store.ids import ID_MAX, now_ms
@@ -207,6 +209,21 @@ async def _clear_pending_flag(store: kvstore.Client, record: kvstore.Record) -> 
     return Conversion(draft.finalise(), [draft.unchanged])
 
 
+def _is_unreserved(record: kvstore.Record) -> bool:
+    return b'"is_unreserved":true' in record.value
+
+
+async def _adopt_unreserved(store: kvstore.Client, record: kvstore.Record) -> Conversion:
+    """Index an order that waits without a reservation, and count its coupon even if that exceeds the limit."""
+    stored = await OrderStore(store).read(decode_order(record.value).id)
+    if stored is None or (entry := waiting_entry(stored.order)) is None:
+        return Conversion([])
+    draft = Draft(stored, now_ms())
+    if stored.order.has_uncounted_coupon:
+        draft.set(coupon_claim=CouponClaim.HONOURED)
+    return Conversion([*draft.finalise(), kvstore.Put(waiting_key(entry.order_id), encode(entry))], [draft.unchanged])
+
+
 MIGRATIONS: Final = Migrations(
     Service.ORDERS,
     Migration(
@@ -233,6 +250,7 @@ MIGRATIONS: Final = Migrations(
     RELEASE_3_5,
     RELEASE_3_6,
     RELEASE_4_0,
+    Migration(22, "count and index unreserved orders", b"orders/order/", _is_unreserved, _adopt_unreserved),
     *(migration.as_step() for migration in ORDER_MIGRATIONS),
     report=report_damage,
 )

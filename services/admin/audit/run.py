@@ -141,6 +141,7 @@ async def _run(
     checked["coupons"] = await check_coupons(view, order_pass.coupon_uses)
     await check_shop(view)
     await order_pass.unpaid_counts.check(view)
+    await order_pass.unreserved_orders.check(view)
     await order_pass.limited_release_counts.check(view)
     start_stage("invoices")
     checked["invoices and credit notes"] = await order_pass.documents.finish()

@@ -106,7 +106,7 @@ _PLACEMENT_PROBLEMS: Final = (
     "unknown_product", "product_unavailable", "insufficient_stock", "mixed_currencies", "total_too_large",
     "total_changed", "product_changed", "too_many_pieces", "unpaid_limit", "forbidden", "payment_method_unavailable",
     "amount_too_small", "too_many_declines", "payment_needs_account", "unusable_value",
-    "email_not_verified", *QuoteProblem,
+    "email_not_verified", "not_reservable", "coupon_needs_online_payment", *QuoteProblem,
     "too_many_releases", "release_needs_account", "release_needs_online_payment", "release_waiting", "place_too_small",
     *ELIGIBILITY_PROBLEMS,
 )  # fmt: skip
@@ -319,7 +319,7 @@ class OrderEndpoints:
         """Read order statistics for a period
 
         The period is divided into at most 200 intervals, and empty ones are included. Only the newest 20,000 orders are
-        counted. If there are more, `is_complete` is false.
+        counted, or 100,000 with `calendar_unit`. If there are more, `is_complete` is false.
         """
         return json_response(encode(await read_statistics(self._store, query)))
 

@@ -206,9 +206,11 @@ class PriceApi:
 
         def plan(old: kvstore.Record | None) -> tuple[Change, list[kvstore.Operation]]:
             check_match(call.request, revision_of(old))
-            before, after = diff_fields(old and decode_coupon(old.value), coupon, Coupon.__struct_fields__)
-            limit_check = kvstore.Add(uses_key(coupon.code), 0, max=coupon.limit or None)
-            writes: list[kvstore.Operation] = [limit_check, kvstore.Put(key, encode(coupon))]
+            old_coupon = None if old is None else decode_coupon(old.value)
+            before, after = diff_fields(old_coupon, coupon, Coupon.__struct_fields__)
+            writes: list[kvstore.Operation] = [kvstore.Put(key, encode(coupon))]
+            if old_coupon is None or old_coupon.limit != coupon.limit:  # orders from 3.6.0 may exceed the old limit
+                writes.append(kvstore.Add(uses_key(coupon.code), 0, max=coupon.limit or None))
             if old is not None:  # a new coupon cannot be cached yet
                 writes.append(BUMP_PRICE_VERSION)
             return Change(target=f"coupons/{coupon.code}", before=before, after=after), writes

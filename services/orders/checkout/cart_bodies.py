@@ -24,16 +24,30 @@ from services.contracts.carts import (
 )
 from services.orders.catalogue.limits import Limits
 from services.orders.checkout.carts import Cart, CartLine
+from services.orders.checkout.unpaid_budget import BUDGET_KEY, budget_from_record, reservable_units
 from services.orders.prices.calculation import PriceResult
 from services.orders.prices.pricing import Pricing, Shopper
 from services.orders.records.orders import TOTAL_MAX
-from services.orders.records.products import Item, available_units, decode_item, item_key, on_hand_key
+from services.orders.records.products import (
+    Item,
+    Product,
+    available_units,
+    decode_item,
+    decode_product,
+    item_key,
+    on_hand_key,
+    product_key,
+    reserved_key,
+)
 from services.orders.records.stock import alert_if_reserved
+from services.orders.records.unpaid_counts import LONG_RESERVATION_LINES_MAX, product_count_key
 from services.shared.problems import Problem
 from services.shared.store.ids import now_ms
-from services.shared.store.records import STALENESS_MAX_S, body_of
+from services.shared.store.records import STALENESS_MAX_S, body_of, read_values
 
 _EMPTY_QUOTE: Final = QuoteBody(None, (), 0, False, None, None)
+_OFFER_KEYS: Final = (item_key, on_hand_key, reserved_key, product_count_key)
+_WITHDRAWN_PRODUCTS_MAX: Final = 10  # read per quote, because a product may be large. Further ones get no name
 
 
 class Choices(NamedTuple):
@@ -45,10 +59,11 @@ class Choices(NamedTuple):
 
 
 class _Offer(NamedTuple):
-    """An item and its units on hand (None if its stock is not tracked)."""
+    """An item, its units on hand, and how many a transfer can reserve. Both are None if its stock is not tracked."""
 
     product: Item
-    available: int | None
+    available: int | None = None
+    reservable: int | None = None
 
     def covers(self, quantity: int) -> bool:
         return self.product.is_active and (self.available is None or quantity <= self.available)
@@ -71,24 +86,37 @@ class Quotes:
     async def quote_lines(self, lines: Sequence[CartLine], choices: Choices, shopper: Shopper) -> QuoteBody:
         """Return prices and stock levels for lines that are not in a stored cart.
 
-        Archived products are reported as unknown, because anonymous clients can request a quote.
+        A product that has never been for sale is reported as unknown, because anonymous clients can request a quote.
         """
-        offers = {sku: offer for sku, offer in (await self._read_offers(lines)).items() if offer.product.is_active}
-        currency = next((offer.product.currency for offer in offers.values()), "")
+        offers = await self._read_offers(lines)
+        inactive_items = [offer.product for offer in offers.values() if not offer.product.is_active]
+        for sku in await self._secret_skus(inactive_items):
+            del offers[sku]
+        currency = next((offer.product.currency for offer in offers.values() if offer.product.is_active), "")
         return await self._quote(lines, offers, currency, choices, shopper)
+
+    async def _secret_skus(self, inactive_items: Sequence[Item]) -> list[str]:
+        """Return the SKUs that may be drafts, whose names only staff may see."""
+        keys = list(dict.fromkeys(product_key(item.product_id) for item in inactive_items))[:_WITHDRAWN_PRODUCTS_MAX]
+        products = {product.id: product for product in await read_values(self._store, keys, decode_product)}
+        return [item.sku for item in inactive_items if not _was_for_sale(item, products.get(item.product_id))]
 
     async def _read_offers(self, lines: Sequence[CartLine], *, may_be_stale: bool = True) -> dict[str, _Offer]:
         """Return the offers by SKU, in line order, skipping unknown products. Refreshes the cached price tables."""
         if not lines:
             return {}
-        keys = [build_key(line.sku) for line in lines for build_key in (item_key, on_hand_key)]
+        keys = [build_key(line.sku) for line in lines for build_key in _OFFER_KEYS]
         with max_staleness(STALENESS_MAX_S if may_be_stale else 0):
-            _, records = await self._pricing.read_tables(keys)
+            _, (budget_record, *records) = await self._pricing.read_tables([BUDGET_KEY, *keys])
+        budget = budget_from_record(budget_record)
         offers = {}
-        for record, counter in zip(records[::2], records[1::2], strict=True):
+        for start in range(0, len(records), len(_OFFER_KEYS)):
+            record, *counters = records[start : start + len(_OFFER_KEYS)]
             if record is not None:
                 item = decode_item(record.value)
-                offers[item.sku] = _Offer(item, available_units(counter) if item.is_counted else None)
+                on_hand, reserved, long_reserved = map(available_units, counters)
+                reservable = reservable_units(budget, on_hand, reserved, long_reserved)
+                offers[item.sku] = _Offer(item, on_hand, reservable) if item.is_counted else _Offer(item)
         if may_be_stale and not all(line.sku in offers and offers[line.sku].covers(line.quantity) for line in lines):
             return await self._read_offers(lines, may_be_stale=False)
         return offers
@@ -118,8 +146,8 @@ class Quotes:
             price = line_price.unit_price
             lines[product.sku] = replace(lines[product.sku], unit_price=price, total=price * quantity)
         can_be_ordered = problem is None and all(line.problem is None for line in lines.values())
-        bodies = tuple(lines.values())
-        return QuoteBody(currency, bodies, priced.total, can_be_ordered, priced.quote, problem, priced.shipping_options)
+        quote = QuoteBody(currency, tuple(lines.values()), priced.total, can_be_ordered, priced.quote, problem)
+        return replace(quote, shipping_options=priced.shipping_options, can_be_reserved=_can_reserve(goods, offers))
 
     async def _price(
         self, goods: Sequence[tuple[Item, int]], choices: Choices, shopper: Shopper
@@ -142,11 +170,25 @@ def cart_body(cart: Cart, quote: QuoteBody = _EMPTY_QUOTE) -> CartBody:
     return body_of(CartBody, cart, **asdict(quote) | {"can_be_ordered": can_be_ordered})
 
 
+def _can_reserve(goods: Sequence[tuple[Item, int]], offers: Mapping[str, _Offer]) -> bool:
+    fits = [quantity <= units for item, quantity in goods if (units := offers[item.sku].reservable) is not None]
+    return all(fits) and len(fits) <= LONG_RESERVATION_LINES_MAX
+
+
+def _was_for_sale(item: Item, product: Product | None) -> bool:
+    """Return whether the variant has a past price, which only a sale records, or was removed from a public product."""
+    if product is None:
+        return False
+    if item.is_removed:
+        return product.is_active
+    return any(variant.sku == item.sku and variant.history and variant.history.past for variant in product.variants)
+
+
 def _line_body(line: CartLine, offer: _Offer | None, currency: str, limits: Limits) -> CartLineBody:
     if offer is None or not offer.product.is_active:  # customers do not see the price of an archived product
         name = line.sku if offer is None else offer.product.name
         return CartLineBody(line.sku, line.quantity, name, None, None, None, 0, LineProblem.PRODUCT_UNAVAILABLE)
-    product, available = offer
+    product, available, _ = offer
     total: int | None = line.quantity * product.price
     assert total is not None
     max_quantity = limits.max_quantity(product.customer_limit)

@@ -19,8 +19,8 @@ It writes:
 - `Add(on_hand, -quantity, min=0)` for each stock-tracked product, so insufficient stock aborts the transaction;
 - `Add(reserved, +quantity)` for each, unless the order is free or includes an online payment (`records/stock.py`);
 - the long-reservation counters, for a bank transfer or cash on delivery. If one would exceed its limit, the order is
-  retried without a reservation, which checks the stock but claims neither stock nor coupon (`unpaid_budget.py`);
-- `Add(uses, 1, max=limit)` for the coupon, if any;
+  retried without a reservation, which checks the stock but does not claim it (`unpaid_budget.py`);
+- `Add(uses, 1, max=limit)` for the coupon, if any, even without a reservation;
 - `Add(bought, quantity, max=limit)` for a limited release, the buyer's mailbox, and the deletion of their place;
 - the order, its address and index entries, and either its expiry job or its payment and payment job;
 - the cart's new state and the idempotency record. On a retry, the response is rebuilt from the order.
@@ -74,13 +74,14 @@ from services.orders.limited_releases.eligibility import (
 )
 from services.orders.order.contacts import token_version, uses_verified_email
 from services.orders.prices.pricing import Code, MethodId, Pricing, Shopper
-from services.orders.prices.tables_and_coupons import Terms, coupon_exhausted
+from services.orders.prices.tables_and_coupons import Terms, coupon_exhausted, coupon_needs_online_payment
 from services.orders.providers.methods import PaymentMethods
 from services.orders.records.limited_releases import BOUGHT
 from services.orders.records.orders import (
     PLACED_SEQ,
     TOTAL_MAX,
     Attention,
+    CouponClaim,
     Order,
     OrderLine,
     Payment,
@@ -93,10 +94,11 @@ from services.orders.records.orders import (
 from services.orders.records.prices import redeem_coupon
 from services.orders.records.products import Currency, Item, reserved_key
 from services.orders.records.restores import read_seen_restore
-from services.orders.records.software_releases import upgrade_order
+from services.orders.records.software_releases import RELEASE_4_0, upgrade_order
 from services.orders.records.stock import alert_if_reserved
 from services.orders.records.texts import with_metadata
-from services.orders.records.unpaid_counts import ReservationLimitExceeded
+from services.orders.records.unpaid_counts import ReservationLimitExceeded, coupon_count_key, coupon_share
+from services.orders.records.unreserved import waiting_entry, waiting_key
 from services.orders.rules.bodies import placed_body
 from services.orders.rules.draft import new_order_writes
 from services.orders.rules.payment_rules import new_payment
@@ -108,6 +110,7 @@ from services.shared.store.idempotency import Attempt, IdempotentRequest, Respon
 from services.shared.store.ids import ID_MAX, Id, IdGenerator, now_ms, order_number
 from services.shared.store.owners import Service
 from services.shared.store.personal_data import SHOP, erased_key, personal_data
+from services.shared.store.records import encode
 from services.shared.store.sessions import session_ended
 from services.shared.telemetry import tracing
 
@@ -155,6 +158,9 @@ class OrderInput(RequestBody, frozen=True):
     Tax and shipping depend on the country in `ship_to`, which defaults to the shop's country. `shipping_method`
     defaults to the cheapest delivery option, never a pickup. `contact`, `bill_to` and `note` require `ship_to`. No
     emails are sent without `contact`. `note` is the customer's note to the shop, and is printed on the packing slip.
+
+    With `if_reserved`, a bank transfer or cash on delivery order is rejected instead of being accepted without a
+    reservation. Send it unless you have warned the customer (see `can_be_reserved` in a quote).
     """
 
     bytes_max: ClassVar[int] = LINES_MAX * 2048  # a line with the longest SKU and name is 1,640 bytes of UTF-8
@@ -178,6 +184,7 @@ class OrderInput(RequestBody, frozen=True):
     note: Annotated[str, Meta(max_length=NOTE_CHARS_MAX, pattern=MULTILINE)] | UnsetType = UNSET
     metadata: Metadata | UnsetType = UNSET
     shipping_method: MethodId | UnsetType = UNSET
+    if_reserved: bool | UnsetType = UNSET
 
 
 class GuestOrderInput(OrderInput, frozen=True):
@@ -288,8 +295,8 @@ class OrderPlacement:
         Raises `Problem`: `invalid_body`, `not_found`, `cart_ordered`, `cart_changed`, `cart_empty`,
         `unknown_product`, `product_unavailable`, `product_changed`, `too_many_pieces`, `unpaid_limit`,
         `insufficient_stock`, `mixed_currencies`, `total_too_large`, `total_changed`, `idempotency_key_reused`,
-        `contended`, `invalid_token`, `unusable_value`, `too_many_releases`, and those of `Pricing.terms`,
-        `Terms.price` and `LimitedReleases.use_place`."""
+        `contended`, `invalid_token`, `unusable_value`, `too_many_releases`, `not_reservable`,
+        `coupon_needs_online_payment`, and those of `Pricing.terms`, `Terms.price` and `LimitedReleases.use_place`."""
         try:
             request = await self._validate(body, buyer, caller, command.key)
         except Problem as problem:
@@ -302,7 +309,7 @@ class OrderPlacement:
             with suppress(ReservationLimitExceeded):
                 prepare = partial(self._prepare, request, may_reserve=True)
                 return await command.run(self._store, prepare, self._original_response)
-            # Reserving would exceed the budget for unpaid stock or coupons, so accept the order without it.
+            # Reserving would exceed the budget for unpaid stock, so accept the order without it.
             prepare = partial(self._prepare, request, may_reserve=False)
             return await command.run(self._store, prepare, self._original_response)
         except _InsufficientStock as problem:
@@ -548,8 +555,15 @@ class OrderPlacement:
         flow = None if payment is None else payment.flow
         limits = await reservation_limits(self._store, order, flow) if may_reserve else None
         if limits is None:  # over the budget, or too many lines to reserve. An empty dict means no limits
+            if request.body.if_reserved is True:
+                raise Problem("not_reservable", "Warn the customer and order without if_reserved, or pay online")
             order = replace(order, reservation=None, is_unreserved=True, stock=StockHeld.NONE)
-        return _Checked(order, comparisons, limits or {})
+
+        if order.quote.coupon and await RELEASE_4_0.is_enabled(self._store):
+            order = replace(order, coupon_claim=CouponClaim.WITHIN_LIMITS)
+        if order.has_uncounted_coupon and (order.coupon_max or order.coupon_limit):
+            raise coupon_needs_online_payment()  # until the upgrade is finished, its use could not be counted
+        return _Checked(order, comparisons, (limits or {}) | coupon_share(order.quote.coupon, order.coupon_max))
 
     # --- 4. build the transaction -------------------------------------------------------------------------------------
 
@@ -568,14 +582,16 @@ class OrderPlacement:
 
         # `_explain_refusal` relies on the stock coming first, and the coupon second.
         writes = _take_stock(order, loaded.products)
-        if loaded.terms.offer is not None and not order.is_unreserved:
-            writes += redeem_coupon(order, loaded.terms.offer.coupon.limit)
+        if order.quote.coupon and not order.has_uncounted_coupon:
+            writes += redeem_coupon(order)
         ship_to = b"" if request.ship_to is None else await self._personal.encode(request.ship_to, SHOP)
         # `order` keeps the plaintext metadata for the response, whose body is never stored.
         encrypted = with_metadata(await self._personal.shop_key(), order, order.metadata) if order.metadata else order
         writes += new_order_writes(encrypted, ship_to, payment, checked.reservation_limits)
         if order.reservation is Reservation.LONG or (order.reservation and payment is None):
             writes += [kvstore.Add(reserved_key(sku), units) for sku, units in order.units.items()]
+        if order.is_unreserved and await RELEASE_4_0.is_enabled(self._store):
+            writes.append(kvstore.Put(waiting_key(order.id), encode(waiting_entry(order))))
 
         if order.limited_release is not None:
             unchanged, limited_writes = await self._limited_releases.use_place(
@@ -614,7 +630,10 @@ def _explain_refusal(
     if error.code != "out_of_range":
         raise error
     position = error.operation[0]
-    if isinstance(add := writes[position], kvstore.Add) and add.key in checked.reservation_limits:
+    add = writes[position]
+    if isinstance(add, kvstore.Add) and add.key == coupon_count_key(checked.order.quote.coupon):
+        return coupon_needs_online_payment()
+    if isinstance(add, kvstore.Add) and add.key in checked.reservation_limits:
         raise ReservationLimitExceeded
     if isinstance(add, kvstore.Add) and add.key.startswith(BOUGHT) and checked.order.limited_release:
         return limit_exceeded(checked.order.limited_release)

@@ -2,8 +2,11 @@
 
 An order with an online payment, or no payment yet, always gets a reservation that lasts minutes (`paying`). Bank
 transfers and cash on delivery get one that lasts days (`long`), up to `Budget.stock_percent` of each product's stock.
-Beyond that, the order is accepted without a reservation (`Order.is_unreserved`), and claims its stock and coupon when
-staff mark it as paid or accept it.
+Beyond that, the order is accepted without a reservation (`Order.is_unreserved`), and claims its stock when staff mark
+it as paid or accept it. Its customer is told if the goods sell out first (`availability.py`).
+
+A coupon is claimed at placement even then, because the customer is asked for the discounted total. Transfers and cash
+may hold only part of its uses (`coupon_share`), beyond which they cannot use it.
 
 The limits are bounds on `Add` operations, so the store enforces them in the order's transaction
 (`records/unpaid_counts.py`). For the limit on emails, see `emails/budget.py`.
@@ -41,7 +44,7 @@ def reservation_for(flow: PaymentFlow | None) -> Reservation:
 
 
 async def reservation_limits(store: kvstore.Client, order: Order, flow: PaymentFlow | None) -> dict[bytes, int] | None:
-    """Return the upper bound of each reservation counter, by key, or None if the order is too large to reserve."""
+    """Return the upper bound of each product's counter, by key, or None if the order is too large to reserve."""
     if reservation_for(flow) is Reservation.PAYING:
         return {}
     if len(order.units) > counts.LONG_RESERVATION_LINES_MAX:
@@ -52,9 +55,18 @@ async def reservation_limits(store: kvstore.Client, order: Order, flow: PaymentF
     in_flight = units_in_flight(order)
     counters = await read_stock_counters(store, list(order.units), on_hand_key, reserved_key, counts.product_count_key)
     for sku, (on_hand, reserved, long_reserved) in counters.items():
-        unsold = on_hand + max(reserved, long_reserved) + in_flight.get(sku, 0)
-        limits[counts.product_count_key(sku)] = max(RESERVABLE_UNITS_MIN, unsold * percent // 100)
-    if order.coupon_max:
-        half_of_uses = (order.coupon_max + (flow is PaymentFlow.ON_DELIVERY)) // 2
-        limits[counts.coupon_count_key(order.quote.coupon)] = half_of_uses
+        available = on_hand + in_flight.get(sku, 0)
+        limits[counts.product_count_key(sku)] = _product_limit(percent, available, reserved, long_reserved)
     return limits
+
+
+def reservable_units(budget: Budget, on_hand: int, reserved: int, long_reserved: int) -> int:
+    """Return how many units of a product a new order can reserve for days."""
+    if budget.stock_percent == 100:
+        return on_hand
+    return _product_limit(budget.stock_percent, on_hand, reserved, long_reserved) - long_reserved
+
+
+def _product_limit(percent: int, on_hand: int, reserved: int, long_reserved: int) -> int:
+    unsold = on_hand + max(reserved, long_reserved)
+    return max(RESERVABLE_UNITS_MIN, unsold * percent // 100)

@@ -39,7 +39,13 @@ UNVERIFIED_EMAILS_PER_DAY: Final = 10  # enough for a guest who reorders several
 # Per verified mailbox. Keeps its backlog from using up the shop's budget, and allows two emails every ten minutes.
 VERIFIED_EMAILS_PER_HOUR: Final = 12
 _DAY_MS: Final = 24 * HOUR_MS
-_LIMITED_KINDS: Final = (OrderEmail.RECEIVED, OrderEmail.PAYMENT_DUE, OrderEmail.CANCELLED, OrderEmail.EXPIRED)
+_LIMITED_KINDS: Final = (
+    OrderEmail.RECEIVED,
+    OrderEmail.PAYMENT_DUE,
+    OrderEmail.AVAILABILITY,
+    OrderEmail.CANCELLED,
+    OrderEmail.EXPIRED,
+)
 
 
 def is_rate_limited(full_order: FullOrder, kind: OrderEmail) -> bool:

@@ -24,7 +24,9 @@ from kvstore import Again
 from kvstore.unstable import JobRun
 from services.contracts.email_addresses import base_address
 from services.contracts.states import RefundState
+from services.orders.catalogue.discarded_stock import write_off_discarded
 from services.orders.order.contacts import read_ship_to
+from services.orders.prices.tables_and_coupons import coupon_needs_online_payment
 from services.orders.records.limited_releases import read_demand, waitlist_write
 from services.orders.records.orders import (
     DECODERS,
@@ -37,11 +39,17 @@ from services.orders.records.orders import (
     order_key,
     part_key,
 )
-from services.orders.records.prices import COUPON_USES, coupon_key, customer_uses_key, decode_coupon, uses_key
+from services.orders.records.prices import COUPON_USES, coupon_key, decode_coupon
 from services.orders.records.products import decode_item, item_key, on_hand_key
-from services.orders.records.software_releases import upgrade_order
+from services.orders.records.software_releases import RELEASE_4_0, upgrade_order
 from services.orders.records.stock import alert_if_reserved
-from services.orders.records.unpaid_counts import ReservationLimitExceeded
+from services.orders.records.unpaid_counts import (
+    ReservationLimitExceeded,
+    coupon_count_key,
+    coupon_share,
+    holds_coupon_unpaid,
+)
+from services.orders.records.unreserved import is_covered, needed_units, read_free_units, waiting_entry, waiting_key
 from services.orders.rules import staff_permissions
 from services.orders.rules.bodies import encode_order_body, part_body, redact_part
 from services.orders.rules.draft import (
@@ -87,7 +95,7 @@ Write = Callable[[list[kvstore.Compare], list[kvstore.Operation]], Awaitable[boo
 
 
 class _LostStockRace(Exception):
-    """Another order claimed the stock or coupon that an unreserved order needs, after availability was checked."""
+    """Another order claimed the stock that an unreserved order needs, after availability was checked."""
 
 
 class OrderStore:
@@ -119,25 +127,10 @@ class OrderStore:
         return replace(snapshot, dead_letters={numbers[record.key]: record for record in records if record})
 
     async def _with_availability(self, snapshot: FullOrder) -> FullOrder:
-        order = snapshot.order
-        code = snapshot.order.quote.coupon
-        keys = [build_key(line.sku) for line in order.lines for build_key in (item_key, on_hand_key)]
-        keys += [coupon_key(code), uses_key(code), customer_uses_key(code, order.user_id)] if code else []
-        values = {record.key: record.value for record in await self._store.get_many(keys) if record is not None}
-        limit = decode_coupon(values[coupon_key(code)]).limit if code else 0
-        use_limits = {uses_key(code): limit, customer_uses_key(code, order.user_id): order.coupon_limit}
-        free_units = {sku: int(values.get(on_hand_key(sku), 0)) for sku in order.units}
-        for sku in free_units:
-            if decode_item(values[item_key(sku)]).is_limited_release:
-                demand, _ = await read_demand(self._store, sku)
-                free_units[sku] = demand.on_hand - demand.claimed_units
-        is_sold_out = (
-            any(free_units[sku] < units for sku, units in order.units.items())
-            or any(not decode_item(values[item_key(line.sku)]).is_active for line in order.lines if line.open)
-            or any(0 < maximum <= int(values.get(key, 0)) for key, maximum in use_limits.items())
-        )
-        await alert_if_reserved(self._store, order.units if is_sold_out else {})
-        return replace(snapshot, is_sold_out=is_sold_out, coupon_max=limit)
+        units = needed_units(snapshot.order)
+        is_sold_out = not is_covered(units, await read_free_units(self._store, units))
+        await alert_if_reserved(self._store, snapshot.order.units if is_sold_out else {})
+        return replace(snapshot, is_sold_out=is_sold_out)
 
     async def _read_all(self, prefixes: list[bytes], revision: int) -> list[Sequence[kvstore.Record]]:
         ranges = [kvstore.Range(prefix, kvstore.prefix_end(prefix), revision=revision) for prefix in prefixes]
@@ -212,7 +205,7 @@ class OrderStore:
 
             def to_problem(error: kvstore.Refused) -> Problem:
                 problem = _shortage_problem(error, operations, draft)
-                if snapshot.order.is_waiting_unreserved:
+                if snapshot.order.is_waiting_unreserved and problem.code == "insufficient_stock":
                     raise _LostStockRace
                 return problem
 
@@ -262,7 +255,7 @@ class OrderStore:
         return (await self._store.txn(compare, success)).succeeded
 
     async def commit(self, write: Write, snapshot: FullOrder, draft: Draft) -> bool:
-        """Commit a draft. Return False after a conflict, or if an unreserved order lost its stock or coupon."""
+        """Commit a draft. Return False after a conflict, or if an unreserved order lost its stock."""
         try:
             return await write(*await self._transaction(draft))
         except kvstore.Refused as error:
@@ -275,8 +268,10 @@ class OrderStore:
 
         A late payment or a replacement takes stock without a place, so it may take only a limited release's free units.
         """
-        compare = [draft.unchanged]
+        compare = [draft.unchanged, *await self._apply_coupon_limits(draft)]
         operations = draft.finalise()
+        operations += await self._waiting_index_writes(draft)
+        compare += await write_off_discarded(self._store, draft.order, operations)
         for number, record in draft.before.dead_letters.items():
             if draft.refunds[number].state is not RefundState.PENDING:
                 compare.append(kvstore.unchanged(record.key, record.mod_revision))  # a retry may be sending the refund
@@ -291,6 +286,38 @@ class OrderStore:
                 compare.append(demand.unchanged)
                 operations.append(waitlist_write(demand.waitlist))
         return compare, operations
+
+    async def _apply_coupon_limits(self, draft: Draft) -> list[kvstore.Compare]:
+        """Subject a reopened order, or a switch to a transfer or cash, to the coupon's current limits.
+
+        Return the comparison that keeps them current. Raises `Problem` `coupon_needs_online_payment`.
+        """
+        before = draft.before.order
+        order = draft.order
+        if before.has_uncounted_coupon and before.is_waiting_unreserved:
+            return []
+        if order.has_uncounted_coupon and order.is_waiting_unreserved and (order.coupon_max or order.coupon_limit):
+            raise coupon_needs_online_payment()  # it would release its use and keep the discount
+        starts_waiting = holds_coupon_unpaid(order) and not holds_coupon_unpaid(before)
+        if not (starts_waiting or draft.reclaims_coupon):
+            return []
+        record = await self._store.get(coupon_key(order.quote.coupon))
+        assert record is not None, "coupons are never deleted"
+        coupon = decode_coupon(record.value)
+        if starts_waiting:
+            draft.limits = {**draft.limits, **coupon_share(coupon.code, coupon.limit)}
+        else:
+            draft.set(coupon_max=coupon.limit, coupon_limit=coupon.customer_limit if order.coupon_limit else 0)
+        return [kvstore.unchanged(record.key, record.mod_revision)]
+
+    async def _waiting_index_writes(self, draft: Draft) -> list[kvstore.Operation]:
+        entry = waiting_entry(draft.order)
+        if entry == waiting_entry(draft.before.order):
+            return []
+        key = waiting_key(draft.order.id)
+        if entry is None:
+            return [kvstore.Delete(key)]
+        return [kvstore.Put(key, encode(entry))] if await RELEASE_4_0.is_enabled(self._store) else []
 
 
 def _response(before: FullOrder, order: Order, part: Part | None) -> Response:
@@ -318,6 +345,8 @@ def _shortage_problem(error: kvstore.Refused, operations: list[kvstore.Operation
     """Convert a stock or coupon shortage into a `Problem`. Raises `ReservationLimitExceeded` or `error` otherwise."""
     if error.code == "out_of_range":
         operation = operations[error.operation[0]]
+        if isinstance(operation, kvstore.Add) and operation.key == coupon_count_key(draft.order.quote.coupon):
+            return coupon_needs_online_payment()
         if isinstance(operation, kvstore.Add) and operation.key in draft.limits:
             raise ReservationLimitExceeded
         if isinstance(operation, kvstore.Add) and operation.key.startswith(COUPON_USES):

@@ -217,6 +217,11 @@ def coupon_exhausted(*, by_customer: bool) -> Problem:
     return coupon_problem("coupon_used_up", f"{detail}: order without it")
 
 
+def coupon_needs_online_payment() -> Problem:
+    detail = "Too many unpaid orders hold this coupon: pay online, order without it, or try again later"
+    return coupon_problem("coupon_needs_online_payment", detail)
+
+
 def _method_unavailable() -> Problem:
     code = "shipping_method_unavailable"
     detail = "This shipping method has changed or does not apply to this order: request a new quote"

@@ -19,7 +19,7 @@
 | `grant/{order}/{n}`, `refund/{order}/{n}` | `Grant`, `Refund` |
 | `shipment/{order}/{n}`, `return/{order}/{n}` | `Shipment`, `Return` |
 | `movement/{time}/{order}/{n}` | `Movement`, for statistics: see `movements.py` |
-| `budget/…`, `unpaid/…` | the budget for unpaid orders: see `unpaid_counts.py` and `checkout/unpaid_budget.py` |
+| `budget/…`, `unpaid/…` | unpaid orders: see `unpaid_counts.py`, `unreserved.py` and `checkout/unpaid_budget.py` |
 | `withdrawal/{id}` | `Declaration`: see `withdrawals.py` |
 | `migration/…` | see `services.shared.store.migrations` |
 | `inbox/{provider}/{event}` | `InboxMark`, with a TTL |
@@ -132,6 +132,13 @@ class Reservation(StrEnum):
     LONG = "long"
 
 
+class CouponClaim(StrEnum):
+    """How an order came to count as a use of its coupon, which it then does even without a reservation."""
+
+    WITHIN_LIMITS = "within_limits"
+    HONOURED = "honoured"  # 3.6.0 granted the discount without counting it, so it may exceed the limits
+
+
 class LimitedRelease(Struct, frozen=True):
     """The line of an order that counts towards its customer's limit for a product, and that limit at placement."""
 
@@ -234,8 +241,9 @@ class Order(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
     Money:
 
     - `quote`: the immutable breakdown of `total`.
-    - `coupon_limit`: the coupon's `customer_limit` at placement. If non-zero, the order counts towards it.
-    - `coupon_max`: the coupon's `limit` at placement or when the order later claimed the coupon, or 0.
+    - `coupon_max`, `coupon_limit`: the coupon's `limit` and `customer_limit` when the order was placed or reopened. The
+      order counts towards the latter only if it is non-zero.
+    - `coupon_claim`: None without a coupon, and for orders from before the upgrade to 4.0.0 was finished.
     - `live_payment`: the attempt number of the live payment, or 0.
     - `with_payment`: the first payment was created in the same transaction as the order.
     - `paid_ms`: when that payment was captured, provided nothing else happened first. Otherwise 0.
@@ -249,7 +257,8 @@ class Order(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
     Fulfilment:
 
     - `reservation`: None once the order is paid or has a shipment, and for orders from 1.0.0.
-    - `is_unreserved`: it claims no stock or coupon until it is paid or accepted. Remains set if it ends first.
+    - `is_unreserved`: it claims no stock until it is paid or accepted. Remains set if it ends first.
+    - `availability_changes`: how often its goods have sold out or come back since it became unreserved.
     - `is_handed_over`: the warehouse was instructed to ship the open units, so they may already have left.
     - `is_handover_unknown`: it was open during a restore or the upgrade from 3.0.0, so a handover may be unrecorded.
     - `is_exported`: whether the handed-over parcel has been in a shipping export, or None if that was not recorded.
@@ -304,6 +313,8 @@ class Order(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
     quote: Quote = Quote()
     coupon_limit: int = 0
     coupon_max: int = 0
+    coupon_claim: CouponClaim | None = None
+    availability_changes: int = 0
     is_written_off: bool = False
     is_cancelled_by_shop: bool = False
     was_released: bool = False
@@ -371,6 +382,16 @@ class Order(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
     def is_waiting_unreserved(self) -> bool:
         """Whether the order is awaiting payment or staff acceptance without a reservation."""
         return self.is_unreserved and self.state in (OrderState.PENDING_PAYMENT, OrderState.CONFIRMED)
+
+    @property
+    def is_reported_sold_out(self) -> bool:
+        """Whether the latest news about an unreserved order's goods is that they have sold out."""
+        return self.availability_changes % 2 == 1
+
+    @property
+    def has_uncounted_coupon(self) -> bool:
+        """Whether its coupon is counted only once it is paid or accepted, as 3.6.0 did for unreserved orders."""
+        return self.is_unreserved and bool(self.quote.coupon) and self.coupon_claim is None
 
     @property
     def waits_for_stock(self) -> bool:

@@ -50,17 +50,17 @@ def customer_uses_key(code: str, user_id: int) -> bytes:
     return b"%b%b/%d" % (COUPON_USES, code.encode(), user_id)
 
 
-def redeem_coupon(order: Order, limit: int) -> list[kvstore.Operation]:
+def redeem_coupon(order: Order, *, is_limited: bool = True) -> list[kvstore.Operation]:
     """Return the writes that increment the coupon's total and per-customer counters, in that order.
 
-    The store rejects them with `out_of_range` if a limit is exceeded. Nothing is compared, so concurrent redemptions
-    never conflict.
+    The store rejects them with `out_of_range` if `is_limited` and one of the order's limits is exceeded. Nothing is
+    compared, so concurrent redemptions never conflict.
     """
     code = order.quote.coupon
-    writes: list[kvstore.Operation] = [kvstore.Add(uses_key(code), 1, max=limit or None)]
+    limits = {uses_key(code): order.coupon_max or None}
     if order.coupon_limit:
-        writes.append(kvstore.Add(customer_uses_key(code, order.user_id), 1, max=order.coupon_limit))
-    return writes
+        limits[customer_uses_key(code, order.user_id)] = order.coupon_limit
+    return [kvstore.Add(key, 1, max=limit if is_limited else None) for key, limit in limits.items()]
 
 
 def release_coupon(order: Order) -> list[kvstore.Operation]:

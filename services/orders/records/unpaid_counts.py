@@ -4,7 +4,7 @@ See `checkout/unpaid_budget.py` for their limits.
 | key, after `orders/unpaid/` | holds |
 |---|---|
 | `count/product/{sku}` | the units in long reservations |
-| `count/coupon/{CODE}` | the number of long reservations with this coupon, if it has a limit |
+| `count/coupon/{CODE}` | the number of orders that hold this coupon while they wait for days, if it has a limit |
 """
 
 from __future__ import annotations
@@ -33,13 +33,27 @@ def coupon_count_key(code: str) -> bytes:
     return COUNTS + b"coupon/" + code.encode()
 
 
+def holds_coupon_unpaid(order: Order) -> bool:
+    """Return whether the order holds a use of a limited coupon while it waits for a transfer or cash."""
+    if not order.coupon_max:
+        return False
+    return order.reservation is Reservation.LONG or (order.is_waiting_unreserved and order.coupon_claim is not None)
+
+
+def coupon_share(code: str, limit: int) -> dict[bytes, int]:
+    """Return the upper bound of a coupon's counter, by key: half of its uses, but at least one."""
+    return {coupon_count_key(code): max(1, limit // 2)} if limit else {}
+
+
 def reservation_counts(order: Order | None) -> dict[bytes, int]:
     """Return the order's contribution to each counter, by key."""
-    if order is None or order.reservation is not Reservation.LONG:
+    if order is None:
         return {}
-    counts = {product_count_key(sku): units for sku, units in order.units.items()}
-    coupon = {coupon_count_key(order.quote.coupon): 1} if order.coupon_max else {}
-    return counts | coupon
+    is_long = order.reservation is Reservation.LONG
+    counts = {product_count_key(sku): units for sku, units in order.units.items()} if is_long else {}
+    if holds_coupon_unpaid(order):
+        counts[coupon_count_key(order.quote.coupon)] = 1
+    return counts
 
 
 def reservation_writes(before: Order | None, after: Order, limits: Mapping[bytes, int]) -> list[kvstore.Operation]:

@@ -78,6 +78,9 @@ async def count_scenarios(store: kvstore.Client, outcomes: Mapping[str, int]) ->
         "a sale with shipping costs": sum(bool(order.quote.shipping) for order in sales),
         **{f"a sale at {mode} prices": sum(order.quote.prices is mode for order in sales) for mode in PriceMode},
         "a sale with a coupon": sum(bool(order.quote.coupon) for order in sales),
+        "a transfer with a limited coupon": sum(
+            bool(order.coupon_max) and providers.get((order.id, 1)) == "bank_transfer" for order in orders
+        ),
         "a coupon is released": sum(
             bool(order.quote.coupon) and order.state in (OrderState.EXPIRED, OrderState.CANCELLED) for order in orders
         ),

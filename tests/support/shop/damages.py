@@ -499,6 +499,20 @@ async def coupon_limit_exceeded(shop: DamagedShop) -> str:
 
 
 @damage("coupon_limit")
+async def coupon_limit_exceeded_and_raised_later(shop: DamagedShop) -> str:
+    for name in ("coupon", "coupon again"):
+        await shop.set(shop.order(name), coupon_max=1)
+    return "orders/coupon-uses/TEN"
+
+
+@damage("unreserved_index")
+async def reserved_order_indexed_as_unreserved(shop: DamagedShop) -> str:
+    key = f"orders/unpaid/waiting/{shop.orders['placed']}"
+    await shop.put(key, {"v": 1, "order_id": shop.orders["placed"], "units": {}, "is_reported_sold_out": False})
+    return key
+
+
+@damage("coupon_limit")
 async def per_customer_coupon_limit_exceeded(shop: DamagedShop) -> str:
     for name in ("coupon", "coupon again"):
         await shop.set(shop.order(name), coupon_limit=1)

@@ -35,6 +35,7 @@ from services.admin.audit.orders.order_indexes import (
 from services.admin.audit.orders.prices import CouponUses
 from services.admin.audit.orders.staff_index import StaffIndexPass
 from services.admin.audit.orders.stock import ExpectedStock
+from services.admin.audit.orders.unreserved import UnreservedOrders
 from services.admin.audit.view import RECORD_KEY, GroupedScan, SparseRecords, View, batched
 from services.contracts import credit
 from services.orders.checkout.carts import decode_cart
@@ -82,6 +83,7 @@ class OrderPass:
         self.expected_stock = ExpectedStock()
         self.coupon_uses = CouponUses()
         self.unpaid_counts = UnpaidCounts()
+        self.unreserved_orders = UnreservedOrders()
         self.limited_release_counts = LimitedReleaseCounts()
         self._card_testing = CardTestingDetector(view.findings, declined_cards)
         self.documents = DocumentPass(view, jobs)
@@ -190,6 +192,7 @@ class OrderPass:
         self.expected_stock.add(case)
         self.coupon_uses.add(case)
         self.unpaid_counts.add(case)
+        self.unreserved_orders.add(case)
         self.limited_release_counts.add(case)
         self._card_testing.add(case)
         self.index_entries.add(case)

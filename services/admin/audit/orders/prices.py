@@ -6,7 +6,7 @@ other figures are recalculated here. The rates themselves cannot be checked, bec
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Iterator, Sequence
 from itertools import dropwhile
 from typing import Final
@@ -23,9 +23,13 @@ USES: Final = b"orders/coupon-uses/"
 COUPON_USES: Final = declare(
     "coupon_uses",
     """Every coupon on an order exists. Its total and per-customer usage counts match the orders that use it, excluding
-    those that ended unpaid, are unreserved, or were cancelled by the shop.""",
+    those that ended unpaid or were cancelled by the shop, and unreserved orders from 3.6.0 not yet counted.""",
 )
-COUPON_LIMIT: Final = declare("coupon_limit", "No coupon exceeds its total or per-customer usage limit.")
+COUPON_LIMIT: Final = declare(
+    "coupon_limit",
+    """The orders that use a coupon are within its current limit, and none exceeded the total or per-customer limit in
+    effect when it claimed the coupon. Orders from before 4.0.0 are exempt.""",
+)
 _RATE_SCALE: Final = 100_000  # 100 %, as a tax rate
 
 
@@ -107,24 +111,42 @@ def _recalculate_totals(case: OrderRecords, subtotals: list[int]) -> Iterator[Di
 class CouponUses:
     """Coupon usage derived from the orders, keyed by `CODE` and `CODE/user`.
 
-    A coupon's per-customer limit may change between orders, so `limits` holds the highest one in effect for any of the
-    customer's orders.
+    A coupon's limits may change between orders, so `claims` counts the orders by the limit that applied to each, which
+    is 0 if there was none. It omits orders from before 4.0.0.
     """
 
     def __init__(self) -> None:
         self.counts: Counter[str] = Counter()
-        self.limits: Counter[str] = Counter()
+        self.claims: defaultdict[str, Counter[int]] = defaultdict(Counter)
 
     def add(self, case: OrderRecords) -> None:
         order = case.order
-        if code := order.quote.coupon:
-            uses_coupon = order.state != "expired" and (order.state != "cancelled" or _keeps_coupon(case))
-            uses_coupon = uses_coupon and not order.is_unreserved
-            self.counts[code] += uses_coupon
-            if order.coupon_limit and uses_coupon:
-                name = f"{code}/{order.user_id}"
-                self.counts[name] += 1
-                self.limits[name] = max(self.limits[name], order.coupon_limit)
+        code = order.quote.coupon
+        if not code:
+            return
+        is_released = order.state == "expired" or (order.state == "cancelled" and not _keeps_coupon(case))
+        if is_released or (order.is_unreserved and order.coupon_claim is None):
+            self.counts[code] += 0  # the coupon must still exist
+            return
+        limits = {code: order.coupon_max}
+        if order.coupon_limit:
+            limits[f"{code}/{order.user_id}"] = order.coupon_limit
+        for name, limit in limits.items():
+            self.counts[name] += 1
+            if order.coupon_claim == "within_limits":
+                self.claims[name][limit] += 1
+
+
+def _check_claims(view: View, name: str, claims: Counter[int]) -> None:
+    """Check that at most n orders claimed the coupon under a limit of n or less.
+
+    The last of them to commit counted all the others, so this needs no timestamps, which concurrent orders would blur.
+    """
+    count = 0
+    for limit in sorted(claims.keys() - {0}):
+        count += claims[limit]
+        if count > limit:
+            view.findings.add(COUPON_LIMIT, USES + name.encode(), f"at most {limit} orders under that limit", count)
 
 
 def _keeps_coupon(case: OrderRecords) -> bool:
@@ -138,22 +160,20 @@ async def check_coupons(view: View, uses: CouponUses) -> int:
     """Check all coupons, and that the price tables can be decoded. Return the number of coupons."""
     if (tables := (await view.get([b"orders/prices/tables"]))[0]) is not None:
         view.decode(decode_tables, tables)
-    limits = dict(uses.limits)
     missing_codes = {name for name in uses.counts if "/" not in name}
     coupon_count = 0
     async for record in view.scan(COUPONS):
         if (coupon := view.decode(decode_coupon, record)) is not None:
             if record.key != COUPONS + coupon.code.encode():
                 view.findings.add(RECORD_KEY, record.key, coupon.code, record.key)
-            if coupon.limit and coupon.code in missing_codes:
-                limits[coupon.code] = coupon.limit
+            if 0 < coupon.limit < (count := uses.claims.get(coupon.code, Counter()).total()):
+                view.findings.add(COUPON_LIMIT, USES + coupon.code.encode(), f"at most {coupon.limit} orders", count)
             missing_codes.discard(coupon.code)
             coupon_count += 1
     for code in sorted(missing_codes):
         view.findings.add(COUPON_USES, COUPONS + code.encode(), "a coupon", "none")
-    for name, limit in limits.items():
-        if uses.counts[name] > limit:
-            view.findings.add(COUPON_LIMIT, USES + name.encode(), f"at most {limit} orders", uses.counts[name])
+    for name, claims in uses.claims.items():
+        _check_claims(view, name, claims)
     unseen = dict(+uses.counts)
     async for record in view.scan(USES):
         expected = unseen.pop(record.key[len(USES) :].decode(errors="replace"), 0)

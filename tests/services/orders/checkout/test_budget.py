@@ -174,22 +174,6 @@ async def test_unreserved_cash_on_delivery_can_be_reduced_and_ships_once_accepte
     assert await paid_shop.stock_levels("mug") == (1, 9, 9)
 
 
-async def test_accepting_cash_on_delivery_redeems_the_coupon(paid_shop: PaidShop) -> None:
-    await paid_shop.shop.stock(paid_shop.staff, "mug", 100, price=100)
-    await paid_shop.put_ok(paid_shop.staff, "/v1/coupons/ONE", {"percent": 10, "limit": 1})
-    first, second = [await place_order(paid_shop, {"mug": 30}, CASH, coupon="ONE") for _ in range(2)]
-    await paid_shop.post_ok(paid_shop.staff, f"/v1/orders/{first['id']}/release")
-    await problem(
-        await paid_shop.post(paid_shop.staff, f"/v1/orders/{second['id']}/release"), 409, "insufficient_stock"
-    )
-    await paid_shop.post_ok(paid_shop.buyer, f"/v1/orders/{second['id']}/cancel", {})
-    await paid_shop.wait_for_order(second, state="cancelled")
-    assert ((await paid_shop.get("/v1/coupons/ONE", paid_shop.staff))["used"], await paid_shop.stock_levels("mug")) == (
-        1,
-        (70, 0, 30),
-    )
-
-
 async def test_unreserved_card_order_and_records_from_3_0_0_are_cleaned_up(
     paid_shop: PaidShop, store: kvstore.Client
 ) -> None:
@@ -263,20 +247,20 @@ async def test_changing_the_payment_method_updates_the_reservation(paid_shop: Pa
     assert await paid_shop.stock_levels("mug") == (100, 0, 0)
 
 
-async def test_unreserved_order_redeems_its_coupon_once_paid(paid_shop: PaidShop) -> None:
+async def test_unreserved_order_holds_its_coupon_until_it_is_cancelled(paid_shop: PaidShop) -> None:
     await paid_shop.shop.stock(paid_shop.staff, "mug", 100, price=100)
     admin = await paid_shop.shop.admin()
-    await paid_shop.put_ok(admin, "/v1/coupons/ONE", {"percent": 10, "limit": 1})
-    first, second, third = [await place_order(paid_shop, {"mug": 30}, TRANSFER, coupon="ONE") for _ in range(3)]
-    assert (await paid_shop.get("/v1/coupons/ONE", admin))["used"] == 0
-    states = [(await mark_paid(paid_shop, transfer, if_sold_out="refund"))["state"] for transfer in (first, second)]
-    assert states == ["confirmed", "cancelling"]
+    await paid_shop.put_ok(admin, "/v1/coupons/FOUR", {"percent": 10, "limit": 4})
+    first, second = [await place_order(paid_shop, {"mug": 30}, TRANSFER, coupon="FOUR") for _ in range(2)]
+    assert (await mark_paid(paid_shop, first))["state"] == "confirmed"
+    assert (await paid_shop.get("/v1/coupons/FOUR", admin))["used"] == 2
     write_off = {"written_off": [{"sku": "mug", "quantity": 1}], "if_unpaid": True}
     await problem(
-        await paid_shop.post(paid_shop.staff, f"/v1/orders/{third['id']}/cancel", write_off), 409, "order_state"
+        await paid_shop.post(paid_shop.staff, f"/v1/orders/{second['id']}/cancel", write_off), 409, "order_state"
     )
-    await paid_shop.post_ok(paid_shop.buyer, f"/v1/orders/{third['id']}/cancel", {})
-    await paid_shop.wait_for_order(third, state="cancelled")
+    await paid_shop.post_ok(paid_shop.buyer, f"/v1/orders/{second['id']}/cancel", {})
+    await paid_shop.wait_for_order(second, state="cancelled")
+    assert (await paid_shop.get("/v1/coupons/FOUR", admin))["used"] == 1
     assert await paid_shop.stock_levels("mug") == (70, 0, 30)
 
 

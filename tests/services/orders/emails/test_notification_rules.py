@@ -143,7 +143,10 @@ def iter_changes() -> Iterator[tuple[str, str, FullOrder | None, FullOrder]]:
             )
     shipped = example_order("shipment", ShipmentState.SHIPPED)
     transfer = order_with_payment(PaymentState.REQUIRES_ACTION)
+    unreserved = [with_fields(transfer, is_unreserved=True, availability_changes=count) for count in range(3)]
     other_events = {
+        "order.sold_out": (unreserved[0], unreserved[1]),
+        "order.back_in_stock": (unreserved[1], unreserved[2]),
         "order.placed": (None, NEW_ORDER),
         "order.needs_attention": (PAID_ORDER, with_fields(PAID_ORDER, needs_attention="a_code_of_tomorrow")),
         "order.lines_cancelled": (PAID_ORDER, with_fields(PAID_ORDER, lines=(replace(ORDER.lines[0], cancelled=1),))),
