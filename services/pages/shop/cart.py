@@ -19,6 +19,7 @@ from services.pages.shop.limited_releases import checkout_url, is_waiting_for_st
 from services.pages.shop.paying import unpaid_order
 from services.pages.visitor.backend import Refusal, invalid_field
 from services.pages.visitor.cookie import cart_fits
+from services.pages.visitor.edits import Edits
 from services.pages.visitor.visit import Visit
 from services.shared.http.admission import Stage
 
@@ -39,28 +40,33 @@ async def read_sku(visit: Visit, sku: str) -> SkuBody:
     return await visit.orders.get(sku_path(sku), SkuBody)
 
 
-async def read_cart(visit: Visit) -> CartBody | QuoteBody | None:
-    """Return the visitor's cart with current prices and stock, or None if it is empty. Raises `Refusal`."""
-    cart = await _priced_cart(visit)
+async def read_cart(visit: Visit, shipping_method: str = "") -> CartBody | QuoteBody | None:
+    """Return the visitor's cart with current prices and stock, or None if it is empty. Raises `Refusal`.
+
+    If `shipping_method` is not available, the cart is priced with the default one.
+    """
+    cart = await _priced_cart(visit, shipping_method)
     if cart is not None and cart.problem is not None and cart.problem.startswith("coupon_"):
-        # Drop an invalid coupon, because the service counts every lookup of an unknown code as a guess.
-        visit.memory.coupon = ""
-        if visit.refusal is None:
-            visit.flash(REFUSALS[cart.problem])
-        cart = await _priced_cart(visit)
+        _remove_coupon(visit)  # also because the service counts every lookup of an unknown code as a guess
+        visit.warn(REFUSALS[cart.problem])
+        visit.warn(N_("We have removed the coupon. Please check the new total."))
+        cart = await _priced_cart(visit, shipping_method)
     return cart
 
 
-async def _priced_cart(visit: Visit) -> CartBody | QuoteBody | None:
+def _remove_coupon(visit: Visit) -> None:
+    """Forget the applied coupon, and clear the form's field unless the visitor has entered another code."""
+    if "coupon" in visit.form and visit.text("coupon").upper() == visit.memory.coupon:
+        visit.form["coupon"] = ""
+    visit.memory.coupon = ""
+
+
+async def _priced_cart(visit: Visit, shipping_method: str = "") -> CartBody | QuoteBody | None:
     terms = {"country": visit.memory.country, "coupon": visit.memory.coupon}
-    if re.fullmatch(METHOD_ID_PATTERN, visit.text("shipping_method")):  # only the checkout form has this field
-        terms["shipping_method"] = visit.text("shipping_method")
+    if re.fullmatch(METHOD_ID_PATTERN, shipping_method):
+        terms["shipping_method"] = shipping_method
     cart = await (read_user_cart if visit.user is not None else _quote_guest_cart)(visit, **terms)
     if cart is not None and cart.problem is QuoteProblem.SHIPPING_METHOD_UNAVAILABLE:
-        del visit.form["shipping_method"]
-        is_reported = visit.refusal is not None and visit.refusal.code == cart.problem
-        if not is_reported and visit.memory.country in ("", visit.text("quoted_country")):  # the country is unchanged
-            visit.flash(REFUSALS[cart.problem])
         return await _priced_cart(visit)
     if cart is None or not cart.lines:
         return None
@@ -87,6 +93,8 @@ async def apply_coupon(visit: Visit) -> None:
     if code and not _COUPON_CODE_RE.fullmatch(code):
         raise Refusal("coupon_unknown")
     previous, visit.memory.coupon = visit.memory.coupon, code
+    if code == visit.text("quoted_coupon"):  # the form shows it as applied, so `read_cart` removes it if necessary
+        return
     cart = await _priced_cart(visit)
     if cart is not None and cart.problem is not None and cart.problem.startswith("coupon_"):
         visit.memory.coupon = previous
@@ -112,7 +120,7 @@ async def read_user_cart(visit: Visit, **terms: str) -> CartBody | None:
             if refusal.status not in (404, 409, 422):  # a retry may succeed
                 raise
         if not merged.items() <= _quantities_by_sku(cart).items():
-            visit.flash(_ITEMS_UNAVAILABLE)
+            visit.warn(_ITEMS_UNAVAILABLE)
         elif exceeds(cart, visit.memory.guest_cart):
             visit.flash(_EARLIER_ITEMS)
         visit.memory.guest_cart = {}
@@ -133,7 +141,7 @@ def adopt_cart_copy(visit: Visit) -> None:
     memory.cart_copy = {}
     units = sum(memory.guest_cart.values())
     if units < memory.cart_units:  # the copy did not fit, or version 3.1.0 wrote the cookies
-        visit.flash(N_("Some items could not be copied from your account's cart. Please add them again."))
+        visit.warn(N_("Some items could not be copied from your account's cart. Please add them again."))
     memory.cart_units = units
 
 
@@ -192,7 +200,7 @@ async def reorder(visit: Visit) -> str:
     merged = {line.sku: max(current.get(line.sku, 0), line.quantity) for line in order.lines}
     cart = await _set_lines(visit, cart, merged, skip_refused=True)
     if cart is not None and not merged.items() <= _quantities_by_sku(cart).items():
-        visit.flash(_ITEMS_UNAVAILABLE)
+        visit.warn(_ITEMS_UNAVAILABLE)
     return "/cart"
 
 
@@ -202,9 +210,7 @@ async def update(visit: Visit) -> str | None:
     is_checkout = visit.text("then") == "checkout"
     current = _quantities_by_sku(cart) if cart is not None else dict(visit.memory.guest_cart)
     changed_skus = {line.sku for line in cart.lines if line.problem is LineProblem.PRODUCT_CHANGED} if cart else set()
-    requested = {
-        sku: 0 if sku == visit.text("remove") else visit.number(f"pieces:{sku}", current[sku]) for sku in current
-    }
+    requested = _requested_quantities(visit, current)
     accepted_skus = set() if visit.text("then") or visit.text("remove") else changed_skus
     removed = {sku: 0 for sku, quantity in requested.items() if not quantity}
     updated = {
@@ -216,11 +222,24 @@ async def update(visit: Visit) -> str | None:
         cart = await _set_lines(visit, cart, quantities)
     if visit.text("country") in COUNTRIES and visit.text("country") != visit.text("quoted_country"):
         visit.memory.country = visit.text("country")
-    await apply_coupon(visit)
+    if Edits(visit.form).is_edited("coupon"):
+        await apply_coupon(visit)
     if is_checkout:
         return checkout_url(visit, cart)
     visit.flash(N_("Your cart has been updated."))
     return None
+
+
+def _requested_quantities(visit: Visit, current: dict[str, int]) -> dict[str, int]:
+    """Apply the quantities that the visitor has edited. The others may have changed in another tab, and stay."""
+    edits = Edits(visit.form)
+    requested = dict(current)
+    for sku, quantity in current.items():
+        if sku == visit.text("remove"):
+            requested[sku] = 0
+        elif edits.is_edited(f"pieces:{sku}"):
+            requested[sku] = visit.number(f"pieces:{sku}", quantity)
+    return requested
 
 
 async def _set_lines(
@@ -271,7 +290,7 @@ async def _quote_guest_cart(visit: Visit, **terms: str) -> QuoteBody | None:
     lines = _as_lines(visit.memory.guest_cart)
     units = sum(visit.memory.guest_cart.values())
     if visit.user is None and units < visit.memory.cart_units:  # the browser dropped some of the cart cookies
-        visit.flash(_ITEMS_UNAVAILABLE)
+        visit.warn(_ITEMS_UNAVAILABLE)
         visit.memory.cart_units = units
     if not lines:
         return None

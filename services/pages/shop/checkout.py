@@ -3,6 +3,8 @@
 Tax, shipping and address fields depend on the country. To work without JavaScript, the form has buttons that only
 redisplay it with the customer's input. It also records the country and coupon it was priced for, and is redisplayed if
 either has changed on submission, so customers never pay a total they have not seen.
+
+Its links to the cart and the sign-in page are buttons too, so that the entries can be kept (`checkout_entries.py`).
 """
 
 from __future__ import annotations
@@ -22,7 +24,7 @@ from services.contracts.orders import NOTE_CHARS_MAX, GuestOrderBody, OrderBody,
 from services.contracts.price_tables import CountriesBody
 from services.contracts.states import OrderState
 from services.contracts.users import AccountBody, AddressBody
-from services.pages.presentation.wording import BILLING, N_
+from services.pages.presentation.wording import BILLING, N_, REFUSALS, refusal_text
 from services.pages.serving.rendering import View
 from services.pages.serving.routing import Page, redirect
 from services.pages.shop.cart import (
@@ -36,6 +38,7 @@ from services.pages.shop.cart import (
 )
 from services.pages.shop.limited_releases import checkout_url, limited_lines, read_held_place, url_without_place
 from services.pages.shop.paying import (
+    PaymentOption,
     order_and_wait,
     payment_options,
     read_store_credit,
@@ -44,6 +47,7 @@ from services.pages.shop.paying import (
     url_after_payment,
 )
 from services.pages.visitor.backend import Refusal, Reply
+from services.pages.visitor.checkout_entries import keep_entries, kept_entries
 from services.pages.visitor.visit import ADDRESS_FIELDS, Visit
 from services.shared.api import paging
 from services.shared.http.admission import Stage
@@ -56,6 +60,8 @@ _ALREADY_ORDERED_CART_KEPT: Final = N_(
     "You have already placed an order from this cart, so we did not place another. Please look for its confirmation "
     "email before you order these items again."
 )
+_EXIT_URLS: Final = {"cart": "/cart", "sign-in": "/sign-in?next=/checkout", "register": "/register?next=/checkout"}
+_REPRICED_CODES: Final = ("not_quoted", "shipping_not_quoted", "shipping_method_unavailable")
 
 
 class _UserDetails(NamedTuple):
@@ -84,7 +90,7 @@ async def _read_user_details(visit: Visit) -> _UserDetails:
 
 
 async def _read_cart_and_details(
-    visit: Visit, countries: CountriesBody
+    visit: Visit, countries: CountriesBody, shipping_method: str
 ) -> tuple[CartBody | QuoteBody | None, _UserDetails]:
     """Read both concurrently, unless the saved addresses must first supply the country to price the cart for."""
     # With `gather`, `read_cart` could outlive a revoked session and copy its cart into the signed-out cookie.
@@ -96,7 +102,7 @@ async def _read_cart_and_details(
                 address.country for address in saved if not countries.served or address.country in countries.served
             )
             visit.memory.country = next(candidates, "")
-        return await read_cart(visit), await details
+        return await read_cart(visit, shipping_method), await details
     finally:
         details.cancel()
 
@@ -107,11 +113,11 @@ async def show_checkout(visit: Visit) -> View | web.Response:
         return await show_cart(visit)
     countries = await read_countries(visit)
     guest_cart = visit.memory.guest_cart if visit.user is not None else {}
-    cart, (saved, account, store_credit) = await _read_cart_and_details(visit, countries)
+    entries = {} if visit.form else kept_entries(visit)
+    shipping_method = (entries or visit.form).get("shipping_method", "")
+    cart, (saved, account, store_credit) = await _read_cart_and_details(visit, countries, shipping_method)
     if guest_cart and exceeds(cart, guest_cart) and not visit.form:  # signing in has added an earlier cart
         return redirect("/cart")
-    if saved is None and not _is_new_address(visit):  # the selected address can no longer be offered as a choice
-        _show_as_new_address(visit, _shipping_address(visit))
     served = served_countries(cart, countries)
     addresses = [address for address in saved or () if not served or address.country in served]
     unpaid = await unpaid_order(visit)
@@ -124,7 +130,23 @@ async def show_checkout(visit: Visit) -> View | web.Response:
     place = await read_held_place(visit, cart)
     if is_limited and place is None and not visit.form:
         return redirect(url_without_place(visit))
-    country = visit.memory.country or countries.home or visit.reader.country
+    country = visit.memory.country or entries.get("country") or countries.home or visit.reader.country
+    ways = await payment_options(
+        visit,
+        cart.total or 0,
+        cart.currency or "",
+        as_guest=visit.user is None,
+        store_credit=store_credit,
+        online_only=is_limited,
+    )
+    if visit.form:
+        keep_entries(visit)
+    elif entries:
+        _restore_entries(visit, entries, country, account)
+    if not _is_new_address(visit) and visit.text("address") not in map(_encode_address, addresses):
+        _show_as_new_address(visit, _shipping_address(visit))  # it can no longer be offered as a choice
+    _report_replaced_methods(visit, cart, countries, ways)
+    is_reservation_refused = visit.refusal is not None and visit.refusal.code == "not_reservable"
     return View(
         "shop/checkout.html",
         cart=cart,
@@ -139,15 +161,43 @@ async def show_checkout(visit: Visit) -> View | web.Response:
         unpaid=unpaid,
         goods=_cart_fields(visit, cart),
         note_chars_max=NOTE_CHARS_MAX,
-        ways=await payment_options(
-            visit,
-            cart.total or 0,
-            cart.currency or "",
-            as_guest=visit.user is None,
-            store_credit=store_credit,
-            online_only=is_limited,
-        ),
+        ways=ways,
+        can_be_reserved=cart.can_be_reserved and not is_reservation_refused,  # the quote may be a second old
     )
+
+
+def _restore_entries(visit: Visit, entries: dict[str, str], country: str, account: AccountBody | None) -> None:
+    """Fill in the form as the customer left it, except for a coupon or country that they have since set in the cart."""
+    visit.form = {"form": "order", "name": account.name if account else "", **entries}
+    visit.form["coupon"] = visit.memory.coupon or entries.get("coupon", "")
+    if _destination(_shipping_address(visit)) != country:
+        visit.form.pop("address", None)
+        visit.form["country"] = country
+
+
+def _report_replaced_methods(
+    visit: Visit, cart: CartBody | QuoteBody, countries: CountriesBody, ways: list[PaymentOption]
+) -> None:
+    """Tell the customer if the form cannot show the shipping or payment method that they selected."""
+    if ways and visit.text("way") not in ("", *(way.value for way in ways if way.is_usable)):
+        _report_once(visit, "payment_method_unavailable")
+    method_id = visit.text("shipping_method")
+    if not cart.shipping_options or method_id in ("", *(option.id for option in cart.shipping_options)):
+        return
+    assert cart.quote is not None
+    local_options = countries.shipping_for(cart.currency or "", 0, cart.quote.subtotal)
+    was_pickup = any(option.id == method_id and option.method.is_pickup for option in local_options)
+    is_only_repriced = visit.refusal is None or visit.refusal.code in _REPRICED_CODES
+    if was_pickup and cart.quote.country != countries.main_country and is_only_repriced:
+        values = {"country": visit.reader.country_name(countries.main_country)}
+        visit.refusal = Refusal("pickup_needs_local_address", 409 if visit.refusal else 200, values=values)
+    else:
+        _report_once(visit, "shipping_method_unavailable")
+
+
+def _report_once(visit: Visit, code: str) -> None:
+    if visit.refusal is None or visit.refusal.code != code:
+        visit.warn(REFUSALS[code])
 
 
 def _cart_fields(visit: Visit, cart: CartBody | QuoteBody) -> dict[str, object]:
@@ -178,6 +228,10 @@ def _shipping_address(visit: Visit) -> dict[str, str]:
         raise Refusal("malformed_request", 400) from None
 
 
+def _destination(address: dict[str, str]) -> str:
+    return destination_country(PostalAddress(**{name: address.get(name, "") for name in ADDRESS_FIELDS}))
+
+
 def _show_as_new_address(visit: Visit, address: dict[str, str]) -> None:
     visit.form |= {name: address.get(name, "") for name in ADDRESS_FIELDS} | {"address": "new"}
 
@@ -185,9 +239,15 @@ def _show_as_new_address(visit: Visit, address: dict[str, str]) -> None:
 async def submit(visit: Visit) -> str | web.Response:
     """Place the order, or redisplay the form if the country, coupon or shipping method has changed."""
     ship_to = _shipping_address(visit)
-    country = destination_country(PostalAddress(**{name: ship_to.get(name, "") for name in ADDRESS_FIELDS}))
-    if country in COUNTRIES:
+    country = _destination(ship_to)
+    country_changed = country in COUNTRIES and visit.text("quoted_country") not in ("", country)
+    exit_url = _EXIT_URLS.get(visit.text("leave"))
+    # The default country of an empty form must not override that of an address saved in the account.
+    if country in COUNTRIES and (not exit_url or country_changed or ship_to.get("line1")):
         visit.memory.country = country
+    if exit_url:
+        keep_entries(visit)
+        return exit_url
     is_update = visit.text("then") == "update"
     coupon_changed = visit.text("coupon").upper() != visit.text("quoted_coupon")
     if is_update or coupon_changed:
@@ -195,7 +255,6 @@ async def submit(visit: Visit) -> str | web.Response:
     if is_update:
         result = await show_checkout(visit)
         return result.response(visit) if isinstance(result, View) else result
-    country_changed = country in COUNTRIES and visit.text("quoted_country") not in ("", country)
     if country_changed or coupon_changed or not visit.text("total"):
         raise Refusal("not_quoted", 409)
     if visit.text("shipping_method") != visit.text("quoted_shipping"):
@@ -207,10 +266,23 @@ async def submit(visit: Visit) -> str | web.Response:
             _retire_guest_cart_id(visit)
             visit.flash(_ALREADY_ORDERED_CART_KEPT)
             return "/cart"
+        if refusal.code.startswith("coupon_"):
+            raise await _coupon_refusal(visit, refusal) from None
         # A saved address may predate a validation rule. Copy it into the form so that the customer can correct it.
         if any(error.pointer.startswith("/ship_to/") for error in refusal.errors):
             _show_as_new_address(visit, ship_to)
         raise
+
+
+async def _coupon_refusal(visit: Visit, refusal: Refusal) -> Refusal:
+    """Return the error to show for a rejected coupon, which is removed unless another payment method can use it."""
+    values = {"reason": visit.reader.text(refusal_text(refusal))}
+    if refusal.code == "coupon_needs_online_payment" and await payment_options(
+        visit, visit.number("total"), visit.text("currency"), as_guest=visit.user is None, online_only=True
+    ):
+        return Refusal("coupon_needs_other_method", refusal.status, values=values)
+    visit.form["coupon"] = visit.memory.coupon = ""
+    return Refusal("removed_coupon", refusal.status, values=values)
 
 
 async def _place_order(visit: Visit, ship_to: dict[str, str]) -> str:
@@ -220,9 +292,8 @@ async def _place_order(visit: Visit, ship_to: dict[str, str]) -> str:
         "expected_currency": visit.text("currency"),
         "ship_to": visit.confirmed_address() if _is_new_address(visit) else ship_to,
     }
-    if visit.text("email") or not visit.text("cart_id"):
-        name = visit.text("buyer_name") or None
-        body["contact"] = {"email": visit.text("email"), "language": visit.reader.language, "name": name}
+    name = visit.text("buyer_name") or None
+    body["contact"] = {"email": visit.text("email"), "language": visit.reader.language, "name": name}
     if visit.text("note"):
         body["note"] = visit.lines("note")
     if visit.text("has_billing"):
@@ -231,6 +302,8 @@ async def _place_order(visit: Visit, ship_to: dict[str, str]) -> str:
         body["coupon"] = visit.text("quoted_coupon")
     if visit.text("shipping_method"):
         body["shipping_method"] = visit.text("shipping_method")
+    if visit.text("quoted_reserved"):
+        body["if_reserved"] = True
     if visit.text("way"):
         body["payment"] = selected_payment(visit, "{order_id}")
     if visit.text("cart_id"):
@@ -295,6 +368,7 @@ def _finish_checkout(visit: Visit, order: OrderBody) -> None:
     memory.guest_cart = dict(Counter(memory.guest_cart) - Counter({line.sku: line.quantity for line in order.lines}))
     memory.cart_units = sum(memory.guest_cart.values())
     memory.coupon = ""
+    memory.checkout_entries = ""
     memory.last_order = order.id
     memory.checkout_pass = None
 

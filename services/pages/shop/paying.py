@@ -41,6 +41,7 @@ class PaymentOption(NamedTuple):
     effect: str
     is_usable: bool = True
     is_test: bool = False
+    flow: PaymentFlow | None = None
 
 
 async def payment_options(
@@ -89,9 +90,8 @@ async def payment_options(
                 )
                 disabled.append(PaymentOption(method.provider, title, description, is_usable=False))
         elif method.flow is not PaymentFlow.TOKEN and not (as_guest and method.flow.needs_account):
-            options.append(
-                PaymentOption(method.provider, title, translate(PAYMENT_FLOWS[method.flow]), is_test=cards is not None)
-            )
+            effect = translate(PAYMENT_FLOWS[method.flow])
+            options.append(PaymentOption(method.provider, title, effect, is_test=cards is not None, flow=method.flow))
     return options + disabled if options else []
 
 

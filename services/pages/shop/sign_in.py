@@ -35,6 +35,7 @@ async def sign_in(visit: Visit) -> str | web.Response:
     guest_state = visit.memory
     visit.clear_session()  # rotates the CSRF token, in case someone else knows the guest's
     visit.memory.checkout_pass = guest_state.checkout_pass
+    visit.memory.checkout_entries = guest_state.checkout_entries
     visit.store_tokens(session)
     visit.memory.guest_cart, visit.memory.cart_units = guest_state.guest_cart, sum(guest_state.guest_cart.values())
     visit.memory.cart_secret, visit.memory.cart_number = guest_state.cart_secret, guest_state.cart_number

@@ -12,6 +12,8 @@ percent-encoded SKUs. They are not encrypted, because guests control their cart 
 cookie can be parsed on its own.
 
 The same cookies hold a copy of a signed-in user's cart, in the format `cup*2|tray*1`.
+
+One more cookie holds the checkout's entries, unless the cart needs all five, which leaves no room in the header.
 """
 
 from __future__ import annotations
@@ -40,12 +42,12 @@ from services.shared.serving.serve import is_loopback
 COOKIE_TTL_S: Final = 30 * 24 * 3600  # matches the lifetime of a refresh token
 _COOKIES_MAX: Final = 180  # browsers keep no more per domain
 _COOKIE_BYTES_MAX: Final = 4096  # browsers accept no larger cookie
-_CART_COOKIE_BYTES: Final = 3900  # leaves room for the name and the attributes
+SIDE_COOKIE_BYTES: Final = 3900  # leaves room for the name and the attributes
 _CART_COOKIES_MAX: Final = 5  # enough for a full cart with alphanumeric SKUs of up to 64 characters
 # Matches only valid escapes, because invalid ones are slow to decode.
 _CART_LINE: Final = re.compile(rf"((?:[A-Za-z0-9._~-]|%[0-9A-F]{{2}}){{1,{SKU_BYTES_MAX}}})([:*])([1-9][0-9]{{0,6}})")
 HEADER_BYTES_MAX: Final = _COOKIE_BYTES_MAX * (1 + _CART_COOKIES_MAX)  # a browser sends all cookies in one header
-_SHOP_COOKIE: Final = re.compile(r" ?((?:__Host-)?shop(?:-cart-[0-9])?)=")
+_SHOP_COOKIE: Final = re.compile(r" ?((?:__Host-)?shop(?:-cart-[0-9]|-checkout)?)=")
 
 _HOST_CHARS_MAX: Final = 260  # the longest DNS name, with a port
 _HOST: Final = re.compile(r"(?:\[([^]]+)\]|([^:]+))(?::[0-9]+)?")
@@ -82,7 +84,8 @@ class Memory(Struct):
     - `cart_copy`: the user's cart as of the last time it was read, for continuing as a guest during an outage.
     - `cart_units`: the count on the cart link, as of the last time the cart was read.
     - `language`: empty unless the visitor has selected one.
-    - `notice`: a flash message for the next page.
+    - `notice`, `is_warning`: a flash message for the next page, and whether it is bad news.
+    - `checkout_entries`: the checkout form, encrypted, which has a cookie of its own (`checkout_entries.py`).
     - `country`, `coupon`: used to price the cart. Empty until selected.
     - `last_order`: the id of this browser's latest order, or 0 once it is known to be paid or closed.
     - `paid_order`: the id of the latest order that this browser paid for, or 0. It gives order pages priority.
@@ -108,6 +111,8 @@ class Memory(Struct):
     order_tokens: dict[str, str] = {}
     checkout_pass: CheckoutPass | None = None
     file_answers: dict[str, str] = {}
+    is_warning: bool = False
+    checkout_entries: str = ""
 
     def copy(self) -> Memory:
         """Return a deep copy, much faster than `copy.deepcopy`."""
@@ -123,15 +128,17 @@ class Cookies:
         cookies = request_cookies(request)
         encrypted = cookies.get(_main_cookie_name(is_secure), "").encode(errors="replace")
         try:
-            return msgspec.msgpack.decode(cipher(self._secret).decrypt(encrypted, COOKIE_TTL_S), type=Memory)
+            memory = msgspec.msgpack.decode(cipher(self._secret).decrypt(encrypted, COOKIE_TTL_S), type=Memory)
         except (InvalidToken, msgspec.DecodeError):
             return None
+        memory.checkout_entries = cookies.get(_checkout_cookie_name(is_secure), "")
+        return memory
 
     def read_carts(self, request: web.Request, memory: Memory, *, is_secure: bool) -> None:
         """Decode the cart cookies into `memory`. A full cart takes milliseconds, so admit the request first."""
         cookies = request_cookies(request)
         values = (
-            cookies.get(_cart_cookie_name(index, is_secure), "")[:_CART_COOKIE_BYTES]
+            cookies.get(_cart_cookie_name(index, is_secure), "")[:SIDE_COOKIE_BYTES]
             for index in range(_CART_COOKIES_MAX)
         )
         lines = "|".join(filter(None, values)).split("|", LINES_MAX)[:LINES_MAX]
@@ -143,18 +150,24 @@ class Cookies:
     def write(
         self, response: web.StreamResponse, memory: Memory, *, is_secure: bool, existing: Container[str] = ()
     ) -> None:
-        """Set the cookies on a response, and delete any `existing` cart cookies that are no longer needed.
+        """Set the cookies on a response, and delete any `existing` ones that are no longer needed.
 
         They use `SameSite=Lax`, so that they are sent when a customer returns from the bank's site.
         """
         set_cookie = partial(response.set_cookie, httponly=True, samesite="Lax", secure=is_secure)
-        payload = msgspec.msgpack.encode(msgspec.structs.replace(memory, guest_cart={}, cart_copy={}))
+        payload = msgspec.msgpack.encode(
+            msgspec.structs.replace(memory, guest_cart={}, cart_copy={}, checkout_entries="")
+        )
         set_cookie(_main_cookie_name(is_secure), cipher(self._secret).encrypt(payload).decode(), max_age=COOKIE_TTL_S)
         values = _encode_cart(memory.guest_cart) + _encode_cart(memory.cart_copy, "*")
         for index in range(_CART_COOKIES_MAX):
             name, value = _cart_cookie_name(index, is_secure), values[index] if index < len(values) else ""
             if value or name in existing:
                 set_cookie(name, value, max_age=COOKIE_TTL_S if value else 0)
+        if memory.checkout_entries and len(values) < _CART_COOKIES_MAX:
+            set_cookie(_checkout_cookie_name(is_secure), memory.checkout_entries)
+        elif _checkout_cookie_name(is_secure) in existing:
+            set_cookie(_checkout_cookie_name(is_secure), "", max_age=0)
 
 
 def needs_secure(request: web.Request, public_url: str) -> bool:
@@ -196,7 +209,7 @@ def _encode_cart(cart: dict[str, int], separator: str = ":") -> list[str]:
     values: list[str] = []
     for sku, quantity in cart.items():
         line = f"{quote_segment(sku)}{separator}{quantity}"
-        if values and len(values[-1]) + len(line) < _CART_COOKIE_BYTES:
+        if values and len(values[-1]) + len(line) < SIDE_COOKIE_BYTES:
             values[-1] += f"|{line}"
         else:
             values.append(line)
@@ -229,6 +242,10 @@ def _fernet(secret: str) -> MultiFernet:
 
 def _main_cookie_name(is_secure: bool) -> str:
     return "__Host-shop" if is_secure else "shop"  # the prefix stops sibling domains from setting the cookie
+
+
+def _checkout_cookie_name(is_secure: bool) -> str:
+    return f"{_main_cookie_name(is_secure)}-checkout"
 
 
 def _cart_cookie_name(index: int, is_secure: bool) -> str:
