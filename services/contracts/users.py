@@ -29,6 +29,15 @@ class AccountForStaffBody(AccountBody, frozen=True):
     has_second_factor: bool
 
 
+NAMES_MAX: Final = 100  # per request, like the accounts in a page
+
+
+class NamesBody(Struct, frozen=True):
+    """Names by user id. Erased and unknown accounts are omitted."""
+
+    names: dict[int, str]
+
+
 class ChangedAccountBody(AccountForStaffBody, frozen=True):
     """An account whose sessions have been revoked.
 

@@ -101,6 +101,7 @@ def create_app(
     )
     app.cleanup_ctx.append(background_task(partial(incident_tracker(store).run, store, Service.USERS, *checks)))
     app.cleanup_ctx.append(background_task(partial(watch_alarms, store, Service.USERS, store_alarm_event)))
+    app.cleanup_ctx.append(background_task(service.directory.run))
     app.cleanup_ctx.append(background_task(service.worker.keep_running, drains_with=app))
     app.cleanup_ctx.append(background_task(partial(service.delivery.run, app[METRICS].registry), drains_with=app))
     return app

@@ -28,6 +28,7 @@ from services.shared.work.worker import Worker
 from services.users.accounts.accounts import Accounts
 from services.users.accounts.address_list import PostalAddresses
 from services.users.accounts.administration import Administration
+from services.users.accounts.directory import Directory
 from services.users.accounts.recovery import Recovery
 from services.users.audit_log import Action
 from services.users.authentication.credentials import Credentials
@@ -99,7 +100,10 @@ class UserService:
         )
         self.credit = CreditLedger(store, clock_ms, settings.credit_per_day)
         self.addresses = PostalAddresses(store, self.audit, clock_ms)
-        self.administration = Administration(store, credentials, self.factors, self.sessions, self.audit)
+        self.directory = Directory(store)
+        self.administration = Administration(
+            store, credentials, self.factors, self.sessions, self.audit, self.directory
+        )
         self.erasure = Erasure(store, credentials, self.sessions, self.audit, self.log, settings.retention, clock_ms)
         path = settings.erased_list
         self.erased_list = None if path is None else ErasedList(store, self.erasure, self.sessions, path)

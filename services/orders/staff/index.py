@@ -29,11 +29,10 @@ import bisect
 import time
 from array import array
 from collections import defaultdict
-from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Final, NamedTuple
 
 import msgspec
-import structlog
 from msgspec import Struct
 from msgspec.structs import replace
 
@@ -57,8 +56,10 @@ from services.orders.records.orders import (
 from services.orders.records.public_events import EVENT_LOG, parse_order_ids
 from services.orders.records.texts import decrypt_strings
 from services.orders.rules.refund_parts import GrantTotals
-from services.orders.staff.search_terms import FORMAT_VERSION, Terms, index_line, word_forms
+from services.orders.staff.search_terms import FORMAT_VERSION, index_line
 from services.shared.events.envelope import sequence_of
+from services.shared.search_terms import Terms, word_forms
+from services.shared.serving.background import keep_index_current
 from services.shared.store.ids import ID_MAX
 from services.shared.store.owners import Service, use_reserve
 from services.shared.store.personal_data import CACHE_TTL_S, SHOP, personal_data
@@ -96,8 +97,6 @@ _INDEXING_INTERVAL_S: Final = 1.0
 _TIME_SLICE_S: Final = 0.005  # how long to search before yielding to other requests
 _SAMPLE_BLOCKS: Final = 8
 _RECENT_BLOCKS_MAX: Final = 200  # about 40,000 orders; adds 6 KB to each step, which is small next to a block
-
-log = structlog.get_logger("services.orders")
 
 
 class Block(Struct, frozen=True, tag_field="v", tag=1):
@@ -253,7 +252,7 @@ class OrderIndex:
             async with self._lock:
                 return await self._catch_up(stop_on_conflict=True)
 
-        await _repeat(write, _INDEXING_INTERVAL_S)
+        await keep_index_current(write, _INDEXING_INTERVAL_S)
 
     async def run_cache_refresh(self) -> None:
 
@@ -262,7 +261,7 @@ class OrderIndex:
                 await self._load()
             return True
 
-        await _repeat(load, CACHE_TTL_S)
+        await keep_index_current(load, CACHE_TTL_S)
 
     # --- reading ------------------------------------------------------------------------------------------------------
 
@@ -505,17 +504,3 @@ def _split(lowest_id: int, entries: Mapping[int, _Entry]) -> dict[int, Block]:
         )
         for lowest, group in groups.items()
     }
-
-
-async def _repeat(work: Callable[[], Awaitable[bool]], interval_s: float) -> None:
-    """Run `work` periodically, repeating it immediately while it returns False."""
-    while True:
-        await asyncio.sleep(interval_s)
-        try:
-            while not await work():
-                pass
-        except kvstore.KvError as error:
-            log.warning("store unavailable, cannot update the order index", code=error.code)
-        except Exception as error:  # a damaged block must not stop the service
-            log.error("failed to update the order index", exc_info=error)
-            await asyncio.sleep(CACHE_TTL_S)

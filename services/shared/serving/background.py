@@ -3,15 +3,18 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable, Coroutine
-from typing import Any
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
+from typing import Any, Final
 
 import structlog
 from aiohttp import web
 
 import kvstore
 from services.shared.http.in_flight import STATE
+from services.shared.problems import Problem
 from services.shared.store.migrations import Migrations
+
+_PAUSE_AFTER_ERROR_S: Final = 60.0
 
 log = structlog.get_logger("services")
 
@@ -55,6 +58,20 @@ def background_task(
     if drains_with is not None:
         drains_with.on_shutdown.append(cancel)
     return context
+
+
+async def keep_index_current(update: Callable[[], Awaitable[bool]], interval_s: float) -> None:
+    """Run `update` periodically, repeating it immediately while it returns False."""
+    while True:
+        await asyncio.sleep(interval_s)
+        try:
+            while not await update():
+                pass
+        except (kvstore.KvError, Problem) as error:
+            log.warning("store unavailable, cannot update the search index", code=error.code)
+        except Exception as error:  # a damaged record must not stop the service
+            log.error("failed to update the search index", exc_info=error)
+            await asyncio.sleep(_PAUSE_AFTER_ERROR_S)
 
 
 def log_failure(task: asyncio.Task[None]) -> None:

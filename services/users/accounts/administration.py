@@ -17,7 +17,6 @@ from functools import partial
 from typing import Annotated, Final
 
 import msgspec
-import structlog
 from msgspec import Meta
 
 import kvstore
@@ -25,37 +24,31 @@ from services.shared.api.paging import Page, PageQuery, read_page
 from services.shared.auth.tokens import Role
 from services.shared.problems import Problem, parameter_problem
 from services.shared.store.audit_log import AuditLog, StaffRequest
-from services.shared.store.owners import Service
-from services.shared.store.personal_data import personal_data
 from services.shared.store.records import write
-from services.shared.store.sealing import DECODE_ERRORS
 from services.users.accounts.accounts import assign_role
+from services.users.accounts.directory import Directory, load_users
 from services.users.audit_log import Action
 from services.users.authentication.credentials import AuthenticatedUser, Credentials, read_user, write_user
 from services.users.authentication.second_factor import SecondFactors
 from services.users.authentication.sessions import Sessions, check_session
 from services.users.email_index import find_account
-from services.users.records import (
-    NEWEST_USERS,
-    User,
-    role_prefix,
-    user_id_from_index,
-    user_key,
-)
+from services.users.records import NEWEST_USERS, User, role_prefix, user_id_from_index
 
 # Least privileged first.
 _ROLE_ORDER: Final = (Role.CUSTOMER, Role.STAFF, Role.ADMIN)
 
 EmailFilter = Annotated[str, Meta(min_length=1, max_length=254, description="Find the account with this email.")]
-
-log = structlog.get_logger("services.users")
+SearchText = Annotated[
+    str, Meta(min_length=1, max_length=300, description="Words of a name, or part of an email address.")
+]
 
 
 class UsersQuery(PageQuery, frozen=True):
-    """Account list filters. They cannot be combined, because each uses its own index."""
+    """Account list filters. `email` cannot be combined with the others."""
 
     email: EmailFilter | None = None
     role: Role | None = None
+    q: SearchText | None = None
 
 
 class Administration:
@@ -66,7 +59,9 @@ class Administration:
         factors: SecondFactors,
         sessions: Sessions,
         audit: AuditLog,
+        directory: Directory,
     ) -> None:
+        self._directory = directory
         self._credentials = credentials
         self._factors = factors
         self._store = store
@@ -74,36 +69,48 @@ class Administration:
         self._audit = audit
 
     async def page(self, query: UsersQuery) -> Page[User]:
-        """Return a page of accounts, newest first. Raises `Problem` `invalid_parameter`."""
-        if query.email is not None and query.role is not None:
-            raise parameter_problem("role", "not_combinable", "Filter by email or by role, not both")
+        """Return a page of accounts, newest first. Raises `Problem`: `invalid_parameter`, `store_unavailable`."""
         if query.email is not None:
+            if query.role is not None or query.q is not None:
+                other = "q" if query.role is None else "role"
+                raise parameter_problem(other, "not_combinable", f"Filter by email or by {other}, not both")
             owner = await find_account(self._store, query.email)
-            return Page(await self._load_users([owner] if owner is not None else []), False, None)
-        page = await read_page(self._store, NEWEST_USERS if query.role is None else role_prefix(query.role), query)
-        return page.with_items(await self._load_users([user_id_from_index(record.key) for record in page.data]))
+            ids = Page([owner] if owner is not None else [], False, None)
+        elif query.q is not None:
+            ids = await self._directory.find(query.q, query.role, query)
+        else:
+            page = await read_page(self._store, NEWEST_USERS if query.role is None else role_prefix(query.role), query)
+            ids = page.with_items(user_id_from_index(record.key) for record in page.data)
+        return ids.with_items(await load_users(self._store, ids.data))
 
-    async def _load_users(self, ids: list[int]) -> list[User]:
-        """Load accounts by id, skipping erased and damaged ones."""
-        values = [record.value for record in await self._store.get_many(map(user_key, ids)) if record is not None]
-        try:
-            users = await personal_data(self._store, Service.USERS).decode_all(User, values)
-        except DECODE_ERRORS:
-            if half := len(ids) // 2:
-                return await self._load_users(ids[:half]) + await self._load_users(ids[half:])
-            log.error("skipping a damaged record", record=user_key(ids[0]).decode())
-            return []
-        return [user for user in users if user.email]
+    async def names(self, ids: list[int], staff: StaffRequest) -> dict[int, str]:
+        """Return names by user id. Reading a customer's name is audited, but reading a colleague's is not."""
+        users = await load_users(self._store, ids)
+        if customers := [user.id for user in users if user.role is Role.CUSTOMER]:
+            await self._audit.record_view(staff, *customers)
+        return {user.id: user.name for user in users}
 
-    async def change_role(self, user_id: int, role: Role, password: str, admin: StaffRequest) -> User:
-        """Change an account's role and revoke its sessions. `password` is the admin's own. Raises `Problem`."""
+    async def change_role(
+        self,
+        user_id: int,
+        role: Role,
+        password: str,
+        admin: StaffRequest,
+        check_revision: Callable[[int], None] = lambda _: None,
+    ) -> User:
+        """Change an account's role and revoke its sessions. Raises `Problem`.
+
+        `password` is the admin's own. `check_revision` receives the revision to be replaced, and may raise.
+        """
         authenticated = await self._reauthenticate(admin, password)
 
         async def body(txn: kvstore.Transaction) -> tuple[User, list[str]]:
             await self._require_session(txn, admin, authenticated)
-            before = (await read_user(self._store, txn, user_id)).user
-            if before.role is role:
+            stored = await read_user(self._store, txn, user_id)
+            before = stored.user
+            if before.role is role:  # a repeated request succeeds, so that it can check `orders_acknowledged` again
                 return before, []
+            check_revision(stored.revision)
             if before.is_blocked and role is Role.ADMIN:
                 raise Problem("account_blocked", "Unblock the account first")
             if _ROLE_ORDER.index(role) > _ROLE_ORDER.index(before.role) and not before.is_password_from_email_owner:

@@ -4,19 +4,24 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Annotated
 
 import msgspec
 from aiohttp import web
+from msgspec import Meta
 
 from services.contracts.users import (
     ERASED_CONTACTS_PATH,
+    NAMES_MAX,
     AccountForStaffBody,
     ChangedAccountBody,
     ErasedContacts,
     ErasureBody,
+    NamesBody,
 )
-from services.shared.api.endpoints import Access, Call, delete, get, post, put
-from services.shared.api.etags import etag_response
+from services.shared.api.endpoints import Access, Call, Condition, Query, delete, get, post, put
+from services.shared.api.etags import check_match, etag_response
 from services.shared.api.paging import Page, PageQuery
 from services.shared.events.signatures import BadSignature, verify
 from services.shared.http.in_flight import read_body
@@ -30,6 +35,17 @@ from services.users.authentication.credentials import account_not_found
 from services.users.erasure.erasure import ExportBody
 from services.users.records import User, encode
 from services.users.service import UserService
+
+
+class NamesQuery(Query, frozen=True):
+    ids: Annotated[
+        str,
+        Meta(
+            pattern=rf"\A[0-9]{{1,16}}(,[0-9]{{1,16}}){{0,{NAMES_MAX - 1}}}\Z",
+            description=f"Up to {NAMES_MAX} user ids, separated by commas.",
+            examples=["1,2"],
+        ),
+    ]
 
 
 class AdminApi:
@@ -46,11 +62,21 @@ class AdminApi:
     async def list_users(self, call: Call, query: UsersQuery) -> web.Response:
         """List accounts
 
-        Newest first. Filtering by `email` returns at most one account.
+        Newest first. Filtering by `email` returns at most one account. In a large shop, a search with `q` may get
+        503 during the first minutes after the service starts.
         """
         page = await self._administration.page(query)
         await self._audit.record_view(call.staff, *(user.id for user in page.data))
         return json_response(encode(page.with_items(body_of(AccountForStaffBody, user) for user in page.data)))
+
+    @get("/v1/user-names", {200: NamesBody}, access=Access.STAFF)
+    async def read_names(self, call: Call, query: NamesQuery) -> web.Response:
+        """Read the names of several users
+
+        Use this to show who made a change. Only customers' names are recorded as viewed in the audit log.
+        """
+        names = await self._administration.names([int(id_) for id_ in query.ids.split(",")], call.staff)
+        return json_response(encode(NamesBody(names)))
 
     @get("/v1/users/{id}", {200: AccountForStaffBody, 304: None}, access=Access.STAFF)
     async def read_account(self, call: Call, id: Id) -> web.Response:
@@ -65,6 +91,7 @@ class AdminApi:
         "/v1/users/{id}/role",
         {200: ChangedAccountBody},
         access=Access.ADMIN,
+        condition=Condition.OPTIONAL,
         problems=("last_admin", "account_blocked", "email_not_confirmed", "wrong_password", "sign_in_throttled"),
     )
     async def change_role(self, call: Call, id: Id, body: RoleInput) -> web.Response:
@@ -76,8 +103,9 @@ class AdminApi:
         Before being promoted, a user must confirm their email by resetting their password. Otherwise the account could
         belong to an attacker who registered with their email.
         """
+        check = partial(check_match, call.request)
         return await self._changed_account_response(
-            await self._administration.change_role(id, body.role, body.password, call.staff)
+            await self._administration.change_role(id, body.role, body.password, call.staff, check)
         )
 
     @post(

@@ -10,7 +10,8 @@ from services.contracts.addresses import PostalAddress
 from services.contracts.states import OrderState
 from services.orders.records.orders import Order, OrderLine, ShipTo
 from services.orders.staff.index import Snapshot, _CachedBlock
-from services.orders.staff.search_terms import LINE_BYTES_MAX, Terms, _Interpretation, index_line
+from services.orders.staff.search_terms import LINE_BYTES_MAX, index_line
+from services.shared.search_terms import Terms, _Interpretation
 
 
 def build_line(
