@@ -6,6 +6,7 @@
 | `session.all_ended` | markers that revoke all older tokens, and the restore record (`records/restores.py`) |
 | `account.role_changed` | a marker for a former admin, and revocations of the access that they granted |
 | `account.blocked`, `account.unblocked` | the mailbox's block marker, and a job (`fulfilment/blocked_customers.py`) |
+| `account.email_changed` | the pending change, and a job that applies it (`order/account_email.py`) |
 | `account.erased` | `erased-user/{id}`, which guards new orders and notes, and an erasure job (`erasure.py`) |
 | `guest.erased`, `contact.erased` | an erasure job for one order, which is idempotent and needs no marker |
 | `contact.corrected` | a job that checks whether a restore has undone the correction |
@@ -15,7 +16,7 @@ Rules:
 
 1. An event must have a valid signature, and is applied in a single transaction.
 2. An event is applied only if its marker is missing, so duplicate, late and reordered events are harmless. Blocks and
-   role changes can be reversed by later events, so they are deduplicated by position instead.
+   changes of role or email can be reversed by later events, so they are deduplicated by position instead.
 3. Events of unknown types are acknowledged and ignored.
 4. `orders/user-events` holds our position, the id up to which we have received every event. Each request states the
    last event that we acknowledged. If it says 50 and our position is 40, our store must have been restored, so the
@@ -39,6 +40,7 @@ import kvstore
 from services.contracts import events
 from services.contracts.api_keys import ApiKeyState
 from services.orders.fulfilment.blocked_customers import apply_block_event
+from services.orders.order.account_email import record_email_change
 from services.orders.privacy.erasure import FORGET_CUSTOMER_JOB
 from services.orders.records.alerts import AlertKind, put_alert, put_store_alarm, user_incident_writes
 from services.orders.records.restores import RESTORE_KEY, LostInterval, read_restore, restore_from_record
@@ -68,6 +70,7 @@ EventData = (
     events.SessionEnded
     | events.AccountBlocked
     | events.RoleChanged
+    | events.EmailChanged
     | events.AllSessionsEnded
     | events.AccountErased
     | events.GuestErased
@@ -81,6 +84,7 @@ _DATA_TYPES: Final[dict[str, type[EventData]]] = {
     events.SESSION_ENDED: events.SessionEnded,
     events.ALL_SESSIONS_ENDED: events.AllSessionsEnded,
     events.ROLE_CHANGED: events.RoleChanged,
+    events.EMAIL_CHANGED: events.EmailChanged,
     events.ACCOUNT_BLOCKED: events.AccountBlocked,
     events.ACCOUNT_UNBLOCKED: events.AccountUnblocked,
     events.ACCOUNT_ERASED: events.AccountErased,
@@ -125,16 +129,8 @@ class UserEventEndpoints:
             record = await txn.get(POSITION_KEY)
             stored = record.value.decode(errors="replace") if record is not None else ""
             position = stored if is_event_id(stored) else NO_EVENT
-            if isinstance(data, events.AccountBlocked) and not _has_received(position, event.id):
-                await apply_block_event(self._store, txn, data)
-            if isinstance(data, events.RoleChanged) and not _has_received(position, event.id):
-                await self._apply_role_change(txn, data)
-            if isinstance(data, events.EmailSurge) and not _has_received(position, event.id):
-                write(txn, [put_alert(AlertKind.ACCOUNT_EMAILS), use_reserve(Service.ORDERS)])
-            if isinstance(data, events.StoreAlarm) and not _has_received(position, event.id):
-                write(txn, [put_store_alarm(data.kind), use_reserve(Service.ORDERS)])
-            if isinstance(data, events.ServiceIncident) and not _has_received(position, event.id):
-                write(txn, user_incident_writes(data.kind))
+            if not _has_received(position, event.id):
+                await self._apply_once(txn, data)
             if after != NO_EVENT and not is_event_id(after):
                 return None  # the preceding event is unknown, so the position cannot advance
             if not _has_received(position, after):
@@ -206,6 +202,21 @@ class UserEventEndpoints:
         elif isinstance(data, events.ContactCorrected):
             job = jobs.put(Service.ORDERS, CHECK_CORRECTION_JOB, f"{data.order_id}-{data.corrected_ms}")
             write(txn, [job, use_reserve(Service.ORDERS)])
+
+    async def _apply_once(self, txn: kvstore.Transaction, data: EventData | None) -> None:
+        """Apply the events that have no marker. The caller must have checked that the event is new."""
+        if isinstance(data, events.AccountBlocked):
+            await apply_block_event(self._store, txn, data)
+        elif isinstance(data, events.RoleChanged):
+            await self._apply_role_change(txn, data)
+        elif isinstance(data, events.EmailChanged):
+            await record_email_change(self._store, txn, data)
+        elif isinstance(data, events.EmailSurge):
+            write(txn, [put_alert(AlertKind.ACCOUNT_EMAILS), use_reserve(Service.ORDERS)])
+        elif isinstance(data, events.StoreAlarm):
+            write(txn, [put_store_alarm(data.kind), use_reserve(Service.ORDERS)])
+        elif isinstance(data, events.ServiceIncident):
+            write(txn, user_incident_writes(data.kind))
 
     async def _apply_role_change(self, txn: kvstore.Transaction, data: events.RoleChanged) -> None:
         def should_revoke(grant: Grant) -> bool:

@@ -10,13 +10,20 @@ from babel import Locale
 
 import kvstore
 
+EMAIL_LANGUAGE_HEADER: Final = "Email-Language"  # overrides the account's language for the emails that a request causes
 # A language tag, or the name of a POSIX locale with its encoding or modifier.
 _SETTING: Final = re.compile(r"([a-z]{2}(?:-[a-z0-9]{2,8}){0,2})(?:[.@][\w@-]+)?")
+_TAG_CHARS_MAX: Final = 20
 
 
 def shop_language_tag() -> str:
     """Return SHOP_LANGUAGE as a lowercase tag, such as `de-ch` for `de_CH.UTF-8`, falling back to `en`."""
     return _parse_tag(os.environ.get("SHOP_LANGUAGE", "")) or "en"
+
+
+def requested_language(header: str) -> str:
+    """Return the language tag in an `EMAIL_LANGUAGE_HEADER`, or an empty string if it is missing or invalid."""
+    return _parse_tag(header[:_TAG_CHARS_MAX])
 
 
 def shop_language(available: frozenset[str] | None = None) -> str:

@@ -97,19 +97,32 @@ _HOUR_S: Final = 3600
 log = structlog.get_logger("services.users")
 
 
-def email_job(purpose: str, user_id: int, revocation_revision: int = 0, email_id: str = "") -> kvstore.Put:
-    """Return the write that queues an email. For token emails, pass the current revision of `secured/{user}`."""
+def email_job(
+    purpose: str, user_id: int, language: str = "", revocation_revision: int = 0, email_id: str = ""
+) -> kvstore.Put:
+    """Return the write that queues an email, by default in the account's language.
+
+    For token emails, pass the current revision of `secured/{user}`.
+    """
     subject = f"{purpose}/{user_id}/{email_id or secrets.token_hex(8)}"
     return jobs.put(
-        Service.USERS, jobs.ACCOUNT_EMAIL_JOB, subject, purpose=purpose, user=user_id, secured=revocation_revision
+        Service.USERS,
+        jobs.ACCOUNT_EMAIL_JOB,
+        subject,
+        purpose=purpose,
+        user=user_id,
+        secured=revocation_revision,
+        language=language,
     )
 
 
-def queue_email(txn: kvstore.Transaction, purpose: str, user_id: int, revocation_revision: int = 0) -> None:
-    write(txn, [email_job(purpose, user_id, revocation_revision)])
+def queue_email(
+    txn: kvstore.Transaction, purpose: str, user_id: int, language: str = "", revocation_revision: int = 0
+) -> None:
+    write(txn, [email_job(purpose, user_id, language, revocation_revision)])
 
 
-def notice_to_former_email(user_id: int, former_email: bytes) -> list[kvstore.Put]:
+def notice_to_former_email(user_id: int, former_email: bytes, language: str) -> list[kvstore.Put]:
     """Return the writes that notify an account's former address of an email change.
 
     `former_email` is an encoded `EmailChange` with that address. Each notice has its own record, so that an attacker
@@ -119,7 +132,7 @@ def notice_to_former_email(user_id: int, former_email: bytes) -> list[kvstore.Pu
     address_put = kvstore.Put(
         former_email_key(user_id, email_id), former_email, lease=kvstore.lease_for(EMAIL_CHANGE_TTL_S)
     )
-    return [address_put, email_job(NOTICE_EMAIL, user_id, email_id=email_id)]
+    return [address_put, email_job(NOTICE_EMAIL, user_id, language, email_id=email_id)]
 
 
 def _former_email_key_for_job(job: Job) -> bytes:
@@ -217,7 +230,8 @@ class EmailJobs:
             values["link"] = f"{self._templates.shop_url}{_LINK_PATHS[purpose]}?token={token}"
         if job.attempt == 0 and (token or not user.is_email_verified):
             await self._count_for_surge()
-        return self._templates.write(job.subject, purpose, address, user.language, values, token)
+        language = job.arguments.get("language") or user.language
+        return self._templates.write(job.subject, purpose, address, language, values, token)
 
     async def _count_for_surge(self) -> None:
         """Count an email, using an hourly key's version as the counter, and emit `email.surge` at `SURGE_THRESHOLD`."""

@@ -1,8 +1,8 @@
 """Event delivery to the order service.
 
 The order service is a statically configured subscriber (`services/shared/events/rounds.py`). It receives session
-revocations, role changes, blocks and erasures in log order. If it is unavailable, requests still succeed, their
-responses say so, and the events are delivered later.
+revocations, role and email changes, blocks and erasures in log order. If it is unavailable, requests still succeed,
+their responses say so, and the events are delivered later.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from services.shared.store.ids import now_ms
 from services.shared.store.owners import Service, use_reserve
 from services.shared.store.records import body_of, read_values
 from services.users.migrations import RELEASE_3_3
-from services.users.public_events import with_mailbox
+from services.users.public_events import unsealed
 from services.users.records import ERASURES, EVENTS, decode_erased, erased_key
 
 ORDERS: Final = Service.ORDERS.value
@@ -49,13 +49,14 @@ def orders_subscriber(url: str, secrets: Callable[[], Sequence[str]]) -> Subscri
             events.ROLE_CHANGED,
             events.ACCOUNT_BLOCKED,
             events.ACCOUNT_UNBLOCKED,
+            events.EMAIL_CHANGED,
             events.EMAIL_SURGE,
             events.STORE_ALARM,
             events.SERVICE_INCIDENT,
             *ERASURES,
         ),
         is_outdated=_is_outdated,
-        prepare=with_mailbox,
+        prepare=unsealed,
     )
 
 

@@ -1,7 +1,8 @@
 """Account events published to other services (see `services/shared/events/log.py`). They contain no personal data.
 
 The order service needs a blocked account's mailbox hash. Since an email's hash can be brute-forced, the log stores it
-encrypted, and `with_mailbox` decrypts it for that subscriber only.
+encrypted, and `unsealed` decrypts it for that subscriber only. The same goes for the addresses in an email change,
+which are encrypted with the customer's key, so that an erasure makes them unreadable.
 """
 
 from __future__ import annotations
@@ -10,6 +11,7 @@ from contextlib import suppress
 from typing import Final
 
 import msgspec
+import structlog
 
 import kvstore
 from services.contracts import events
@@ -17,9 +19,10 @@ from services.contracts.email_addresses import base_address
 from services.shared.auth.tokens import mailbox_hash
 from services.shared.events.envelope import Event
 from services.shared.events.log import RawEvent
+from services.shared.problems import Problem
 from services.shared.store.owners import Service
 from services.shared.store.personal_data import personal_data
-from services.shared.store.sealing import DataKey, DecryptionError
+from services.shared.store.sealing import DECODE_ERRORS, DataKey, DecryptionError, Personal
 from services.users.records import User
 
 # `account.updated` reports fields by their stored names, apart from these, which it renames or omits (None).
@@ -29,6 +32,14 @@ _EVENT_FIELD_NAMES: Final = {
     "role": None,
     "is_blocked": None,
 }
+
+
+log = structlog.get_logger("services.users")
+
+
+class _ChangedAddresses(msgspec.Struct, frozen=True):
+    former_email: Personal[str]
+    email: Personal[str]
 
 
 def account_created(user: User) -> RawEvent:
@@ -58,10 +69,22 @@ def block_event(user: User, shop_key: DataKey) -> RawEvent:
     return type_, events.account(user.id), {"user_id": user.id, "sealed": sealed}
 
 
-async def with_mailbox(store: kvstore.Client, event: Event) -> Event:
-    """Add the decrypted `mailbox` to a block or unblock event. Other or damaged events are returned unchanged."""
-    if "sealed" in event.data:
-        shop_key = await personal_data(store, Service.USERS).shop_key()
+async def email_changed(store: kvstore.Client, before: User, email: str) -> RawEvent:
+    sealed = await personal_data(store, Service.USERS).encode(_ChangedAddresses(before.email, email), before.id)
+    return events.EMAIL_CHANGED, events.account(before.id), {"user_id": before.id, "sealed": sealed.hex()}
+
+
+async def unsealed(store: kvstore.Client, event: Event) -> Event:
+    """Add an event's decrypted fields for the order service. Other or damaged events are returned unchanged."""
+    codec = personal_data(store, Service.USERS)
+    if event.type == events.EMAIL_CHANGED:
+        try:
+            addresses = await codec.decode(_ChangedAddresses, bytes.fromhex(event.data["sealed"]))
+            return msgspec.structs.replace(event, data=event.data | msgspec.structs.asdict(addresses))
+        except (*DECODE_ERRORS, ValueError, Problem) as error:  # locked keys must not delay later revocations
+            log.error("cannot pass an email change on to the order service", event_id=event.id, why=repr(error))
+    elif "sealed" in event.data:
+        shop_key = await codec.shop_key()
         with suppress(DecryptionError, ValueError, TypeError):
             mailbox = shop_key.decrypt(bytes.fromhex(event.data["sealed"])).decode()
             return msgspec.structs.replace(event, data=event.data | {"mailbox": mailbox})

@@ -11,6 +11,7 @@ from msgspec import Struct
 
 from services.admin.audit.findings import declare
 from services.admin.audit.view import View
+from services.orders.order.account_email import EMAIL_CHANGES, PendingEmailChange
 from services.orders.records.invoices import BUYERS, Buyer
 from services.orders.records.orders import ADDRESSES, NOTES, Note, ShipTo
 from services.orders.records.settings import OWNER_KEY, StoredOwner
@@ -48,6 +49,7 @@ RECORDS: Final[dict[bytes, type[Struct]]] = {
     b"users/enrolment/": SecondFactor,
     SIGNING_KEYS: KeyRing,
     ADDRESSES: ShipTo,
+    EMAIL_CHANGES: PendingEmailChange,
     BUYERS: Buyer,
     NOTES: Note,
     DECLARATIONS: Declaration,

@@ -27,7 +27,6 @@ from msgspec.structs import replace
 import kvstore
 from kvstore import Again, Park, unstable
 from kvstore.unstable import JobRun
-from services.contracts.orders import is_guest
 from services.contracts.shop import ShopCache
 from services.orders.emails.budget import HOUR_MS, EmailBudget, hours_until_retry, is_rate_limited, is_useful_later
 from services.orders.emails.follower import BATCH_SIZE
@@ -42,7 +41,7 @@ from services.orders.records.restores import RESTORE_RETRY_DELAY_MS, Restore, re
 from services.orders.records.settings import read_owner
 from services.orders.records.software_releases import RELEASE_3_3
 from services.orders.records.texts import decrypt_text
-from services.orders.rules.contact_rules import flag_rejected_email
+from services.orders.rules.contact_rules import flag_rejected_email, has_link
 from services.orders.rules.draft import FullOrder, build_full_order
 from services.orders.rules.notifications import CONFIRMATIONS, Notice, OrderEmail, is_outdated
 from services.orders.rules.refund_rules import SYSTEM_REASONS
@@ -225,8 +224,8 @@ class OrderEmails:
     async def _link(self, order: Order) -> str:
         query = {}
         needs_code = order.is_unpaid and not order.is_proved
-        restore = await read_seen_restore(self._store) if is_guest(order.user_id) or needs_code else Restore()
-        if is_guest(order.user_id):
+        restore = await read_seen_restore(self._store) if has_link(order) or needs_code else Restore()
+        if has_link(order):
             version = token_version(order, restore)
             query["token"] = await signed_token(self._personal, order.id, order.user_id, version, restore.link_key)
         if needs_code:

@@ -9,6 +9,8 @@ Guests have no account, and are identified in two ways:
   increase to revoke earlier tokens. Restoring a backup may lose revocations, so it revokes the tokens of all restored
   orders, and so does replacing the link key. The first use of such a token triggers an email with a new one.
 
+An account's orders accept tokens only once it has been erased, because its owner can then no longer sign in.
+
 Only the first half of a token's signature depends on the link key. The second half never changes, so it identifies an
 old token without granting access, and lets us reject an outsider's forgery without a read.
 """
@@ -37,6 +39,7 @@ from services.orders.records.restores import (
 )
 from services.orders.records.software_releases import RELEASE_3_6
 from services.orders.rules.bodies import contact_body
+from services.orders.rules.contact_rules import has_link
 from services.orders.rules.draft import Draft
 from services.shared.auth.tokens import GUEST_TOKEN_PREFIX, TOKEN_TTL_S, Caller, Role, token_problem
 from services.shared.http.client_addresses import address_bucket
@@ -100,8 +103,7 @@ async def guest_id(codec: PersonalData, name: str) -> int:
 
 
 async def signed_token(codec: PersonalData, order_id: int, user_id: int, version: int, link_key: str) -> str:
-    """Return a URL-safe access token for a guest order."""
-    assert user_id in GUEST_IDS, "expected a guest id: an order link must not bypass account sign-in"
+    """Return a URL-safe access token for an order. It is valid only if the order `has_link`."""
     payload = f"{GUEST_TOKEN_PREFIX}{order_id}-{user_id}-{version}"
     replaceable = await codec.pseudonym(f"{link_key}order link {payload}")
     permanent = await codec.pseudonym(f"order link {payload}")
@@ -146,9 +148,7 @@ async def verify_guest(
     order_id, user_id, version = map(int, match.groups()) if match else (0, 0, 0)
     codec = personal_data(store, Service.ORDERS)
     sign = partial(signed_token, codec, order_id, user_id, version)
-    if user_id not in GUEST_IDS or not hmac.compare_digest(
-        token[-_HALF_SIGNATURE:], (await sign(link_key=""))[-_HALF_SIGNATURE:]
-    ):
+    if not (match and hmac.compare_digest(token[-_HALF_SIGNATURE:], (await sign(link_key=""))[-_HALF_SIGNATURE:])):
         raise token_problem("invalid_token", "Invalid order token: check that the link is complete")
     if order_id < first_id(now_ms() - GUEST_TOKEN_TTL_MS):
         raise token_problem("token_expired", "This order link has expired: contact the shop")
@@ -158,6 +158,8 @@ async def verify_guest(
     if restore_read.is_from_backup(record_of(restore_read)):
         restore = await read_restore(store)
     order = decode_order(order_read.records[0].value) if order_read.records else None
+    if not (user_id in GUEST_IDS or (order is not None and has_link(order))):
+        raise token_problem("invalid_token", "This order belongs to an account: sign in")
     valid_version = version if order is None else token_version(order, restore)
     if not (hmac.compare_digest(token, await sign(restore.link_key)) and version == valid_version):
         if order is not None and order.user_id == user_id and _next_version(order, restore) > order.withdrawn_links:

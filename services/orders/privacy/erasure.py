@@ -10,7 +10,7 @@ Some data is retained for longer:
 - An order keeps its address while it is in progress or a refund is due. The update that ends this need also deletes the
   address (`draft.py`). At the deadline promised to the user (`forget_by_ms`), the job runs again, deletes any remaining
   addresses and flags those orders for staff. Finished orders get the deadline too, so that text added later is not
-  retained.
+  retained. The owner of an erased account is emailed a link to each order that keeps its address.
 - A customer can still dispute a payment, so a paid order's address and tracking numbers are kept as a `Proof` that only
   admins can read. `FORGET_ORDER_JOB` deletes it when the chargeback period ends.
 - Invoices keep the buyer's name and billing address for their retention period (`invoices/issuing.py`).
@@ -37,6 +37,7 @@ from services.orders.order.order_store import OrderStore
 from services.orders.records.limited_releases import decode_place, place_writes, user_places_prefix
 from services.orders.records.orders import Attention, Order, address_key, decode_order, order_key, user_orders_prefix
 from services.orders.records.public_events import EVENT_LOG
+from services.orders.rules.contact_rules import has_link
 from services.orders.rules.draft import FORGET_ORDER_JOB, Draft
 from services.orders.staff.notes import forget_notes
 from services.shared.api.audit_api import AuditReader
@@ -92,6 +93,8 @@ async def forget_order(store: kvstore.Client, orders: OrderStore, run: JobRun) -
 
 def forget(draft: Draft, by_ms: int, *, deadline_passed: bool) -> None:
     """Set the order's erasure deadline, and erase its contact if it is no longer needed or the deadline has passed."""
+    if not has_link(draft.order) and draft.must_keep_contact_details and not deadline_passed:
+        draft.set(withdrawn_links=draft.now_ms)  # emails the first link
     if not 0 < draft.order.forget_by_ms <= by_ms:
         draft.set(forget_by_ms=by_ms)
     if deadline_passed and draft.must_keep_contact_details and draft.has_address:

@@ -32,20 +32,24 @@ from services.contracts.orders import (
     WithdrawalBody,
     is_guest,
 )
+from services.contracts.privacy import RetainedOrderBody
 from services.orders.checkout.carts import cart_key, decode_cart, user_carts_prefix
 from services.orders.invoices.buyers import read_buyer
 from services.orders.order.order_store import OrderStore
-from services.orders.records.damage import report_damage
+from services.orders.records.damage import decode_intact, report_damage
 from services.orders.records.invoices import decode_document, documents_prefix
 from services.orders.records.orders import (
     ADDRESSES,
     Note,
+    Order,
     ShipTo,
     address_key,
     decode_event,
+    decode_order,
     first_events,
     notes_prefix,
     order_events_prefix,
+    order_key,
     user_orders_prefix,
 )
 from services.orders.rules.bodies import build_order_body, contact_body, event_body, payment_body, withdrawal_body
@@ -122,14 +126,7 @@ class ExportEndpoints:
         history. Admins may specify an account or a guest. A page may be short or even empty, so continue for as long as
         there is a `next_cursor`.
         """
-        if query.guest_email is None:
-            prefix = user_orders_prefix(await self._target_user_id(call, query))
-            page = await read_page(self._store, prefix, query)
-        else:
-            _check_admin(call)
-            if query.user_id is not None:
-                raise parameter_problem("user_id", "not_combinable", "Specify user_id or guest_email, not both")
-            prefix, page = ADDRESSES, await self._find_addresses(query.guest_email, query)
+        prefix, page = await self._find_orders(call, query)
         exports: list[Raw] = []
         size = 0
         cursor = page.next_cursor
@@ -148,6 +145,22 @@ class ExportEndpoints:
             await self._audit.record_view(call.staff, *guests)
         return json_response(encode(Page(exports, cursor is not None, cursor)))
 
+    @get("/v1/retained-orders", {200: Page[RetainedOrderBody]}, access=Access.SIGNED_IN, problems=("forbidden",))
+    async def list_retained_orders(self, call: Call, query: OrderExportQuery) -> web.Response:
+        """List the orders that remain after an erasure
+
+        Selects orders like `GET /v1/order-exports`. Use it before an erasure to warn of open orders, or afterwards to
+        see what is left. A guest's orders are found only while they have contact details.
+        """
+        _, page = await self._find_orders(call, query)
+        records = await self._store.get_many(order_key(int(entry.key.rpartition(b"/")[2])) for entry in page.data)
+        orders = await decode_intact(self._store, records, decode_order)
+        if query.guest_email is not None:
+            orders = [order for order in orders if is_guest(order.user_id)]
+            if orders or query.starting_after is None:
+                await self._audit.record_view(call.staff, *{order.user_id for order in orders})
+        return json_response(encode(page.with_items(map(_retained_body, orders))))
+
     @get("/v1/cart-exports", {200: Page[CartExport]}, access=Access.SIGNED_IN, problems=("forbidden",))
     async def export_carts(self, call: Call, query: ExportQuery) -> web.Response:
         """Export carts with their lines
@@ -159,6 +172,16 @@ class ExportEndpoints:
         carts = await read_values(self._store, keys, decode_cart)
         bodies = (body_of(CartExport, cart, lines=[body_of(LineItem, line) for line in cart.lines]) for cart in carts)
         return json_response(encode(page.with_items(bodies)))
+
+    async def _find_orders(self, call: Call, query: OrderExportQuery) -> tuple[bytes, Page[kvstore.Record]]:
+        """Return a page of records whose keys end in an order id, and the prefix of those keys."""
+        if query.guest_email is None:
+            prefix = user_orders_prefix(await self._target_user_id(call, query))
+            return prefix, await read_page(self._store, prefix, query)
+        _check_admin(call)
+        if query.user_id is not None:
+            raise parameter_problem("user_id", "not_combinable", "Specify user_id or guest_email, not both")
+        return ADDRESSES, await self._find_addresses(query.guest_email, query)
 
     async def _target_user_id(self, call: Call, query: ExportQuery) -> int:
         if query.user_id is None:
@@ -218,6 +241,16 @@ class ExportEndpoints:
 
     async def _values(self, prefix: bytes) -> list[bytes]:
         return [record.value async for record in self._store.scan(prefix=prefix)]
+
+
+def _retained_body(order: Order) -> RetainedOrderBody:
+    return RetainedOrderBody(
+        order.id,
+        order.number,
+        order.documents,
+        is_open=order.is_in_progress or order.owes_refund,
+        gets_emails=order.is_mailed and not (order.is_email_rejected or order.is_email_wrong),
+    )
 
 
 def _check_admin(call: Call) -> None:

@@ -1,20 +1,25 @@
-"""Rules for a guest's order link and email address. See `draft.py` for how rules work."""
+"""Rules for an order's link and email address. See `draft.py` for how rules work."""
 
 from __future__ import annotations
 
 from typing import Final
 
 from services.contracts.orders import HoldReason, is_guest
-from services.orders.records.orders import Attention
+from services.orders.records.orders import Attention, Order
 from services.orders.rules.draft import Draft
 from services.shared.problems import Problem
 
 CHECK_CORRECTION_JOB: Final = "check-email-correction"
 
 
+def has_link(order: Order) -> bool:
+    """Return whether the buyer uses a link instead of signing in: they are a guest, or their account was erased."""
+    return is_guest(order.user_id) or order.forget_by_ms > 0
+
+
 def revoke_link(draft: Draft) -> None:
-    """Revoke all tokens for a guest order, which also closes their event streams. Raises `Problem` `order_state`."""
-    if not is_guest(draft.order.user_id):
+    """Revoke all tokens for an order, which also closes their event streams. Raises `Problem` `order_state`."""
+    if not has_link(draft.order):
         raise Problem("order_state", "This order belongs to an account, so it has no guest link")
     draft.set(withdrawn_links=max(draft.now_ms, draft.order.withdrawn_links + 1))
     draft.add_event("order.link_revoked")
@@ -32,6 +37,13 @@ def correct_email(draft: Draft, ship_to: bytes, *, is_blocked: bool) -> None:
     draft.clear_flags(Attention.EMAIL_CORRECTION_LOST, Attention.EMAIL_REJECTED)
     if is_blocked and draft.order.is_in_progress:
         draft.hold(HoldReason.CUSTOMER_BLOCKED)
+
+
+def follow_account_email(draft: Draft, ship_to: bytes) -> None:
+    """Replace the contact with `ship_to`, an encoded `ShipTo` with the account's new address."""
+    draft.change_address(ship_to, "order.email_changed")
+    draft.set(is_email_rejected=False)
+    draft.clear_flags(Attention.EMAIL_REJECTED)
 
 
 def flag_rejected_email(draft: Draft, email_changed_ms: int) -> None:

@@ -32,15 +32,15 @@ async def export_account(visit: Visit, user_id: str | None = None, guest_email: 
         "credit_entries": await iter_items(visit.users, f"{path}/credit-entries"),
     }
     if guest_email:
-        sections["orders_as_guest"] = await guest_orders(visit, guest_email)
+        sections["orders_as_guest"] = await _guest_orders(visit, guest_email)
     return _json_download("account.json", (await visit.users.send("GET", f"{path}/export")).body, sections)
 
 
 async def export_guest(visit: Visit, email: str) -> web.Response:
-    return _json_download("guest-orders.json", b"null", {"orders": await guest_orders(visit, email)})
+    return _json_download("guest-orders.json", b"null", {"orders": await _guest_orders(visit, email)})
 
 
-async def guest_orders(visit: Visit, email: str) -> AsyncIterator[Raw]:
+async def _guest_orders(visit: Visit, email: str) -> AsyncIterator[Raw]:
     return await iter_items(visit.orders, _ORDER_EXPORTS_PATH, guest_email=email)
 
 

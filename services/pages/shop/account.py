@@ -8,15 +8,16 @@ from typing import Final
 from aiohttp import web
 
 from services.contracts.credit import CreditBody, CreditEntryBody
-from services.contracts.invoices import Invoicing
 from services.contracts.orders import OrderBody
 from services.contracts.users import AccountBody, AddressBody, ErasureBody, SessionBody, SessionList
 from services.pages.presentation.data_export import export_account
+from services.pages.presentation.retained_data import read_retained
 from services.pages.presentation.wording import N_
 from services.pages.serving.rendering import View
 from services.pages.serving.routing import Access, Page
 from services.pages.shop.checkout import saved_addresses
 from services.pages.shop.orders import ID_PATTERN
+from services.pages.visitor.cookie import Memory
 from services.pages.visitor.visit import Visit
 from services.shared.api import paging
 
@@ -71,10 +72,8 @@ async def show_address(visit: Visit) -> View:
 async def change_address(visit: Visit) -> str | web.Response:
     if visit.text("then") == "update":
         return (await show_address(visit)).response(visit)
-    headers = {"If-Match": visit.header_value("etag")}
-    await visit.users.send(
-        "PUT", f"{_ACCOUNT_PATH}/addresses/{visit.path_param('id')}", visit.confirmed_address(), headers=headers
-    )
+    path = f"{_ACCOUNT_PATH}/addresses/{visit.path_param('id')}"
+    await visit.save(visit.users, "PUT", path, visit.confirmed_address())
     visit.flash(N_("Address saved."))
     return "/account/addresses"
 
@@ -90,7 +89,7 @@ async def show_settings(visit: Visit) -> View:
 
 async def change_profile(visit: Visit) -> None:
     body = {"language": visit.reader.language, "name": visit.text("name")}
-    await visit.users.send("PATCH", _ACCOUNT_PATH, body, headers={"If-Match": visit.header_value("etag")})
+    await visit.save(visit.users, "PATCH", _ACCOUNT_PATH, body)
     visit.flash(N_("Your changes have been saved."))
 
 
@@ -118,9 +117,14 @@ async def show_confirmation(visit: Visit) -> View:
 
 
 async def confirm_email(visit: Visit) -> str:
+    before = await visit.users.get(_ACCOUNT_PATH, AccountBody)
     await visit.users.send("POST", "/v1/email-confirmations", {"token": visit.text("token")})
     await visit.renew(is_optional=True)  # the new token tells the order service that the email is verified
     visit.flash(N_("Your email address has been verified."))
+    after = await visit.optional(visit.users, visit.users.get(_ACCOUNT_PATH, AccountBody))
+    if after is not None and after.email != before.email:
+        visit.extend_flash(N_("Use it to sign in from now on. Emails about your orders will go to it too."))
+        visit.memory.form_token = Memory().form_token  # a checkout in another tab would submit the former address
     return "/account/settings"
 
 
@@ -136,9 +140,11 @@ async def revoke_other_sessions(visit: Visit) -> None:
 
 async def show_data(visit: Visit) -> View:
     credit = await visit.users.get(f"{_ACCOUNT_PATH}/credit", CreditBody)
-    invoicing = await visit.optional(visit.orders, visit.orders.find("/v1/invoicing", Invoicing))
+    retained = await visit.optional(visit.orders, read_retained(visit))
     balances = [balance for balance in credit.balances if balance.available or balance.held]
-    return View("shop/account_data.html", balances=balances, invoicing=invoicing)
+    return View(
+        "shop/account_data.html", balances=balances, retained=retained, invoicing=retained and retained.invoicing
+    )
 
 
 async def erase_account(visit: Visit) -> str:

@@ -5,14 +5,15 @@ from __future__ import annotations
 import asyncio
 from typing import Final
 
-import msgspec
 from aiohttp import web
 from msgspec import Struct
 
 from services.contracts.credit import CreditBody
 from services.contracts.orders import OrderBody
+from services.contracts.privacy import RetainedOrderBody
 from services.contracts.users import GUEST_ORDERS_MAX, AccountForStaffBody, ErasureBody
-from services.pages.presentation.data_export import export_account, export_guest, guest_orders
+from services.pages.presentation.data_export import export_account, export_guest
+from services.pages.presentation.retained_data import RetainedData, read_retained
 from services.pages.presentation.wording import N_, ROLES
 from services.pages.serving.rendering import View
 from services.pages.serving.routing import Access, Action, Page
@@ -23,11 +24,13 @@ from services.shared.api import paging
 
 _ACCOUNTS_PER_PAGE: Final = 25
 _RECENT_ORDERS_MAX: Final = 10  # the page links to the full list
+_NOTICE_ORDERS_MAX: Final = 5  # a notice is stored in the cookie
 
 
-async def show_customers(visit: Visit) -> View:
-    email = visit.parameter("email")
-    filters = {"email": email} if email else {"role": visit.parameter("role")}  # the filters are mutually exclusive
+async def show_customers(visit: Visit, **extra_values: object) -> View:
+    filters = {name: visit.parameter(name) for name in ("q", "role")}
+    if email := visit.parameter("email"):
+        filters = {"email": email}
     after = visit.parameter("starting_after")
     try:
         page = await visit.users.page(
@@ -40,13 +43,20 @@ async def show_customers(visit: Visit) -> View:
     erasures: paging.Page[ErasureBody] = paging.Page([], False, None)
     if visit.is_admin:
         erasures = await visit.users.get("/v1/waiting-erasures", paging.Page[ErasureBody])
-    return View("staff/customers.html", page=page, erasures=erasures, roles=_role_choices(visit))
+    return View("staff/customers.html", page=page, erasures=erasures, roles=_role_choices(visit), **extra_values)
 
 
 async def show_customer(visit: Visit) -> View:
-    account, credit, orders = await asyncio.gather(
-        visit.users.get(_user_path(visit), AccountForStaffBody),
+    try:
+        reply = await visit.users.send("GET", _user_path(visit))
+    except Refusal as refusal:
+        if refusal.code != "not_found" or not visit.is_admin:
+            raise
+        erasure = await visit.users.get(f"/v1/erasures/{visit.path_param('id')}", ErasureBody)
+        return View("staff/erased_customer.html", erasure=erasure, retained=await _retained_data(visit))
+    credit, retained, orders = await asyncio.gather(
         visit.users.get(_user_path(visit, "/credit"), CreditBody),
+        _retained_data(visit),
         visit.optional(
             visit.orders,
             visit.orders.get(
@@ -55,8 +65,21 @@ async def show_customer(visit: Visit) -> View:
         ),
     )
     return View(
-        "staff/customer.html", account=account, balances=credit.balances, orders=orders, roles=_role_choices(visit)
+        "staff/customer.html",
+        account=reply.decoded(AccountForStaffBody),
+        etag=reply.headers["ETag"],
+        balances=credit.balances,
+        orders=orders,
+        retained=retained,
+        roles=_role_choices(visit),
     )
+
+
+async def _retained_data(visit: Visit) -> RetainedData | None:
+    """Return what erasing the account leaves, or None if that is unavailable or the visitor cannot erase it."""
+    if not visit.is_admin:
+        return None
+    return await visit.optional(visit.orders, read_retained(visit, user_id=visit.path_param("id")))
 
 
 def _role_choices(visit: Visit) -> list[tuple[str, str]]:
@@ -83,8 +106,8 @@ def _flash_revocation(visit: Visit, reply: Reply, result: str) -> None:
 
 
 async def change_role(visit: Visit) -> None:
-    reply = await visit.users.send(
-        "PUT", _user_path(visit, "/role"), {"role": visit.text("role"), "password": visit.password()}
+    reply = await visit.save(
+        visit.users, "PUT", _user_path(visit, "/role"), {"role": visit.text("role"), "password": visit.password()}
     )
     _flash_revocation(visit, reply, N_("Role updated."))
 
@@ -118,22 +141,23 @@ async def export(visit: Visit) -> web.Response:
     return await export_account(visit, visit.path_param("id"), await _verified_email(visit))
 
 
-async def erase(visit: Visit) -> str:
+async def erase(visit: Visit) -> None:
     email = await _verified_email(visit)
     reply = await visit.users.send("POST", _user_path(visit, "/erasure"), {"password": visit.password()})
     purge_time = visit.reader.moment(reply.decoded(ErasureBody).free_by)
     visit.flash(N_("Account erased. It will be removed from backups by %(time)s."), time=purge_time)
     try:
-        if email:
-            await _erase_orders(visit, email)
+        if email and (left := (await _erase_orders(visit, email))[1]):
+            message = N_("%(done)s These guest orders keep their personal data until they are settled: %(numbers)s")
+            visit.flash(message, done=visit.memory.notice, numbers=_order_numbers(left))
     except Refusal:  # the account no longer exists, so the form cannot be retried
         message = N_("%(done)s Some guest orders may remain. Erase them later using this address: %(email)s")
         visit.flash(message, done=visit.memory.notice, email=email)
-    return "/staff/customers"
 
 
-class _GuestOrder(Struct):
-    order: OrderBody
+def _order_numbers(orders: list[RetainedOrderBody]) -> str:
+    numbers = [order.number for order in orders[:_NOTICE_ORDERS_MAX]]
+    return ", ".join([*numbers, "…"] if len(orders) > len(numbers) else numbers)
 
 
 def _guest_email(visit: Visit) -> str:
@@ -147,26 +171,31 @@ async def export_guest_orders(visit: Visit) -> web.Response:
     return await export_guest(visit, _guest_email(visit))
 
 
-async def _erase_orders(visit: Visit, email: str) -> tuple[int, int]:
+async def check_guest(visit: Visit) -> web.Response:
+    retained = await read_retained(visit, guest_email=_guest_email(visit))
+    return (await show_customers(visit, retained=retained)).response(visit)
+
+
+async def _erase_orders(visit: Visit, email: str) -> tuple[int, list[RetainedOrderBody]]:
     """Erase the personal data in a guest's orders. This is idempotent. Raises `Refusal`.
 
-    Return the number of orders erased now, and the number that are still open and will be erased when they close.
+    Return the number of orders erased now, and the orders that are still open and will be erased when they close.
     """
-    ids = [msgspec.json.decode(raw, type=_GuestOrder).order.id async for raw in await guest_orders(visit, email)]
+    orders = (await read_retained(visit, guest_email=email)).orders
+    ids = [order.id for order in orders]
     # Call the user service first, because erased orders can no longer be found by email.
     for start in range(0, len(ids), GUEST_ORDERS_MAX):
         body = {"password": visit.password(), "order_ids": ids[start : start + GUEST_ORDERS_MAX]}
         await visit.users.send("POST", "/v1/guest-erasures", body)
-    erased = pending = 0
-    for order_id in ids:
+    pending = []
+    for order in orders:
         try:
-            await visit.command(f"/v1/orders/{order_id}/erase-contact")
-            erased += 1
+            await visit.command(f"/v1/orders/{order.id}/erase-contact")
         except Refusal as refusal:
             if refusal.code != "order_state":
                 raise
-            pending += 1
-    return erased, pending
+            pending.append(order)
+    return len(orders) - len(pending), pending
 
 
 async def erase_guest(visit: Visit) -> None:
@@ -180,7 +209,7 @@ async def erase_guest(visit: Visit) -> None:
         message = N_("Orders with personal data erased: %(erased)s. The orders are kept for accounting.")
     else:
         message = N_("No guest orders match this email address.")
-    visit.flash(message, erased=erased, left=pending)
+    visit.flash(message, erased=erased, left=f"{len(pending)} ({_order_numbers(pending)})")
 
 
 _ACTIONS: Final[dict[str, Action]] = {
@@ -197,7 +226,7 @@ PAGES: Final = [
         "/staff/customers",
         show_customers,
         Access.STAFF,
-        {"export-guest": export_guest_orders, "erase-guest": erase_guest},
+        {"export-guest": export_guest_orders, "check-guest": check_guest, "erase-guest": erase_guest},
     ),
     Page(f"/staff/customers/{ID_PATTERN}", show_customer, Access.STAFF, _ACTIONS),
 ]

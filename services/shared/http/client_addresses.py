@@ -24,6 +24,7 @@ import structlog
 from aiohttp import web
 
 from services.shared.http.responses import CONTEXT, Client
+from services.shared.language import EMAIL_LANGUAGE_HEADER, requested_language
 from services.shared.store.audit_log import Origin
 
 Network = ipaddress.IPv4Network | ipaddress.IPv6Network
@@ -156,7 +157,8 @@ def user_agent(request: web.Request) -> str:
 
 
 def origin_of(request: web.Request) -> Origin:
-    return Origin(client_address(request), user_agent(request), request[CONTEXT].request_id)
+    language = requested_language(request.headers.get(EMAIL_LANGUAGE_HEADER, ""))
+    return Origin(client_address(request), user_agent(request), request[CONTEXT].request_id, language)
 
 
 def _parse_network(text: str) -> Network:

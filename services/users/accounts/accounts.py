@@ -301,7 +301,7 @@ class Accounts:
         """
         updated_user = msgspec.structs.replace(user, password_hash=password_hash, password_changed_ms=self._clock_ms())
         await write_user(self._store, txn, updated_user)
-        queue_email(txn, NOTICE_PASSWORD, user.id)
+        queue_email(txn, NOTICE_PASSWORD, user.id, origin.language)
         write(txn, await self._audit.puts(action, origin, user.id, actor=actor))
         return await self._sessions.revoke_all(txn, user.id, keep)
 

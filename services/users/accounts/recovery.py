@@ -49,7 +49,9 @@ from services.users.email_jobs import (
     queue_email,
     split_token,
 )
+from services.users.public_events import email_changed
 from services.users.records import (
+    EVENTS,
     NOBODY,
     EmailChange,
     EmailedToken,
@@ -99,7 +101,7 @@ class Recovery:
         user_id = await find_account(self._store, email) or NOBODY
         revocation_revision = revision_of(await self._store.get(revocation_key(user_id)))
         puts = await self._audit.puts(Action.RESET_REQUESTED, origin, user_id, actor=NOBODY)
-        await self._store.txn(success=[email_job(RESET, user_id, revocation_revision=revocation_revision), *puts])
+        await self._store.txn(success=[email_job(RESET, user_id, origin.language, revocation_revision), *puts])
 
     async def reset(self, token: str, new_password: str, origin: Origin) -> None:
         """Set a new password, and revoke all sessions. Raises `Problem`: `invalid_mail_token`, `common_password`."""
@@ -139,9 +141,8 @@ class Recovery:
             change = EmailChange(email, self._clock_ms())
             value = await personal_data(self._store, Service.USERS).encode(change, user_id)
             txn.put(email_change_key(user_id), value, ttl=EMAIL_CHANGE_TTL_S)
-            queue_email(
-                txn, CONFIRM_EMAIL, user_id, revocation_revision=revision_of(await txn.get(revocation_key(user_id)))
-            )
+            revocation_revision = revision_of(await txn.get(revocation_key(user_id)))
+            queue_email(txn, CONFIRM_EMAIL, user_id, origin.language, revocation_revision)
             write(txn, await self._audit.puts(Action.EMAIL_CHANGE_REQUESTED, origin, user_id))
 
         await self._store.run_transaction(body)
@@ -153,7 +154,7 @@ class Recovery:
             revocation_revision = revision_of(await read_txn.get(revocation_key(user_id)))
         mailbox = await mailbox_subject(self._store, user.email)
         await self._throttle_email(origin, f"to-{mailbox}")
-        await self._store.txn(success=[email_job(VERIFY_EMAIL, user_id, revocation_revision)])
+        await self._store.txn(success=[email_job(VERIFY_EMAIL, user_id, origin.language, revocation_revision)])
 
     async def confirm_email(self, caller: Caller, token: str, origin: Origin) -> None:
         """Change the caller's email to the address that received the token, and revoke all other access.
@@ -195,7 +196,8 @@ class Recovery:
                 ),
             )
             former_email = await codec.encode(EmailChange(user.email, self._clock_ms()), user_id)
-            write(txn, notice_to_former_email(user_id, former_email))
+            write(txn, notice_to_former_email(user_id, former_email, origin.language))
+            EVENTS.emit(txn, *await email_changed(self._store, user, stored_token.email))
             write(txn, await self._audit.puts(Action.EMAIL_CHANGED, origin, user_id))
             return await self._sessions.revoke_all(txn, user_id, caller.session_id)
 

@@ -156,7 +156,7 @@ class SecondFactors:
             user = replace((await read_user(self._store, txn, user_id)).user, second_factor_ms=now)
             await write_user(self._store, txn, user)
             await self._write(txn, second_factor_key(user_id), replace(factor, used_step=step), user_id)
-            queue_email(txn, NOTICE_FACTOR, user_id)
+            queue_email(txn, NOTICE_FACTOR, user_id, origin.language)
             write(txn, await self._audit.puts(Action.FACTOR_ENROLLED, origin, user_id))
             grant = await self._sessions.create_replacement(txn, user, caller, origin)
             return grant, await self._sessions.revoke_all(txn, user_id, grant.session_id)

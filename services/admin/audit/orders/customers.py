@@ -52,12 +52,12 @@ class UnpaidCounts:
 
     def add(self, case: OrderRecords) -> None:
         order = case.order
-        if order.reservation != "long":
-            return
+        is_long = order.reservation == "long"
         for line in order.lines:
-            if line.is_counted:
+            if is_long and line.is_counted:
                 self._counts[COUNTS + f"product/{line.sku}".encode()] += line.quantity - line.cancelled - line.delivered
-        if order.coupon_max:
+        is_waiting = order.is_unreserved and order.state in ("pending_payment", "confirmed")
+        if order.coupon_max and (is_long or (is_waiting and order.coupon_claim)):
             self._counts[COUNTS + f"coupon/{order.quote.coupon}".encode()] += 1
 
     async def check(self, view: View) -> None:

@@ -79,6 +79,8 @@ _INFORMATIONAL_EVENTS: Final = (
     "order.link_revoked",
     "order.handed_over",
     "order.email_confirmed",
+    "order.sold_out",
+    "order.back_in_stock",
     "order.withdrawal_received",
     "order.withdrawal_decided",
 )
