@@ -180,6 +180,25 @@ class DocumentBody(Document, frozen=True, kw_only=True):
     buyer: PostalAddress | None
 
 
+class DocumentTotal(Struct, frozen=True):
+    """The sum of one kind of document at one tax rate, in minor units. As in the export, credits are negative."""
+
+    currency: str
+    kind: DocumentKind
+    rate: int
+    net: int
+    tax: int
+    gross: int
+
+
+class DocumentTotalsBody(Struct, frozen=True):
+    """A period's totals, sorted by currency and rate. They cover `documents` documents, and omit `damaged` ones."""
+
+    totals: list[DocumentTotal]
+    documents: int
+    damaged: int
+
+
 class SeriesBody(Struct, frozen=True):
     """A new series, whose first document will get `first_number`."""
 

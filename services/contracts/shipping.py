@@ -1,4 +1,4 @@
-"""Public shipping and payment information, tracking links, and carrier export limits."""
+"""Public shipping and payment information, tracking links, pick lists, and carrier export limits."""
 
 from __future__ import annotations
 
@@ -13,6 +13,7 @@ from services.contracts.price_tables import CountriesBody, ShippingRate
 
 EXPORT_ORDERS_MAX: Final = 1000  # each costs a read and a write, and the storefront times out after 55 s
 EXPORT_SELECTION_MAX: Final = 400  # their ids must fit in a request line of 8 KB
+PICK_ORDERS_MAX: Final = 1000  # each costs two reads
 NEXT_CURSOR_HEADER: Final = "Next-Cursor"  # response header, set if there are more orders to export
 # Keyed by the first word of the carrier's name, in lower case.
 _TRACKING_URLS: Final = {
@@ -44,3 +45,24 @@ class ShippingAndPaymentBody(Struct, frozen=True):
     export_countries: tuple[str, ...]
     shipping_rates: tuple[ShippingRate, ...]
     payment_methods: list[PaymentMethodBody]
+
+
+class PickLine(Struct, frozen=True):
+    """The units of one product to take from the shelf, and the number of `orders` that they are for."""
+
+    sku: str
+    name: str
+    quantity: int
+    orders: int
+
+
+class PickListBody(Struct, frozen=True):
+    """The units to pack, sorted by SKU, and the numbers of the `orders` that they are for.
+
+    `omitted` are the numbers of orders that need attention or cannot be shipped now.
+    """
+
+    lines: list[PickLine]
+    orders: list[str]
+    omitted: list[str]
+    next_cursor: str | None

@@ -6,7 +6,6 @@ import asyncio
 from collections.abc import Sequence
 from types import SimpleNamespace
 from typing import Annotated, Any, ClassVar, Final
-from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 
 import msgspec
 from aiohttp import web
@@ -15,12 +14,21 @@ from msgspec.structs import asdict, astuple
 
 import kvstore
 from services.contracts.addresses import COUNTRIES, AddressInput, PostalAddress, validate_address
-from services.contracts.invoices import DocumentBody, Invoicing, Seller, SeriesBody, Summary, series_base
+from services.contracts.invoices import (
+    DocumentBody,
+    DocumentTotalsBody,
+    Invoicing,
+    Seller,
+    SeriesBody,
+    Summary,
+    series_base,
+)
 from services.contracts.orders import OrderBody
 from services.orders.invoices.buyers import read_buyer
 from services.orders.invoices.e_invoice import render_xml
 from services.orders.invoices.export import export, export_workbook
 from services.orders.invoices.issuing import issue_all, read_summaries
+from services.orders.invoices.totals import total_documents
 from services.orders.invoices.vat_ids import check_vat_id
 from services.orders.order.order_store import OrderStore
 from services.orders.records.damage import decode_intact
@@ -56,6 +64,7 @@ from services.shared.store.ids import ID_MAX, Id, TimestampInput, now_ms, timest
 from services.shared.store.owners import Service
 from services.shared.store.personal_data import SHOP, personal_data
 from services.shared.store.records import body_of, encode, revision_of
+from services.shared.time_zone import ZoneName, find_zone
 
 _XML: Final = "application/xml"
 _VAT_COUNTRIES: Final = COUNTRIES | {"EL", "XI"}  # the VAT prefixes of Greece and Northern Ireland
@@ -75,7 +84,7 @@ class InvoicingInput(RequestBody, frozen=True):
     exemption: Text | None = None
     footer: LongText | None = None
     is_on: bool = True
-    time_zone: Annotated[str, Meta(pattern=r"\A[A-Za-z][A-Za-z0-9/_+-]{0,63}\Z", examples=["Europe/Berlin"])] = "UTC"
+    time_zone: ZoneName = "UTC"
     keep_years: Annotated[int, Meta(ge=1, le=50)] = 10
 
 
@@ -181,6 +190,14 @@ class InvoiceApi:
         summaries = await decode_intact(self._store, page.data, decode_summary)
         return json_response(encode(page.with_items(Summary(*astuple(summary)) for summary in summaries)))
 
+    @get("/v1/document-totals", {200: DocumentTotalsBody}, access=Access.STAFF, problems=("documents_waiting",))
+    async def read_document_totals(self, call: Call, query: PeriodQuery) -> web.Response:
+        """Total a period's documents by currency, tax rate and kind
+
+        The totals are the sums of the export's rows, and have the same limit of 100,000 documents.
+        """
+        return json_response(encode(await total_documents(self._store, *query.bounds_ms())))
+
     @get("/v1/document-export", {200: Media(CSV)}, access=Access.STAFF, problems=("documents_waiting",))
     async def export_documents(self, call: Call, query: PeriodQuery) -> web.Response:
         """Export a period's documents as CSV
@@ -269,10 +286,8 @@ def validate_invoicing(body: InvoicingInput) -> StoredInvoicing:
         raise field_problem("/vat_id", "needs_tax_id", "An invoice needs the seller's VAT id or tax number")
     if body.vat_id and body.vat_id[:2] not in _VAT_COUNTRIES:
         raise unusable_value("/vat_id", "invalid_value", "A VAT id must start with a country code")
-    try:
-        ZoneInfo(body.time_zone)
-    except (ZoneInfoNotFoundError, ValueError, OSError):
-        raise unusable_value("/time_zone", "invalid_value", "Use a time zone such as Europe/Berlin") from None
+    if find_zone(body.time_zone) is None:
+        raise unusable_value("/time_zone", "invalid_value", "Use a time zone such as Europe/Berlin")
     address = body_of(PostalAddress, validate_address(body.address, "/address", is_for_invoice=True))
     seller = Seller(address, body.vat_id or "", body.tax_number or "", body.exemption or "", body.footer or "")
     return StoredInvoicing(seller, body.is_on, body.time_zone, body.keep_years)

@@ -1,4 +1,4 @@
-"""Back-office endpoints: order search, packing slips, the shipping export and order notes."""
+"""Back-office endpoints: order search, pick lists, packing slips, the shipping export and order notes."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from services.contracts.orders import (
     PackingSlipBody,
     WaitsFor,
 )
-from services.contracts.shipping import EXPORT_ORDERS_MAX, EXPORT_SELECTION_MAX, NEXT_CURSOR_HEADER
+from services.contracts.shipping import EXPORT_ORDERS_MAX, EXPORT_SELECTION_MAX, NEXT_CURSOR_HEADER, PickListBody
 from services.orders.order.contacts import read_contacts
 from services.orders.order.order_store import OrderStore
 from services.orders.records.damage import report_damage
@@ -31,6 +31,7 @@ from services.orders.rules import fulfilment_rules
 from services.orders.rules.actions import build_packing_slip, lines_to_pack
 from services.orders.rules.draft import Draft, FullOrder
 from services.orders.staff.notes import OrderNotes
+from services.orders.staff.pick_list import build_pick_list, find_orders_to_pick
 from services.orders.staff.search import OrderSearch, StaffQuery
 from services.orders.staff.shipping_export import csv_file, export_status, exportable_lines, parcel_rows, workbook_file
 from services.shared.api.endpoints import Access, Call, Query, get, post
@@ -74,9 +75,16 @@ class SlipQuery(Query, frozen=True):
     shipment: Annotated[int, Meta(ge=1, le=fulfilment_rules.SHIPMENTS_MAX)] | None = None
 
 
-class ShippingExportQuery(Query, frozen=True):
+class SelectionQuery(Query, frozen=True):
     starting_after: Cursor | None = None
     orders: Annotated[str, _order_ids(EXPORT_SELECTION_MAX)] | None = None
+
+    def check(self) -> None:
+        if self.orders is not None and self.starting_after is not None:
+            raise parameter_problem("starting_after", "not_combinable", "Send either orders or starting_after")
+
+
+class ShippingExportQuery(SelectionQuery, frozen=True):
     only_new: bool = False
 
 
@@ -96,6 +104,20 @@ class BackOfficeEndpoints:
         returned, but not `q`.
         """
         return json_response(encode(await self._search.with_contacts(query, call.staff)))
+
+    @get("/v1/pick-list", {200: PickListBody}, access=Access.STAFF)
+    async def read_pick_list(self, call: Call, query: SelectionQuery) -> web.Response:
+        """Total the units to pack by product
+
+        This covers the oldest 1,000 orders that wait for shipment, including pickups, or those in `orders`. If there
+        are more, send `next_cursor` as `starting_after`. No order is handed over to the warehouse.
+        """
+        query.check()
+        if query.orders is not None:
+            ids, cursor = _parse_ids(query.orders), None
+        else:
+            ids, cursor = await find_orders_to_pick(self._search, call.caller, query.starting_after)
+        return json_response(encode(await build_pick_list(self._store, self._orders, ids, cursor)))
 
     @get(
         "/v1/packing-slips",
@@ -166,8 +188,7 @@ class BackOfficeEndpoints:
     async def _export(
         self, call: Call, query: ShippingExportQuery, encode_file: _FileEncoder, content_type: str
     ) -> web.Response:
-        if query.orders is not None and query.starting_after is not None:
-            raise parameter_problem("starting_after", "not_combinable", "Send either orders or starting_after")
+        query.check()
         headers = {"Content-Type": content_type}
         if call.request.method == "HEAD":
             return web.Response(headers=headers)

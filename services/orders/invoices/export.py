@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator, Iterator, Sequence
 from typing import Final
 
 import kvstore
@@ -41,16 +41,16 @@ async def export(store: kvstore.Client, from_ms: int, to_ms: int) -> bytes:
 
     Raises `Problem`: `invalid_parameter`, `documents_waiting`.
     """
-    pages = _read_pages(store, await _find_spans(store, from_ms, to_ms))
+    pages = _read_rows(store, await find_spans(store, from_ms, to_ms))
     return b"".join([encode_csv([COLUMNS]), *[encode_csv(rows) async for rows in pages]])
 
 
 async def export_workbook(store: kvstore.Client, from_ms: int, to_ms: int) -> bytes:
     """Like `export`, but return an `.xlsx` file. Also raises `Problem` `workbook_too_large`."""
-    return await encode_workbook(COLUMNS, _read_pages(store, await _find_spans(store, from_ms, to_ms)))
+    return await encode_workbook(COLUMNS, _read_rows(store, await find_spans(store, from_ms, to_ms)))
 
 
-async def _find_spans(store: kvstore.Client, from_ms: int, to_ms: int) -> list[range]:
+async def find_spans(store: kvstore.Client, from_ms: int, to_ms: int) -> list[range]:
     """Return the numbers of the period's documents in each series."""
     if from_ms > to_ms:
         raise parameter_problem("issued_to", "not_combinable", "issued_to is before issued_from")
@@ -102,14 +102,19 @@ async def _last_in_series(store: kvstore.Client, first: int, end: int, counter: 
     return Counter(last_number, counter.issued_ms)
 
 
-async def _read_pages(store: kvstore.Client, spans: list[range]) -> AsyncIterator[list[list[str]]]:
+async def read_summary_pages(store: kvstore.Client, spans: list[range]) -> AsyncIterator[Sequence[kvstore.Record]]:
     for span in spans:
         first = span.start
         while first < span.stop:  # summaries are immutable, so pages need not share a revision
             page = (await store.range(summary_key(first), summary_key(span.stop), limit=_PAGE_SIZE)).records
             assert page, "expected at least one more document in the period"
-            yield [row for record in page for row in await _document_rows(store, record)]
+            yield page
             first = _number_of(page[-1]) + 1
+
+
+async def _read_rows(store: kvstore.Client, spans: list[range]) -> AsyncIterator[list[list[str]]]:
+    async for page in read_summary_pages(store, spans):
+        yield [row for record in page for row in await _document_rows(store, record)]
 
 
 async def _document_rows(store: kvstore.Client, record: kvstore.Record) -> list[list[str]]:

@@ -31,6 +31,8 @@ class Movement(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
     - `amount`: money received, in minor units. Negative for money returned.
     - `paid`: 1 if the order was confirmed, -1 if it reverted to awaiting payment.
     - `lost`: 1 if the order was cancelled or expired, -1 if it was reopened.
+
+    A -1 undoes the order's latest 1, and is not counted itself.
     """
 
     at_ms: int
@@ -46,6 +48,10 @@ decode_movement = msgspec.json.Decoder(Movement).decode
 def movements_from(at_ms: int) -> bytes:
     """Return the lowest possible key for a movement at `at_ms`."""
     return b"%b%016d" % (MOVEMENTS, at_ms)
+
+
+def order_id_of(movement_key: bytes) -> bytes:
+    return movement_key.split(b"/")[-2]
 
 
 def first_movement(order: Order) -> Movement | None:

@@ -71,9 +71,14 @@ def export_status(order: Order) -> ExportStatus | None:
     return ExportStatus.UNKNOWN if order.is_exported is None or order.is_handover_unknown else ExportStatus.NEW
 
 
-def _is_excluded(order: Order) -> bool:
+def needs_review(order: Order) -> bool:
+    """Return whether staff must open the order before it is packed."""
     # Unconfirmed withdrawals are ignored, because anyone can submit one. A parcel needs no working email address.
-    if order.quote.is_pickup or set(order.attention_codes) - {Attention.PENDING_WITHDRAWAL, Attention.EMAIL_REJECTED}:
+    return bool(set(order.attention_codes) - {Attention.PENDING_WITHDRAWAL, Attention.EMAIL_REJECTED})
+
+
+def _is_excluded(order: Order) -> bool:
+    if order.quote.is_pickup or needs_review(order):
         return True
     goods = [line for line in order.lines if line.needs_shipping]
     # The cash collected for an earlier parcel is not recorded, so the amount due for this one is unknown.

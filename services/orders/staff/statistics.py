@@ -1,4 +1,8 @@
-"""Sales statistics for each interval of a period. The figures for a past interval never change.
+"""Sales statistics for each interval of a period.
+
+Money counts when it moves, so past revenue never changes. An outcome that is reversed, as an expiry is by a late
+payment, is removed from the interval in which it was counted. No count is therefore negative, and the days of a week
+add up to the week. To find reversals, up to `MOVEMENTS_MAX` movements after the period are read too.
 
 Nothing is precomputed, because that would slow down every order. Orders are read through the state index and movements
 (`records/movements.py`) by time, newest first. All reads use one revision, so an order that changes concurrently is
@@ -7,10 +11,14 @@ counted exactly once.
 
 from __future__ import annotations
 
+import asyncio
+from bisect import bisect
 from collections import Counter
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, Iterable, Iterator, Sequence
 from contextlib import aclosing
-from typing import Annotated, Final
+from datetime import date, datetime, time, timedelta
+from itertools import chain, islice
+from typing import Annotated, Final, Literal
 
 from msgspec import Meta, Struct, field
 
@@ -20,11 +28,13 @@ from services.contracts.states import OrderState
 from services.orders.records.damage import decode_intact
 from services.orders.records.id_indexes import order_id_at, position_range, read_positions, state_index_prefixes
 from services.orders.records.movements import (
+    MOVEMENTS,
     PROMPT_PAYMENT_WINDOW_MS,
     Movement,
     decode_movement,
     first_movement,
     movements_from,
+    order_id_of,
 )
 from services.orders.records.orders import STATE_INDEX, decode_order, order_key
 from services.shared.api.endpoints import Query
@@ -32,17 +42,22 @@ from services.shared.api.paging import parse_time_parameter
 from services.shared.problems import parameter_problem
 from services.shared.store.ids import TimestampInput, timestamp
 from services.shared.store.records import read_ranges
+from services.shared.time_zone import ZoneName, find_zone
 
 INTERVALS_MAX: Final = 200  # enough for a week by the hour; a plot cannot show many more
 # These bound the cost of a request. A typical order is under 1 KB, but the largest are 270 KB.
 ORDERS_MAX: Final = 20_000
 MOVEMENTS_MAX: Final = 2 * ORDERS_MAX
 BYTES_MAX: Final = 32 * 1024 * 1024
+# Multiplies those limits for days and months. Hourly figures stay cheap, because staff reload them during a busy sale.
+_CALENDAR_FACTOR: Final = 5
 # Building or decoding a result blocks other requests. These sizes keep that to a few milliseconds.
 _PAGE_SIZE: Final = 500
 _ORDERS_PER_READ: Final = 100
 _INTERVAL_MINUTES_MAX: Final = 366 * 24 * 60  # a year
 _TIMESTAMP_MAX_MS: Final = 253_402_300_799_999  # the end of 9999, the last four-digit year
+_DAY_MS: Final = 86_400_000
+_CALENDAR_RANGE_MS: Final = range(-_DAY_MS, _TIMESTAMP_MAX_MS - 62 * _DAY_MS)  # avoids overflow in dates
 
 
 class StatisticsQuery(Query, frozen=True):
@@ -55,6 +70,14 @@ class StatisticsQuery(Query, frozen=True):
     interval_minutes: Annotated[int, Meta(ge=1, le=_INTERVAL_MINUTES_MAX, description="The length of an interval.")] = (
         60
     )
+    calendar_unit: (
+        Annotated[
+            Literal["day", "month"],
+            Meta(description="Replaces `interval_minutes` with the calendar days or months of `time_zone`."),
+        ]
+        | None
+    ) = None
+    time_zone: ZoneName = "UTC"
 
 
 class _Sums(Struct):
@@ -63,69 +86,132 @@ class _Sums(Struct):
     lost: int = 0
     revenue: Counter[str] = field(default_factory=Counter)
 
-    def add(self, movement: Movement) -> None:
-        self.paid += movement.paid
-        self.lost += movement.lost
+
+class _Intervals:
+    """Accumulates the figures of a period. Add each order's movements newest first."""
+
+    def __init__(self, starts_ms: Sequence[int], end_ms: int) -> None:
+        self._starts_ms = starts_ms
+        self._end_ms = end_ms
+        self._sums = [_Sums() for _ in starts_ms]
+        self._reversals: set[tuple[bytes, str]] = set()  # (order id, outcome), until that outcome is added
+
+    def at(self, at_ms: int) -> _Sums:
+        """Return the sums of the interval that contains a time, or a throwaway if none does."""
+        index = bisect(self._starts_ms, at_ms) - 1
+        return self._sums[index] if index >= 0 and at_ms < self._end_ms else _Sums()
+
+    def add(self, order_id: bytes, movement: Movement) -> None:
+        sums = self.at(movement.at_ms)
+        sums.paid += self._stands(order_id, "paid", movement.paid)
+        sums.lost += self._stands(order_id, "lost", movement.lost)
         if movement.amount:
-            self.revenue[movement.currency] += movement.amount
+            sums.revenue[movement.currency] += movement.amount
+
+    def _stands(self, order_id: bytes, outcome: str, change: int) -> bool:
+        """Return whether `change` is an outcome that was not reversed later."""
+        if change < 0:
+            self._reversals.add((order_id, outcome))
+        elif change > 0 and (order_id, outcome) in self._reversals:
+            self._reversals.remove((order_id, outcome))
+            return False
+        return change > 0
+
+    def bodies(self) -> list[IntervalStatistics]:
+        return [
+            IntervalStatistics(
+                timestamp(start_ms), sums.placed, sums.paid, sums.lost, dict(sorted(sums.revenue.items()))
+            )
+            for start_ms, sums in zip(self._starts_ms, self._sums, strict=True)
+        ]
 
 
 async def read_statistics(store: kvstore.Client, query: StatisticsQuery) -> StatisticsBody:
     """Return the statistics of a period. Raises `Problem` `invalid_parameter`."""
-    starts = _interval_starts_ms(query)
-    sums = [_Sums() for _ in starts]
+    from_ms, to_ms = _bounds_ms(query)
+    intervals = _Intervals(_interval_starts_ms(query, from_ms, to_ms), to_ms)
+    revision = (await store.range(STATE_INDEX)).revision
 
-    def sums_at(at_ms: int) -> _Sums:
-        return sums[(at_ms - starts.start) // starts.step] if starts.start <= at_ms < starts.stop else _Sums()
+    factor = _CALENDAR_FACTOR if query.calendar_unit else 1
+    start, end = movements_from(from_ms), movements_from(to_ms)
+    later, _ = await _read_movements(store, end, kvstore.prefix_end(MOVEMENTS), MOVEMENTS_MAX, revision, reverse=False)
+    within, is_complete = await _read_movements(store, start, end, factor * MOVEMENTS_MAX, revision, reverse=True)
+    for count, (order_id, movement) in enumerate(chain(reversed(later), within), 1):
+        intervals.add(order_id, movement)
+        if count % _PAGE_SIZE == 0:
+            await asyncio.sleep(0)
 
     count = size_bytes = 0
-    is_complete = True
-    revision = (await store.range(STATE_INDEX)).revision
-    async with aclosing(
-        _order_records(store, starts.start - PROMPT_PAYMENT_WINDOW_MS, starts.stop, revision)
-    ) as records:
+    async with aclosing(_order_records(store, from_ms - PROMPT_PAYMENT_WINDOW_MS, to_ms, revision)) as records:
         async for record in records:
             count, size_bytes = count + 1, size_bytes + len(record.value)
-            if count > ORDERS_MAX or size_bytes > BYTES_MAX:
+            if count > factor * ORDERS_MAX or size_bytes > factor * BYTES_MAX:
                 is_complete = False
                 break
             for order in await decode_intact(store, [record], decode_order):
-                sums_at(order.created_ms).placed += 1
-                if movement := first_movement(order):
-                    sums_at(movement.at_ms).add(movement)
-    start = movements_from(starts.start)
-    end = movements_from(starts.stop)
-    remaining = MOVEMENTS_MAX
+                intervals.at(order.created_ms).placed += 1
+                if first := first_movement(order):
+                    intervals.add(b"%d" % order.id, first)
+    return StatisticsBody(intervals.bodies(), is_complete)
+
+
+async def _read_movements(
+    store: kvstore.Client, start: bytes, end: bytes, limit: int, revision: int, *, reverse: bool
+) -> tuple[list[tuple[bytes, Movement]], bool]:
+    """Return up to `limit` movements in a key range with their order ids, and whether that is all of them."""
+    movements: list[tuple[bytes, Movement]] = []
+    remaining = limit
     while start < end:
-        page = await store.range(start, end, limit=min(remaining, _PAGE_SIZE), revision=revision, reverse=True)
-        for movement in await decode_intact(store, page.records, decode_movement):
-            sums_at(movement.at_ms).add(movement)
+        page = await store.range(start, end, limit=min(remaining, _PAGE_SIZE), revision=revision, reverse=reverse)
+        for record in page.records:
+            for movement in await decode_intact(store, [record], decode_movement):
+                movements.append((order_id_of(record.key), movement))
         remaining -= len(page.records)
         if not (page.more and remaining):
-            is_complete = is_complete and not page.more
-            break
-        end = page.records[-1].key
-    intervals = [
-        IntervalStatistics(
-            timestamp(start_ms), total.placed, total.paid, total.lost, dict(sorted(total.revenue.items()))
-        )
-        for start_ms, total in zip(starts, sums, strict=True)
-    ]
-    return StatisticsBody(intervals, is_complete)
+            return movements, not page.more
+        last_key = page.records[-1].key
+        start, end = (start, last_key) if reverse else (kvstore.key_after(last_key), end)
+    return movements, True
 
 
-def _interval_starts_ms(query: StatisticsQuery) -> range:
+def _bounds_ms(query: StatisticsQuery) -> tuple[int, int]:
     from_ms = parse_time_parameter("placed_from", query.placed_from)
     to_ms = parse_time_parameter("placed_to", query.placed_to)
     assert from_ms is not None
     assert to_ms is not None
     if from_ms > to_ms:
         raise parameter_problem("placed_to", "not_combinable", "placed_to is before placed_from")
-    starts = range(from_ms, min(to_ms, _TIMESTAMP_MAX_MS), query.interval_minutes * 60_000)
-    if len(starts) > INTERVALS_MAX:
+    return from_ms, min(to_ms, _TIMESTAMP_MAX_MS)
+
+
+def _interval_starts_ms(query: StatisticsQuery, from_ms: int, to_ms: int) -> list[int]:
+    starts: Iterable[int] = range(from_ms, to_ms, query.interval_minutes * 60_000)
+    if query.calendar_unit is not None:
+        starts = _calendar_starts_ms(query, from_ms, to_ms)
+    starts_ms = list(islice(starts, INTERVALS_MAX + 1))
+    if len(starts_ms) > INTERVALS_MAX:
         message = f"A period may have at most {INTERVALS_MAX} intervals: choose longer intervals, or a shorter period"
-        raise parameter_problem("interval_minutes", "not_combinable", message)
-    return starts
+        raise parameter_problem(
+            "calendar_unit" if query.calendar_unit else "interval_minutes", "not_combinable", message
+        )
+    return starts_ms
+
+
+def _calendar_starts_ms(query: StatisticsQuery, from_ms: int, to_ms: int) -> Iterator[int]:
+    """Yield `from_ms`, and then the start of each day or month before `to_ms`."""
+    if (zone := find_zone(query.time_zone)) is None:
+        raise parameter_problem("time_zone", "invalid_value", "Use a time zone such as Europe/Berlin")
+    if from_ms not in _CALENDAR_RANGE_MS or to_ms not in _CALENDAR_RANGE_MS:
+        raise parameter_problem("calendar_unit", "not_combinable", "Choose a period between the years 1970 and 9998")
+    start_ms = from_ms
+    day = datetime.fromtimestamp(from_ms // 1000, zone).date()
+    while start_ms < to_ms:
+        yield start_ms
+        if query.calendar_unit == "day":
+            day += timedelta(days=1)
+        else:
+            day = date(day.year + day.month // 12, day.month % 12 + 1, 1)
+        start_ms = int(datetime.combine(day, time.min, zone).timestamp()) * 1000
 
 
 async def _order_records(

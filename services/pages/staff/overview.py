@@ -4,18 +4,19 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections import Counter
-from datetime import UTC, date, datetime, timedelta
+from datetime import UTC, datetime, timedelta
 from typing import Final, NamedTuple
 from urllib.parse import quote
 
-from services.contracts.orders import OrderListBody, StatisticsBody, WaitsFor
+from services.contracts.orders import OrderListBody, WaitsFor
 from services.contracts.shop import AlarmBody, AlertKind, BackupBody, RestoreBody
 from services.pages.presentation.wording import N_, WORK_LISTS
 from services.pages.serving.rendering import View
 from services.pages.serving.routing import Access, Page
+from services.pages.staff.figures import read_figures
+from services.pages.staff.periods import common_periods
 from services.pages.staff.setup import read_steps
-from services.pages.visitor.backend import Refusal, Service
+from services.pages.visitor.backend import Service
 from services.pages.visitor.visit import Visit
 from services.shared.api import paging
 from services.shared.api.alarms_api import IncidentsBody, StoreAlarmsBody
@@ -33,17 +34,6 @@ _ORDERS_PER_LIST: Final = 5  # each list links to the rest
 _JOBS_PER_PAGE: Final = 25
 _OVERDUE_AFTER: Final = timedelta(seconds=15)  # a running job still counts as due, and a provider may take ten seconds
 _OVERLOAD_NOTICE_TTL_S: Final = 24 * 3600  # long enough for an owner who checks once a day
-_VALID_YEARS: Final = range(2000, 3000)  # avoids overflow in date arithmetic
-
-
-def date_parameter(visit: Visit, name: str) -> date | None:
-    try:
-        day = date.fromisoformat(visit.parameter(name)) if visit.parameter(name) else None
-    except ValueError:
-        raise Refusal("invalid_parameter", 400) from None
-    if day is not None and day.year not in _VALID_YEARS:
-        raise Refusal("invalid_parameter", 400)
-    return day
 
 
 class QueueStatus(NamedTuple):
@@ -120,11 +110,9 @@ async def show_overview(visit: Visit) -> View:
         return urgent, dict(zip(names, lists, strict=True))
 
     reader = visit.reader
-    day = date_parameter(visit, "day") or reader.now().date()
-    period = {"placed_from": reader.midnight(day), "placed_to": reader.midnight(day, 1)}
-    (urgent, lists), statistics, queues, (_, steps), alerts, (store_alarms, incidents, upgrades) = await asyncio.gather(
+    (urgent, lists), figures, queues, (_, steps), alerts, (store_alarms, incidents, upgrades) = await asyncio.gather(
         read_work_lists(),
-        visit.orders.get("/v1/order-statistics", StatisticsBody, interval_minutes=60, **period),
+        read_figures(visit),
         _read_queues(visit),
         read_steps(visit),
         visit.orders.get("/v1/shop/alarms", list[AlarmBody]),
@@ -132,9 +120,6 @@ async def show_overview(visit: Visit) -> View:
     )
     if any(alert.alarm is AlertKind.BACKUP_FAILED for alert in alerts):
         store_alarms -= BACKUP_ALARMS  # they have the same message
-    revenue: Counter[str] = Counter()
-    for interval in statistics.intervals:
-        revenue.update(interval.revenue)
     backup = await visit.orders.get("/v1/shop/backup", BackupBody)
     backed_up_at = None
     if backup.age_seconds is not None:
@@ -157,12 +142,12 @@ async def show_overview(visit: Visit) -> View:
         lists=lists,
         queues=queues,
         next_steps=[step for step in steps.values() if not step.is_done],
-        day=day,
-        statistics=statistics,
-        revenue={
-            currency: [interval.revenue.get(currency, 0) for interval in statistics.intervals]
-            for currency in sorted(revenue)
-        },
+        day=figures.period.first,
+        period=figures.period,
+        unit=figures.unit,
+        statistics=figures.statistics,
+        revenue=figures.revenue(),
+        common_periods=common_periods(reader.now().date()),
     )
 
 

@@ -1,4 +1,4 @@
-"""The packing page: orders to ship (oldest first), packing slips and the carrier export."""
+"""The packing page: orders to ship (oldest first), the pick list and the carrier export."""
 
 from __future__ import annotations
 
@@ -6,19 +6,20 @@ from typing import Final
 
 import msgspec
 from aiohttp import web
-from markupsafe import Markup
 from msgspec.structs import replace
 
-from services.contracts.orders import SLIPS_MAX, ExportStatus, ListedOrderBody, OrderListBody, PackingSlipBody
+from services.contracts.orders import SLIPS_MAX, ExportStatus, ListedOrderBody, OrderListBody
+from services.contracts.shipping import PickListBody
 from services.contracts.shop import RestoreBody
-from services.pages.presentation.wording import N_
+from services.pages.presentation.order_conflicts import GuardedAction, with_seen_tags
 from services.pages.serving.rendering import View
-from services.pages.serving.routing import Access, Page, is_deliberate
+from services.pages.serving.routing import Access, Page
 from services.pages.staff.bulk_shipping import Parcel, ship_orders
+from services.pages.staff.shipment_notices import flash_shipment_state
+from services.pages.staff.slips import selected_orders, show_slips
 from services.pages.staff.tracking_file import FILE_BYTES_MAX
 from services.pages.staff.tracking_import import import_tracking
 from services.pages.visitor.backend import Refusal
-from services.pages.visitor.localization import Reader
 from services.pages.visitor.visit import Visit
 from services.shared.store.ids import parse_order_number
 
@@ -35,7 +36,7 @@ async def _orders_to_ship(visit: Visit, limit: int, after: str) -> OrderListBody
 async def show_packing(visit: Visit) -> View:
     page = await _orders_to_ship(visit, _ORDERS_PER_PAGE, visit.parameter("starting_after"))
     restore = await visit.orders.get("/v1/restore", RestoreBody)
-    return View("staff/packing.html", page=page, restore=restore)
+    return View("staff/packing.html", page=with_seen_tags(page), restore=restore)
 
 
 async def _orders_to_export(visit: Visit) -> OrderListBody:
@@ -82,7 +83,7 @@ def parse_tracking(visit: Visit) -> dict[str, str | None]:
 
 async def ship_order(visit: Visit) -> None:
     await visit.command(f"/v1/orders/{visit.number('order')}/shipments", parse_tracking(visit))
-    visit.flash(N_("Marked as shipped."))
+    flash_shipment_state(visit, "shipped")
 
 
 async def ship_chosen_labels(visit: Visit) -> web.Response:
@@ -98,39 +99,21 @@ async def ship_chosen_labels(visit: Visit) -> web.Response:
 
 
 async def process_selection(visit: Visit) -> web.Response | str:
-    """Ship the selected orders, or show their packing slips. Each checkbox's value is its order's version."""
+    """Ship the selected orders, or show their pick list or slips. Each checkbox's value is its order's version."""
     ids = {name: parse_order_number(name.removeprefix("order:")) for name in visit.form if name.startswith("order:")}
     parcels = [Parcel(order_id, visit.header_value(name)) for name, order_id in ids.items() if order_id]
     if not parcels:
         raise Refusal("nothing_selected")
     if visit.text("then") == "ship":
         return await ship_orders(visit, parcels)
-    return "/staff/packing/slips?" + "&".join(f"order={parcel.order_id}" for parcel in parcels)
+    page = "pick-list" if visit.text("then") == "pick" else "slips"
+    return f"/staff/packing/{page}?" + "&".join(f"order={parcel.order_id}" for parcel in parcels)
 
 
-async def show_slips(visit: Visit) -> View:
-    if not is_deliberate(visit):  # fetching the slips records the handover
-        return View("staff/open_slips.html", url=str(visit.request.rel_url))
-    shipment = visit.parameter("shipment")
-    ids = ",".join(visit.request.query.getall("order", [])[: SLIPS_MAX + 1])
-    try:
-        slips = await visit.orders.get("/v1/packing-slips", list[PackingSlipBody], orders=ids, shipment=shipment)
-    except Refusal as refusal:
-        if refusal.code != "invalid_parameter":
-            raise
-        slips = []  # the page explains how many orders can be selected
-    sheets = {slip.order.id: _render_slip(visit, slip) for slip in slips if slip.lines}
-    return View("staff/slips.html", slips=slips, sheets=sheets, most=SLIPS_MAX)
-
-
-def _render_slip(visit: Visit, slip: PackingSlipBody) -> Markup:
-    """Render a packing slip in the customer's language, falling back to the shop's."""
-    language = (slip.language or "").replace("_", "-")
-    packed = {line.sku: line.quantity for line in slip.lines}
-    reader = Reader(language, "", visit.site.zone, visit.site.overlay)
-    is_follow_up = sum(line.shipped for line in slip.order.lines) > (sum(packed.values()) if slip.is_shipped else 0)
-    view = View("packing_slip.html", slip=slip, order=slip.order, packed=packed, is_follow_up=is_follow_up)
-    return view.fragment(visit, reader)
+async def show_pick_list(visit: Visit) -> View:
+    parameters = {"orders": selected_orders(visit), "starting_after": visit.parameter("starting_after")}
+    reply = await visit.orders.send("GET", "/v1/pick-list", parameters=parameters, is_large=True)
+    return View("staff/pick_list.html", picks=reply.decoded(PickListBody))
 
 
 PAGES: Final = [
@@ -139,7 +122,7 @@ PAGES: Final = [
         show_packing,
         Access.STAFF,
         {
-            "ship": ship_order,
+            "ship": GuardedAction(ship_order),
             "import": import_tracking,
             "columns": import_tracking,
             "labels": ship_chosen_labels,
@@ -148,5 +131,6 @@ PAGES: Final = [
         upload_bytes_max=FILE_BYTES_MAX,
     ),
     Page("/staff/packing/export", show_export, Access.STAFF, {"export": export}),
+    Page("/staff/packing/pick-list", show_pick_list, Access.STAFF),
     Page("/staff/packing/slips", show_slips, Access.STAFF),
 ]

@@ -75,6 +75,21 @@ async def test_each_event_counts_in_the_interval_when_it_happened(shop: Shop) ->
     assert await get_statistics(shop, 0) == {"intervals": [], "is_complete": True}
 
 
+async def test_calendar_intervals_follow_the_time_zone(shop: Shop) -> None:
+    berlin = {"time_zone": "Europe/Berlin"}
+    days = await get_statistics(shop, 30 * 24 * HOUR_MS, calendar_unit="day", **berlin)
+    assert [interval["begins_at"][5:13] for interval in days["intervals"]][-3:] == ["03-28T23", "03-29T22", "03-30T22"]
+    months = await get_statistics(shop, 340 * 24 * HOUR_MS, calendar_unit="month", **berlin)
+    assert [interval["begins_at"][:13] for interval in months["intervals"]][-2:] == ["2026-12-31T23", "2027-01-31T23"]
+    for params in (
+        {"time_zone": "Europe"},
+        {"placed_from": "0001-01-01T00:00:00Z"},
+        {"placed_from": "9999-12-31T00:00:00Z", "placed_to": "9999-12-31T23:00:00Z"},
+        {"placed_from": "2025-01-01T00:00:00Z"},
+    ):
+        await problem(await request_statistics(shop, 1, calendar_unit="day", **params), 400, "invalid_parameter")
+
+
 async def test_oldest_movements_are_omitted_over_the_limit(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
     for number in range(5):
         await shop.store.put(movements_from(NOON_MS + number), encode(Movement(NOON_MS + number, "EUR", 10**number)))

@@ -212,7 +212,8 @@ async def valid_requests(pages: Pages, node_port: int) -> list[ValidRequest]:
         (customer, f"/cart /checkout {own_order} /account /account/addresses /account/settings"),
         (await pages.staff(), f"/staff/orders /staff{own_order} /staff/products /staff/variant?sku=cup "
          "/staff/new-product /staff/categories /staff/prices /staff/coupons /staff/invoices "
-         "/staff/customers /staff/jobs /staff/packing /staff/packing/export /staff/packing/slips"),
+         "/staff/customers /staff/jobs /staff/packing /staff/packing/export /staff/packing/slips "
+         "/staff/packing/pick-list"),
     ):  # fmt: skip
         requests += [request async for request in page_requests(visitor, *addresses.split())]
     return requests
