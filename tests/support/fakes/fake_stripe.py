@@ -1,4 +1,4 @@
-"""A minimal fake of Stripe: Checkout Sessions, a paying customer and signed webhooks.
+"""A minimal fake of Stripe: Checkout Sessions and their hosted page, a paying customer and signed webhooks.
 
 Other requests are proxied to `upstream` if it is set. Otherwise `_Ledger` serves them, so that `make test` needs no
 third-party server. `make verify` validates `exchanges` and `events` against Stripe's OpenAPI specification.
@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import hashlib
 import hmac
+import html
 import json
 import re
 import time
@@ -30,6 +31,7 @@ API_KEY = "sk_test_fake"
 WEBHOOK_SECRET = "whsec_fake"
 RETURN_URL = "https://shop.example/back"
 GOOD_CARD = "4242424242424242"
+DECLINED_CARD = "4000000000000002"
 Json = dict[str, Any]
 _ids = count(1)
 
@@ -173,6 +175,7 @@ class FakeStripe:
         self.session = session
         self.upstream = upstream
         self.url = ""
+        self.checkout_url = "https://checkout.stripe.example"  # for a browser, set it to `url` followed by /pay
         self.ledger = _Ledger(self._emit)
         self.sessions: dict[str, Json] = {}
         self.webhook_endpoints: dict[str, Json] = {}
@@ -209,6 +212,21 @@ class FakeStripe:
         session |= {"status": "complete", "payment_status": payment_status, "payment_intent": intent["id"], "url": None}
         self._emit("checkout.session.completed", session)
         return str(intent["id"])
+
+    async def serve_hosted_page(self, request: web.Request) -> web.Response:
+        """Ask for a card. As at Stripe, a declined card leaves the session open, and the customer on the page."""
+        params = self._session_params[request.match_info["session"]]
+        card = (await request.post()).get("card")
+        if card == GOOD_CARD:
+            await self.pay(request.path)
+            raise web.HTTPSeeOther(params["success_url"])
+        page = (
+            "<!doctype html><link rel=icon href=data:,><title>Checkout</title>"
+            f"<a href='{html.escape(params['cancel_url'])}'>Back</a>"
+            f"<p>{'Your card was declined.' if card else ''}</p>"
+            "<form method=post><label>Card number <input name=card></label><button>Pay</button></form>"
+        )
+        return web.Response(text=page, content_type="text/html")
 
     async def pay_by_debit(self, checkout_url: str) -> Callable[[], None]:
         """Pay with a delayed payment method, and return a function that confirms the payment."""
@@ -319,7 +337,7 @@ class FakeStripe:
         session |= {
             "amount_total": item["quantity"] * item["price_data"]["unit_amount"],
             "currency": item["price_data"]["currency"],
-            "url": f"https://checkout.stripe.example/{session['id']}",
+            "url": f"{self.checkout_url}/{session['id']}",
             "expires_at": session["created"] + 24 * 3600,
             "livemode": False,
             "automatic_tax": {"enabled": False},
@@ -337,6 +355,7 @@ async def fake_stripe(upstream: str = "") -> AsyncIterator[FakeStripe]:
     async with aiohttp.ClientSession() as session:
         fake = FakeStripe(session, upstream)
         app = web.Application()
+        app.router.add_route("*", "/pay/{session}", fake.serve_hosted_page)
         app.router.add_route("*", "/{path:.*}", fake.handle)
         async with TestServer(app) as server:
             fake.url = str(server.make_url("")).rstrip("/")
