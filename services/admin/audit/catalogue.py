@@ -11,6 +11,7 @@ from services.admin.audit.findings import declare
 from services.admin.audit.view import RECORD_KEY, View
 from services.orders.records.products import (
     CATEGORIES,
+    CATEGORY_HISTORIES,
     FORMER_HANDLES,
     HANDLES,
     ITEMS,
@@ -20,8 +21,10 @@ from services.orders.records.products import (
     Item,
     Product,
     Variant,
+    category_history_key,
     category_key,
     decode_category,
+    decode_category_history,
     decode_item,
     decode_product,
     handle_key,
@@ -113,6 +116,10 @@ async def _check_items(view: View, terms: dict[str, tuple[object, ...]]) -> set[
 
 
 async def _check_categories(view: View) -> None:
+    async for record in view.scan(CATEGORY_HISTORIES):
+        history = view.decode(decode_category_history, record)
+        if history is not None and record.key != category_history_key(history.id):
+            view.findings.add(RECORD_KEY, record.key, f"category {history.id}", "a different key")
     tree: dict[int, Category] = {}
     sibling_names: set[tuple[int, str]] = set()
     async for record in view.scan(CATEGORIES):

@@ -66,6 +66,14 @@ class CategoryBody(Struct, frozen=True):
     path: tuple[str, ...]
 
 
+class CategoryRedirect(Struct, frozen=True):
+    """A `path` that the category `former_id` used to have. Its products are now in the category `id`."""
+
+    former_id: int
+    path: tuple[str, ...]
+    id: int
+
+
 class PictureBody(Struct, frozen=True):
     """A product image, served at `/v1/pictures/{hash}/{size}`. `alt` is its alternative text."""
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import partial
 from typing import Annotated, ClassVar, Final
 
 from aiohttp import web
@@ -14,6 +15,7 @@ from services.contracts.catalogue.product_lists import ProductList, SitemapPart
 from services.contracts.catalogue.products import (
     IMAGE_BYTES_MAX,
     CategoryBody,
+    CategoryRedirect,
     PictureBody,
     ProductBody,
     Sku,
@@ -115,6 +117,8 @@ class ProductApi:
 
         async def prepare(_: Sequence[kvstore.RangeResult]) -> Attempt:
             write = await self._catalogue.prepare(body, None, call.staff)
+            if write.follow_up:  # a command has only one transaction
+                raise Problem("product_too_large", "Too many SKUs have stock to discard: add the variants in two steps")
 
             def to_problem(error: kvstore.Refused) -> Problem:
                 problem = translate_write_error(write, error)
@@ -156,7 +160,8 @@ class ProductApi:
         """Replace a product with its variants
 
         Products cannot be deleted, because orders refer to them. To archive one, set `is_active` to false. An omitted
-        variant is no longer sold. Its SKU keeps its stock and orders, and can be reassigned to any product.
+        variant is no longer sold. Its SKU keeps its stock and orders, and can be reassigned to any product. To
+        write the stock off instead, list the SKU in `discard_stock`.
         """
 
         async def prepare() -> ProductWrite:
@@ -357,23 +362,56 @@ class CategoryApi:
         """Create a category"""
         return await self._categories.create(call.command, body.name, body.parent_id)
 
-    @put("/v1/categories/{id}", {200: CategoryBody}, access=Access.STAFF, problems=_CATEGORY_PROBLEMS)
+    @get("/v1/category-redirects", {200: Page[CategoryRedirect]}, allows_stale=True)
+    async def list_category_redirects(self, call: Call) -> web.Response:
+        """List the former paths of categories
+
+        Use them to redirect links to categories that were renamed, moved or deleted. All are returned in one page.
+        """
+        tree = await self._categories.tree()
+        return json_response(encode(Page(list(tree.redirects()), False, None)))
+
+    @get("/v1/categories/{id}", {200: CategoryBody}, allows_stale=True)
+    async def read_category(self, call: Call, id: Id) -> web.Response:
+        """Read a category
+
+        Use the ETag with `If-Match` when you change or delete the category. It does not change with the names of its
+        ancestors, so `If-None-Match` has no effect.
+        """
+        tree, revision = await self._categories.read(id)
+        response = json_response(encode(tree.body(tree.by_id[id])))
+        response.headers["ETag"] = etag(revision)
+        return response
+
+    @put(
+        "/v1/categories/{id}",
+        {200: CategoryBody},
+        access=Access.STAFF,
+        condition=Condition.OPTIONAL,
+        problems=_CATEGORY_PROBLEMS,
+    )
     async def replace_category(self, call: Call, id: Id, body: CategoryInput) -> web.Response:
         """Rename or move a category
 
         Its products and subcategories move with it.
         """
         category = Category(id, body.name, body.parent_id)
-        tree = await self._categories.change(id, category, call.staff)
+        tree = await self._categories.change(id, category, call.staff, partial(check_match, call.request))
         return json_response(encode(tree.body(category)))
 
-    @delete("/v1/categories/{id}", {204: None}, access=Access.STAFF, problems=("category_not_empty",))
+    @delete(
+        "/v1/categories/{id}",
+        {204: None},
+        access=Access.STAFF,
+        condition=Condition.OPTIONAL,
+        problems=("category_not_empty",),
+    )
     async def delete_category(self, call: Call, id: Id) -> web.Response:
         """Delete a category
 
-        Its products are not deleted, and keep their other categories.
+        Its products move up to its parent, if it has one, and keep their other categories.
         """
-        await self._categories.change(id, None, call.staff)
+        await self._categories.change(id, None, call.staff, partial(check_match, call.request))
         return web.Response(status=204)
 
 

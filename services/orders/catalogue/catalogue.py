@@ -13,6 +13,7 @@ A price or stock change commits only if the staff session is still valid, and is
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from typing import Final
 
@@ -28,6 +29,7 @@ from services.orders.catalogue.inputs import ProductInput, build_product
 from services.orders.catalogue.resizing import ResizedImage
 from services.orders.catalogue.writes import EMPTY, ProductWrite, StoredProduct, adjustment_operations, product_write
 from services.orders.records.products import (
+    DISCARD_REASON,
     STOCK_MAX,
     Adjustment,
     Item,
@@ -192,17 +194,28 @@ class Catalogue:
         if old is None or old.handle != product.handle:
             product = replace(product, handle=await self._unique_handle(product, is_explicit=bool(data.handle)))
         await self._check_images(product, old, files)
-        adjustments = [
-            Adjustment(self._ids.next(), sku, delta, reason, user_id, now) for sku, delta in stock.items() if delta
-        ]
         reused_revisions = await self._reused_item_revisions(product, old)
+        discarded_skus = _discarded_skus(data, old, reused_revisions)
+        deltas = Counter(stock)
+        guards = {guard.key: guard for guard in stock_guards}
+        for sku, record in zip(
+            discarded_skus, await self._store.get_many(map(on_hand_key, discarded_skus)), strict=True
+        ):
+            deltas[sku] -= int(record.value) if record else 0
+            guards.setdefault(on_hand_key(sku), kvstore.unchanged(on_hand_key(sku), revision_of(record)))
+        adjustments = [
+            Adjustment(self._ids.next(), sku, delta, reason if sku in stock else DISCARD_REASON, user_id, now)
+            for sku, delta in deltas.items()
+            if delta
+        ]
         return product_write(
             product,
             before,
             adjustments=adjustments,
-            stock_guards=stock_guards,
+            stock_guards=list(guards.values()),
             files=files,
             reused_revisions=reused_revisions,
+            discarded_skus=discarded_skus,
         )
 
     async def commit(self, write: ProductWrite, staff: StaffRequest | None) -> StoredProduct:
@@ -361,6 +374,16 @@ class Catalogue:
 
         page = await read_page(self._store, adjustments_prefix(sku), query)
         return page.with_items(body_of(AdjustmentBody, decode_adjustment(record.value)) for record in page.data)
+
+
+def _discarded_skus(data: ProductInput, old: Product | None, reused_skus: Iterable[str]) -> list[str]:
+    """Return the SKUs in `discard_stock`, except those that have never existed. Raises `Problem` `invalid_body`."""
+    existing_skus = {*reused_skus, *(variant.sku for variant in (old.variants if old else ()))}
+    own_skus = existing_skus.union(variant.sku for variant in data.variants)
+    for index, sku in enumerate(data.discard_stock):
+        if sku not in own_skus:
+            raise field_problem(f"/discard_stock/{index}", "not_combinable", f"{sku} is not a SKU of this product")
+    return sorted(existing_skus.intersection(data.discard_stock))
 
 
 def translate_write_error(write: ProductWrite, error: kvstore.Refused) -> Exception:

@@ -1,5 +1,8 @@
 """The category tree. Products refer to categories by id, so renaming or moving a category rewrites no products.
 
+Nor does deleting one: its `CategoryHistory` names its parent, to which readers resolve the deleted id. The history also
+keeps a category's former paths, so that old links can be redirected.
+
 Each process caches the whole tree. Every change compares and rewrites `VERSION_KEY`, so one small read validates the
 cache, and concurrent changes cannot create cycles or duplicate names.
 """
@@ -8,13 +11,22 @@ from __future__ import annotations
 
 import asyncio
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Final
 
 import kvstore
 from kvstore.unstable import max_staleness
-from services.contracts.catalogue.products import CATEGORIES_MAX, DEPTH_MAX, CategoryBody
-from services.orders.records.products import CATEGORIES, Category, category_key, decode_category
+from services.contracts.catalogue.products import CATEGORIES_MAX, DEPTH_MAX, CategoryBody, CategoryRedirect
+from services.orders.records.products import (
+    CATEGORIES,
+    CATEGORY_HISTORIES,
+    Category,
+    CategoryHistory,
+    category_history_key,
+    category_key,
+    decode_category,
+    decode_category_history,
+)
 from services.shared.metering import unpaused
 from services.shared.problems import Problem, field_problem
 from services.shared.store.audit_log import UPDATE_ATTEMPTS_MAX, AuditLog, Change, StaffRequest, diff_fields
@@ -24,17 +36,49 @@ from services.shared.store.owners import Service
 from services.shared.store.records import encode, revision_of
 
 VERSION_KEY: Final = b"orders/category-version"
+_FORMER_PATHS_MAX: Final = 20  # per category. The oldest are kept, because links from a previous shop use them
 
 
 class Tree:
     """A snapshot of all categories. `version` is the corresponding revision of `VERSION_KEY`."""
 
-    def __init__(self, by_id: dict[int, Category], version: int) -> None:
+    def __init__(self, by_id: dict[int, Category], histories: dict[int, CategoryHistory], version: int) -> None:
         self.by_id = by_id
+        self.histories = histories
         self.version = version
         self._children: defaultdict[int, dict[str, int]] = defaultdict(dict)  # parent id -> name -> id
         for category in by_id.values():
             self._children[category.parent_id][category.name] = category.id
+        self._absorbed: defaultdict[int, list[int]] = defaultdict(list)  # id -> the deleted ids that resolve to it
+        for deleted_id in histories.keys() - by_id.keys():
+            self._absorbed[self.resolve(deleted_id)].append(deleted_id)
+
+    def resolve(self, category_id: int) -> int:
+        """Return the id itself or, for a deleted category, that of its nearest remaining ancestor, or 0."""
+        while category_id not in self.by_id:
+            if category_id not in self.histories:
+                return 0
+            category_id = self.histories[category_id].successor_id
+        return category_id
+
+    def aliases(self, category_id: int) -> list[int]:
+        """Return the ids that put a product directly in this category: its own, and those of deleted subcategories."""
+        return [category_id, *self._absorbed.get(category_id, ())]
+
+    def known_paths(self, category_id: int) -> list[tuple[str, ...]]:
+        """Return a category's former and current paths, including those that result from changes to its ancestors."""
+        paths = list(self.histories[category_id].paths) if category_id in self.histories else []
+        if category := self.by_id.get(category_id):
+            paths += ((*parent_path, category.name) for parent_path in self.known_paths(category.parent_id) or [()])
+        return list(dict.fromkeys(paths))
+
+    def redirects(self) -> Iterator[CategoryRedirect]:
+        """Yield each former path that still leads to a category."""
+        for former_id in sorted(self.by_id.keys() | self.histories.keys()):
+            if current_id := self.resolve(former_id):
+                current_path = tuple(category.name for category in self.path(former_id))
+                paths = self.known_paths(former_id)
+                yield from (CategoryRedirect(former_id, path, current_id) for path in paths if path != current_path)
 
     def path(self, category_id: int) -> tuple[Category, ...]:
         """Return the categories from the root down to this one, or an empty tuple if it does not exist."""
@@ -42,7 +86,8 @@ class Tree:
         return () if category is None else (*self.path(category.parent_id), category)
 
     def subtree(self, category_id: int) -> set[int]:
-        return {category_id, *self.descendants(category_id)}
+        """Return all ids that put a product in this category or one of its descendants."""
+        return {alias for id_ in (category_id, *self.descendants(category_id)) for alias in self.aliases(id_)}
 
     def descendants(self, parent_id: int = 0) -> Iterator[int]:
         """Yield descendant ids depth-first, with siblings sorted by name."""
@@ -68,7 +113,8 @@ class Tree:
         return CategoryBody(category.id, category.name, category.parent_id, path)
 
     def bodies(self, category_ids: Sequence[int]) -> tuple[CategoryBody, ...]:
-        return tuple(self.body(self.by_id[id_]) for id_ in category_ids if id_ in self.by_id)
+        current_ids = dict.fromkeys(map(self.resolve, category_ids))
+        return tuple(self.body(self.by_id[id_]) for id_ in current_ids if id_)
 
     def check(self, category: Category) -> None:
         """Validate a new or changed category against the tree.
@@ -98,7 +144,7 @@ class Categories:
     def __init__(self, store: kvstore.Client) -> None:
         self._store = store
         self._audit = AuditLog(store, Service.ORDERS)
-        self._tree = Tree({}, 0)
+        self._tree = Tree({}, {}, 0)
         self._ids = IdGenerator()
         self._reload_lock = asyncio.Lock()  # only one request reloads a stale tree
         self._write_lock = asyncio.Lock()  # avoids conflicts within this process
@@ -116,7 +162,10 @@ class Categories:
                 with max_staleness(0):  # writes trust the cache, so a diverged replica must not fill it
                     scan = self._store.scan(prefix=CATEGORIES, page_records=500)
                     categories = [decode_category(record.value) async for record in scan]
-                self._tree = Tree({category.id: category for category in categories}, version)
+                    scan = self._store.scan(prefix=CATEGORY_HISTORIES, page_records=500)
+                    histories = [decode_category_history(record.value) async for record in scan]
+                by_id = {category.id: category for category in categories}
+                self._tree = Tree(by_id, {history.id: history for history in histories}, version)
         return self._tree, records
 
     async def ensure(self, names: Sequence[str], staff: StaffRequest | None) -> int:
@@ -152,16 +201,32 @@ class Categories:
 
         return await command.run(self._store, prepare)
 
-    async def change(self, category_id: int, category: Category | None, staff: StaffRequest) -> Tree:
+    async def read(self, category_id: int) -> tuple[Tree, int]:
+        """Return the tree and the revision of a category in it. Raises `Problem` `not_found`."""
+        tree, [record] = await self.tree_and_records([category_key(category_id)])
+        if record is None or category_id not in tree.by_id:
+            raise Problem("not_found", "There is no such category")
+        is_current = decode_category(record.value) == tree.by_id[category_id]  # the tree may have been read later
+        return tree, record.mod_revision if is_current else tree.version
+
+    async def change(
+        self,
+        category_id: int,
+        category: Category | None,
+        staff: StaffRequest,
+        check_revision: Callable[[int], None] | None = None,
+    ) -> Tree:
         """Replace a category, or delete it if `category` is None. Return the previous tree.
+
+        `check_revision` receives the category's revision, and raises to reject the change.
 
         Raises `Problem`: `not_found`, `category_not_empty`, `contended`, `invalid_token`, and those of `Tree.check`.
         """
         async with self._write_lock:
             for _ in range(UPDATE_ATTEMPTS_MAX):
-                tree = await self.tree()
-                if category_id not in tree.by_id:
-                    raise Problem("not_found", "There is no such category")
+                tree, revision = await self.read(category_id)
+                if check_revision is not None:
+                    check_revision(revision)
                 if category is None and any(tree.descendants(category_id)):
                     raise Problem("category_not_empty", "Move or delete its subcategories first")
                 if await self._write(tree, category_id, category, staff):
@@ -172,9 +237,9 @@ class Categories:
         """Write or delete a category. Return False if `tree` is out of date."""
         compare, operations, change = _build_transaction(tree, category_id, category)
         result = await self._audit.commit(staff, change, compare, operations)
-        if result.succeeded and result.revision > self._tree.version:  # saves repeated reloads during an import
-            others = {other.id: other for other in tree.by_id.values() if other.id != category_id}
-            self._tree = Tree(others | ({category_id: category} if category else {}), result.revision)
+        is_created = result.succeeded and category_id not in tree.by_id
+        if category and is_created and result.revision > self._tree.version:  # saves repeated reloads during an import
+            self._tree = Tree(tree.by_id | {category_id: category}, tree.histories, result.revision)
         return result.succeeded
 
 
@@ -186,9 +251,15 @@ def _build_transaction(
         tree.check(category)
     compare = [kvstore.unchanged(VERSION_KEY, tree.version)]
     write = kvstore.Delete(key) if category is None else kvstore.Put(key, encode(category))
-    before, after = diff_fields(tree.by_id.get(category_id), category, ("name", "parent_id"))
+    operations: list[kvstore.Operation] = [write, kvstore.Put(VERSION_KEY, b"")]
+    old = tree.by_id.get(category_id)
+    if old is not None and old != category:
+        paths = tuple(tree.known_paths(category_id)[:_FORMER_PATHS_MAX])
+        history = CategoryHistory(category_id, paths, successor_id=old.parent_id if category is None else 0)
+        operations.append(kvstore.Put(category_history_key(category_id), encode(history)))
+    before, after = diff_fields(old, category, ("name", "parent_id"))
     change = Change(target=f"categories/{category_id}", before=before, after=after)
-    return compare, [write, kvstore.Put(VERSION_KEY, b"")], change
+    return compare, operations, change
 
 
 def _conflict_error() -> Problem:

@@ -116,6 +116,9 @@ class ProductInput(RequestBody, frozen=True):
     In a limited release, all variants for sale must track their stock and have the same `customer_limit`, from 1 to 10.
     That limit then covers all of a customer's orders of the product, including paid ones. It cannot be bought before
     `starts_at`, which is unchanged if omitted, and cleared by null or by turning `is_limited_release` off.
+
+    `discard_stock` lists SKUs of this product, usually ones that the request removes or reuses, whose stock is written
+    off. Units that their existing orders later cancel or return are written off too.
     """
 
     bytes_max: ClassVar[int] = 1024 * 1024  # fits the largest record, allowing for \uXXXX escapes
@@ -135,11 +138,12 @@ class ProductInput(RequestBody, frozen=True):
     safety_information: Annotated[str, Meta(max_length=SAFETY_CHARS_MAX, pattern=MULTILINE)] | None = None
     is_limited_release: bool | None = None
     starts_at: TimestampInput | UnsetType | None = UNSET
+    discard_stock: Annotated[tuple[Sku, ...], Meta(max_length=2 * VARIANTS_MAX)] = ()
 
 
 def to_input(product: Product) -> ProductInput:
     """Return the input that would leave `product` unchanged."""
-    fields = {name: getattr(product, name) for name in ProductInput.__struct_fields__}
+    fields = {name: getattr(product, name) for name in ProductInput.__struct_fields__ if name != "discard_stock"}
     fields["variants"] = tuple(body_of(VariantInput, variant, picture=variant.picture) for variant in product.variants)
     fields["pictures"] = tuple(PictureInput(**asdict(image)) for image in product.pictures)
     return ProductInput(**fields)

@@ -21,12 +21,14 @@ from services.contracts import events
 from services.orders.catalogue.resizing import ResizedImage
 from services.orders.records.products import (
     PRODUCTS_CHANGED,
+    STOCK_DISCARDED,
     STOCK_MAX,
     Adjustment,
     Item,
     Product,
     adjustment_key,
     build_item,
+    discarded_key,
     former_handle_key,
     handle_key,
     image_file_key,
@@ -94,15 +96,18 @@ def product_write(
     stock_guards: Sequence[kvstore.Compare] = (),
     files: Sequence[ResizedImage] = (),
     reused_revisions: Mapping[str, int] = EMPTY,
+    discarded_skus: Sequence[str] = (),
 ) -> ProductWrite:
     """Build the transaction that creates `product` or replaces `before` with it.
 
     The transaction fails if the handle or a new SKU is taken, or if a new image is neither stored nor in `files`. To
-    reuse the SKU of a removed variant, pass its item's revision in `reused_revisions`. Raises `Problem`
-    `product_too_large`.
+    reuse the SKU of a removed variant, pass its item's revision in `reused_revisions`. The `adjustments` must write
+    off the stock of `discarded_skus`. Raises `Problem` `product_too_large`.
     """
     old, revision = (before.product, before.revision) if before is not None else (None, 0)
     write = ProductWrite(product, revision, [kvstore.unchanged(product_key(product.id), revision)], [], Change())
+    if discarded_skus:
+        write.operations.extend(kvstore.Put(key, b"") for key in (STOCK_DISCARDED, *map(discarded_key, discarded_skus)))
     if product != old:
         value = encode(product)
         if len(value) > PRODUCT_BYTES_MAX:
@@ -114,11 +119,12 @@ def product_write(
         skus = _write_items(write, old, reused_revisions)
         _write_images(write, old, files)
         write.operations.append(EVENT_LOG.append(product_event(product, skus, is_new=old is None)))
-        if len(adjustments) > _INLINE_ADJUSTMENTS_MAX:
+        if adjustments and len(adjustments) + len(discarded_skus) > _INLINE_ADJUSTMENTS_MAX:
             follow_up = partial(product_write, product, adjustments=adjustments, stock_guards=stock_guards)
             return replace(write, change=_audit_change(old, product, ()), follow_up=follow_up)
-    if adjustments:
+    if adjustments or discarded_skus:
         write.compare.extend(stock_guards)
+    if adjustments:
         write.operations.extend(adjustment_operations(*adjustments))
     return replace(write, change=_audit_change(old, product, adjustments))
 
@@ -204,6 +210,13 @@ def adjustment_operations(*adjustments: Adjustment, allow_negative: bool = False
             for sku, delta in sums.items()
         ),
         *(kvstore.Add(total_key(sku), delta) for sku, delta in sums.items()),
+        *adjustment_records(*adjustments),
+    ]
+
+
+def adjustment_records(*adjustments: Adjustment) -> list[kvstore.Operation]:
+    """Return the writes that record and publish adjustments, without those of the counters."""
+    return [
         EVENT_LOG.append(*(stock_changed(adj.sku, adj.delta, adjustment_id=adj.id) for adj in adjustments)),
         *(kvstore.Put(adjustment_key(adj.sku, adj.id), encode(adj)) for adj in adjustments),
     ]

@@ -9,10 +9,13 @@
 | `item/{sku in lower case}/{sku}` | `Item`: everything a sale needs to know about a variant |
 | `release-start/{starts_at}/{id}` | the product's start time by SKU: index for the buyers' queue |
 | `category/{id}` | `Category` |
+| `former-category/{id}` | `CategoryHistory` of a category that was renamed, moved or deleted |
 | `picture/{hash}/small`, `picture/{hash}/large` | a WebP file |
 | `picture/{hash}/of/{id}` | empty: index of the products that use this image |
 | `units/{sku}/on_hand`, `…/reserved`, `…/total` | the stock counters: see `stock.py` |
 | `units/{sku}/shrinkage` | the number of units removed by stock counts. Written by every such correction |
+| `discarded-stock/{sku}` | empty. Rewritten when the SKU's stock is discarded: see `catalogue/discarded_stock.py` |
+| `stock-discarded` | empty. Rewritten with any of those, so that an order needs only one comparison |
 | `stock/{sku}/adjustment/{inverted id}` | `Adjustment`: a manual change to `on_hand`, newest first |
 
 In keys, slashes and percent signs in a SKU are escaped as `%2F` and `%25`. Products and items are never deleted. Prices
@@ -36,6 +39,7 @@ from services.contracts.prices import STANDARD_CLASS
 from services.shared.store.ids import ID_MAX
 
 STOCK_MAX: Final = 2**53 - 1
+DISCARD_REASON: Final = "Variant removed"
 
 TaxClass = Annotated[
     str,
@@ -58,9 +62,12 @@ FORMER_HANDLES: Final = b"orders/former-handle/"
 ITEMS: Final = b"orders/item/"
 SALE_STARTS: Final = b"orders/release-start/"
 CATEGORIES: Final = b"orders/category/"
+CATEGORY_HISTORIES: Final = b"orders/former-category/"
 PICTURES: Final = b"orders/picture/"
 STOCK: Final = b"orders/stock/"
 UNITS: Final = b"orders/units/"
+DISCARDED_STOCK: Final = b"orders/discarded-stock/"
+STOCK_DISCARDED: Final = b"orders/stock-discarded"
 
 _OPTIONS_CHARS_MAX: Final = 200  # within an item name; the rest is for the product name
 
@@ -144,7 +151,7 @@ class Product(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
 
     - `handle`: the unique slug used in URLs and import files.
     - `description`: sanitised HTML (`descriptions.py`).
-    - `category_ids`: may include deleted categories, which readers ignore.
+    - `category_ids`: may include deleted categories, which readers replace with their nearest remaining ancestors.
     - `options`: the attributes that distinguish variants, such as size. Without options there is a single variant.
     - `is_active`: false for drafts and archived products, which only staff can see and nobody can order.
     - `changed_by`: the staff member who last saved it, or 0 for an operator command, which is not audited.
@@ -177,7 +184,7 @@ class Item(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
     """The only record that a sale reads and compares for a SKU. `build_item` derives it from the product.
 
     When a variant is removed, its item is kept with `is_removed`, because orders and stock still refer to the SKU. Any
-    product may then reuse the SKU and inherit its stock.
+    product may then reuse the SKU, and inherits its stock unless that is discarded.
     """
 
     sku: str
@@ -206,6 +213,14 @@ class Category(Struct, frozen=True, tag_field="v", tag=1):
     parent_id: int = 0
 
 
+class CategoryHistory(Struct, frozen=True, tag_field="v", tag=1):
+    """The former paths of a category, oldest first. If it was deleted, `successor_id` was its parent at the time."""
+
+    id: int
+    paths: tuple[tuple[str, ...], ...]
+    successor_id: int = 0
+
+
 class Adjustment(Struct, frozen=True, tag_field="v", tag=1):
     """A manual change to the stock on hand. `user_id` is 0 for an operator command."""
 
@@ -220,6 +235,7 @@ class Adjustment(Struct, frozen=True, tag_field="v", tag=1):
 decode_product = msgspec.json.Decoder(Product).decode
 decode_item = msgspec.json.Decoder(Item).decode
 decode_category = msgspec.json.Decoder(Category).decode
+decode_category_history = msgspec.json.Decoder(CategoryHistory).decode
 decode_adjustment = msgspec.json.Decoder(Adjustment).decode
 
 
@@ -277,6 +293,10 @@ def category_key(category_id: int) -> bytes:
     return b"%b%016d" % (CATEGORIES, category_id)
 
 
+def category_history_key(category_id: int) -> bytes:
+    return b"%b%016d" % (CATEGORY_HISTORIES, category_id)
+
+
 def escape_sku(sku: str) -> bytes:
     return sku.replace("%", "%25").replace("/", "%2F").encode()
 
@@ -317,6 +337,10 @@ def available_units(on_hand: kvstore.Record | None) -> int:
 
 def shrinkage_key(sku: str) -> bytes:
     return UNITS + escape_sku(sku) + b"/shrinkage"
+
+
+def discarded_key(sku: str) -> bytes:
+    return DISCARDED_STOCK + escape_sku(sku)
 
 
 def on_hand_key(sku: str) -> bytes:

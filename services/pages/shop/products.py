@@ -17,8 +17,9 @@ from services.contracts.home import HomeBody
 from services.contracts.shop import logo_hash
 from services.pages.presentation.product_list import LISTING_PARAMETERS, read_listing
 from services.pages.serving.rendering import IMAGE_CACHE_CONTROL, View
-from services.pages.serving.routing import Page
+from services.pages.serving.routing import Moved, Page
 from services.pages.shop import cart
+from services.pages.shop.redirects import read_category_redirects
 from services.pages.visitor.backend import Refusal
 from services.pages.visitor.visit import Visit
 
@@ -39,6 +40,9 @@ async def show_products(visit: Visit) -> View:
     countries = await cart.read_countries(visit)
     category = next((entry for entry in listing.page.categories if str(entry.id) == visit.parameter("category")), None)
     if category is None and visit.parameter("category"):  # a link to a category that was deleted
+        for redirect in await read_category_redirects(visit):
+            if str(redirect.former_id) == visit.parameter("category") and redirect.id != redirect.former_id:
+                raise Moved(str(visit.request.rel_url.update_query(category=redirect.id)))
         raise Refusal("not_found", 404)
     return View(
         "shop/products.html",

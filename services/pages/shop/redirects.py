@@ -1,19 +1,33 @@
 """Redirect Shopify and WooCommerce URLs, so that existing links keep working after a migration.
 
+Categories also match by the paths that they had before they were renamed, moved or deleted.
+
 An unknown product or category slug redirects to a search. That redirect is temporary, so search engines try again.
 """
 
 from __future__ import annotations
 
+import asyncio
 from typing import Final, NoReturn
 from urllib.parse import urlencode
 
-from services.contracts.catalogue.products import TEXT_CHARS_MAX, ProductBody, quote_segment
+from services.contracts.catalogue.products import (
+    TEXT_CHARS_MAX,
+    CategoryBody,
+    CategoryRedirect,
+    ProductBody,
+    quote_segment,
+)
 from services.contracts.catalogue.slugs import guess_slugs
 from services.pages.serving.routing import Moved, Page
 from services.pages.shop.product import read_categories
 from services.pages.visitor.backend import Refusal
 from services.pages.visitor.visit import Visit
+from services.shared.api import paging
+
+
+async def read_category_redirects(visit: Visit) -> list[CategoryRedirect]:
+    return (await visit.get_shared("/v1/category-redirects", paging.Page[CategoryRedirect])).data
 
 
 async def redirect_to_product(visit: Visit) -> NoReturn:
@@ -25,7 +39,7 @@ async def redirect_to_product(visit: Visit) -> NoReturn:
 
 
 async def redirect_to_category(visit: Visit) -> NoReturn:
-    """Redirect to the category that matches the most path segments.
+    """Redirect to the category that matches the most path segments. In a tie, a current path beats a former one.
 
     If two categories share a name, WooCommerce appends the parent to the second slug:
     `/product-category/women/shirts-women/`. Hyphens are ignored, because "A&B" becomes `ab` in WooCommerce and `a-b` in
@@ -39,7 +53,9 @@ async def redirect_to_category(visit: Visit) -> NoReturn:
         candidates = {slug.removesuffix(f"-{parent}").replace("-", "") for parent in ("", *parents)}
         return any(leaf_slug.replace("-", "") in candidates for leaf_slug in guess_slugs(path[-1]))
 
-    matches = [category for category in await read_categories(visit) if matches_slug(category.path)]
+    current, former = await asyncio.gather(read_categories(visit), read_category_redirects(visit))
+    categories: list[CategoryBody | CategoryRedirect] = [*current, *former]
+    matches = [category for category in categories if matches_slug(category.path)]
     if not matches:
         raise _search_redirect(slug)
     best = max(matches, key=lambda category: sum(1 if segments & guess_slugs(name) else -1 for name in category.path))

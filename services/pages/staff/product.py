@@ -16,6 +16,7 @@ from services.contracts.catalogue.descriptions import as_typed, embedded_images
 from services.contracts.catalogue.products import AdjustmentBody, ProductBody, VariantBody
 from services.contracts.currencies import ACTIVE_CURRENCIES
 from services.contracts.prices import STANDARD_CLASS
+from services.pages.presentation.staff_names import load_names
 from services.pages.presentation.wording import N_, refusal_text
 from services.pages.serving.rendering import View
 from services.pages.serving.routing import Access, Page, redirect
@@ -26,25 +27,16 @@ from services.pages.staff.product_form import (
     BLANK_OPTION_COUNT,
     NEW_VARIANT_KEY,
     ProductForm,
-    Row,
-    checksums,
-    refresh_unedited_fields,
     variant_key,
 )
-from services.pages.visitor.backend import Refusal, invalid_field
+from services.pages.staff.product_stock import Stock, adjust_existing_stock, adjust_stock, check_removals, read_stock
+from services.pages.visitor.backend import Refusal, Reply, invalid_field
 from services.pages.visitor.visit import Visit
 from services.shared.api import paging
 
 _ADJUSTMENTS_PER_PAGE: Final = 10
 _VARIANTS_PER_PAGE: Final = 15  # each adds several KB to the page
-_SKUS_PER_REQUEST: Final = 5  # an encoded SKU can exceed 500 bytes, and the request line is limited to 8 KB
-
-
-class _Stock(Struct, frozen=True):
-    sku: str
-    on_hand: int
-    reserved: int
-    allocated: int
+_SKU_NUMBER_MAX: Final = 5  # products with the same name get `mug`, `mug-2` … `mug-5`, and then a random suffix
 
 
 class _ProductCurrency(Struct, frozen=True):
@@ -90,11 +82,8 @@ async def _show_editor(visit: Visit, product: ProductBody, etag: str) -> View:
     categories, (stock, adjustments) = await asyncio.gather(
         read_categories(visit), _read_stock(visit, visible_variants if product.id else (), variants[index].sku)
     )
-    if product.id and visit.form:
-        refresh_unedited_fields(visit, product)
     return View(
         "staff/product.html",
-        checksums=checksums(product, visible_variants, visit.reader),
         product=replace(product, description=as_typed(product.description)),
         etag=etag,
         groups=groups,
@@ -121,13 +110,11 @@ async def _can_pay_online(visit: Visit, product: ProductBody) -> bool:
 
 async def _read_stock(
     visit: Visit, variants: tuple[VariantBody, ...], selected_sku: str
-) -> tuple[dict[str, _Stock], paging.Page[AdjustmentBody] | None]:
+) -> tuple[dict[str, Stock], paging.Page[AdjustmentBody] | None]:
     if not variants:
         return {}, None
-    skus = [variant.sku.replace("%", "%25").replace(",", "%2C") for variant in variants]
-    batches = (",".join(skus[start : start + _SKUS_PER_REQUEST]) for start in range(0, len(skus), _SKUS_PER_REQUEST))
     levels, adjustments = await asyncio.gather(
-        asyncio.gather(*(visit.orders.get("/v1/stock", list[_Stock], skus=batch) for batch in batches)),
+        read_stock(visit, [variant.sku for variant in variants]),
         visit.orders.get(
             f"{sku_path(selected_sku)}/stock/adjustments",
             paging.Page[AdjustmentBody],
@@ -135,7 +122,8 @@ async def _read_stock(
             starting_after=visit.parameter("starting_after"),
         ),
     )
-    return {level.sku: level for batch in levels for level in batch}, adjustments
+    await load_names(visit, (adjustment.user_id for adjustment in adjustments.data))
+    return levels, adjustments
 
 
 async def show_variant(visit: Visit) -> web.Response:
@@ -156,20 +144,16 @@ async def save(visit: Visit) -> str:
         _empty_product("") if is_new else await visit.orders.get(_product_path(visit.path_param("id")), ProductBody)
     )
     form = ProductForm(visit, stored)
-    existing = {(variant_key(stored, variant), variant.sku) for variant in stored.variants}
+    await check_removals(visit, form)
     adjusted_rows = [row for row in form.rows if row.delta or row.on_shelf is not None]
-    new_rows = [row for row in adjusted_rows if (row.key, row.variant.sku) not in existing]
+    new_rows = [row for row in adjusted_rows if form.is_new(row)]
     for row in new_rows:
         if row.delta < 0:
             raise invalid_field(f"delta{row.key}", "invalid_value")
     stock_key = visit.header_value("stock_key")
-    await _adjust_existing_stock(visit, [row for row in adjusted_rows if row not in new_rows], stock_key)
+    await adjust_existing_stock(visit, [row for row in adjusted_rows if row not in new_rows], stock_key)
     try:
-        if is_new:
-            reply = await visit.command("/v1/catalogue/products", form.body())
-        else:
-            headers = {"If-Match": visit.header_value("etag")}
-            reply = await visit.orders.send("PUT", _product_path(stored.id), form.body(), headers=headers)
+        reply = await _write_product(visit, form, stored.id)
     except Refusal as refusal:
         raise form.map_errors(refusal) from None
     product_id = reply.decoded(ProductBody).id
@@ -180,7 +164,7 @@ async def save(visit: Visit) -> str:
         visit.extend_flash(N_("Images were removed from the description. Upload them as product images instead."))
     try:
         for row in new_rows:
-            await _adjust_stock(visit, row, stock_key)
+            await adjust_stock(visit, row, stock_key)
         await _add_images(visit, product_id)
     except Refusal as refusal:
         if is_new:  # must still redirect to the new product's URL
@@ -192,48 +176,33 @@ async def save(visit: Visit) -> str:
     return _url_after_save(visit, product_id)
 
 
+async def _write_product(visit: Visit, form: ProductForm, product_id: int) -> Reply:
+    """Create or replace the product. While another product has a generated SKU, retry with a suffix.
+
+    The attempts depend only on the form, so a duplicate submission replays them instead of creating a second product.
+    """
+
+    async def send(suffix: str) -> Reply:
+        form.generate_skus(suffix)
+        if product_id:
+            return await visit.save(visit.orders, "PUT", _product_path(product_id), form.body())
+        headers = {"Idempotency-Key": visit.header_value("key") + suffix}
+        return await visit.command("/v1/catalogue/products", form.body(), extra_headers=headers)
+
+    for suffix in ("", *(f"-{number}" for number in range(2, _SKU_NUMBER_MAX + 1))):
+        try:
+            return await send(suffix)
+        except Refusal as refusal:
+            if refusal.code != "sku_taken" or not form.has_generated_sku(refusal.errors[0].pointer):
+                raise
+    return await send("-" + hashlib.sha256(visit.text("key").encode()).hexdigest()[:6])
+
+
 def _url_after_save(visit: Visit, product_id: int) -> str:
     button, _, target = visit.text("then").partition(":")
     sku = target if button in ("variants", "stock") else visit.parameter("sku")
     anchor = "" if not button else f"#{button}" if button in ("variants", "stock") else "#images"
     return f"/staff/products/{product_id}{'?' + urlencode({'sku': sku}) if sku else ''}{anchor}"
-
-
-async def _adjust_existing_stock(visit: Visit, rows: list[Row], stock_key: str) -> None:
-    """Adjust the stock of existing variants, and rotate the form's `stock_key` once the outcome is known."""
-    next_key = hashlib.sha256(stock_key.encode()).hexdigest()[:32]  # deterministic, so duplicate submissions agree
-    try:
-        for row in rows:
-            await _adjust_stock(visit, row, stock_key)
-            visit.flash(N_("Inventory adjustment saved. Do not enter it again."))
-    except Refusal as refusal:
-        if refusal.code in ("insufficient_stock", "stock_too_large", "idempotency_key_reused"):
-            visit.form["stock_key"] = next_key
-        raise
-    visit.form["stock_key"] = next_key
-
-
-async def _adjust_stock(visit: Visit, row: Row, stock_key: str) -> None:
-    reason = visit.text("reason") or visit.reader.text(N_("Manual adjustment"))
-    body: dict[str, object]
-    if row.on_shelf is None:
-        field = "delta"
-        path = f"{sku_path(row.variant.sku)}/stock"
-        body = {"delta": row.delta}
-    else:
-        field = "on_shelf"
-        path = "/v1/stock/counts"
-        body = {"counts": [{"sku": row.variant.sku, "on_shelf": row.on_shelf}]}
-    headers = {"Idempotency-Key": f"{stock_key}-stock{row.key}"}
-    try:
-        await visit.orders.send("POST", path, body | {"reason": reason}, headers=headers)
-    except Refusal as refusal:
-        if any(error.pointer in ("/delta", "/counts/0/on_shelf") for error in refusal.errors):
-            refusal.errors = invalid_field(field + row.key, "invalid_value").errors
-        if refusal.code == "idempotency_key_reused":  # an earlier submission already adjusted this stock
-            del visit.form[field + row.key]
-        raise
-    del visit.form[field + row.key]
 
 
 async def _add_images(visit: Visit, product_id: int) -> None:

@@ -8,25 +8,20 @@ from __future__ import annotations
 
 import hashlib
 import re
-import zlib
-from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Any, Final
 
 import msgspec
 
-from services.contracts.catalogue.descriptions import as_html, as_typed
+from services.contracts.catalogue.descriptions import as_html
 from services.contracts.catalogue.products import SKU_CHARS_MAX, VARIANTS_MAX, ProductBody, VariantBody, truncate_sku
 from services.contracts.currencies import MINOR_DIGITS
 from services.pages.visitor.backend import Refusal, invalid_field
-from services.pages.visitor.localization import Reader
 from services.pages.visitor.visit import Visit
-from services.shared.typed_text import clean_text
 
 NEW_VARIANT_KEY: Final = "-new"  # the key of the blank row for adding a variant
 BLANK_OPTION_COUNT: Final = 2  # enough to add size and colour in one save
 _TEXT_FIELDS: Final = ("name", "handle", "brand", "currency")
-_VARIANT_FIELDS: Final = ("sku", "barcode", "tax_class", "weight_g", "customer_limit")
 
 
 def variant_key(product: ProductBody, variant: VariantBody) -> str:
@@ -34,60 +29,13 @@ def variant_key(product: ProductBody, variant: VariantBody) -> str:
     return "-" + hashlib.sha256(variant.sku.encode()).hexdigest()[:12] if product.options else ""
 
 
-def _stored_fields(product: ProductBody, variants: Iterable[VariantBody], reader: Reader) -> dict[str, str]:
-    """Return the fields that an unedited form would submit for the product and these variants."""
-    is_active = product.is_active and (bool(product.options) or product.variants[0].is_active)
-    fields = {name: getattr(product, name) for name in _TEXT_FIELDS}
-    fields |= {"description": as_typed(product.description), "safety_information": product.safety_information}
-    fields |= {"tags": ", ".join(product.tags), "is_active": "on" if is_active else ""}
-    fields["is_limited_release"] = "on" if product.is_limited_release else ""
-    fields["starts_at"] = reader.datetime_input(product.starts_at)
-    fields |= {f"in-{category.id}": "on" for category in product.categories}
-    fields |= {f"alt-{image.hash}": image.alt for image in product.pictures}
-    fields |= {f"option-{index}": name for index, name in enumerate(product.options)}
-    for variant in variants:
-        values = {name: str(getattr(variant, name) or "") for name in _VARIANT_FIELDS}
-        values["price"] = reader.amount(variant.price, product.currency)
-        values["former_price"] = reader.amount(variant.former_price, product.currency) if variant.former_price else ""
-        values["net_quantity"] = reader.net_quantity(variant.net_quantity)
-        values["is_counted"] = "on" if variant.is_counted else ""
-        values["no_shipping"] = "" if variant.needs_shipping else "on"
-        if product.options:
-            values |= {"picture": variant.picture, "is_active": "on" if variant.is_active else ""}
-            values |= {f"value-{index}": value for index, value in enumerate(variant.options)}
-        fields |= {name + variant_key(product, variant): value for name, value in values.items()}
-    return fields
-
-
-def _checksum(text: str) -> str:
-    return f"{zlib.crc32(clean_text(text).encode(errors='replace')):x}"
-
-
-def checksums(product: ProductBody, variants: Iterable[VariantBody], reader: Reader) -> str:
-    """Return the hidden `checksums` field: checksums of the name and stored value of each non-empty field."""
-    fields = _stored_fields(product, variants, reader)
-    return ".".join(f"{_checksum(name)}-{_checksum(value)}" for name, value in fields.items() if value)
-
-
-def refresh_unedited_fields(visit: Visit, product: ProductBody) -> None:
-    """Update the unedited fields of a redisplayed form, so that resubmitting it does not revert concurrent changes."""
-    original_checksums = dict(pair.partition("-")[::2] for pair in visit.text("checksums").split("."))
-    variants = (variant for variant in product.variants if f"sku{variant_key(product, variant)}" in visit.form)
-    blanks = {name: "" for name in visit.form if name.startswith(("in-", "option-"))}
-    for name, value in (blanks | _stored_fields(product, variants, visit.reader)).items():
-        if _checksum(visit.text(name)) == original_checksums.get(_checksum(name), _checksum("")):
-            if value:
-                visit.form[name] = value
-            else:  # this also clears a checkbox
-                visit.form.pop(name, None)
-
-
 @dataclass
 class Row:
     """A variant to save, and its stock adjustment.
 
     If the variant was generated from a new option value, `source_field` names the field that contains the value. Such a
-    variant has no fields yet, and `key` belongs to the variant it was copied from.
+    variant has no fields yet, and `key` belongs to the variant it was copied from. `expected_on_shelf` is what the
+    count `on_shelf` should have found when the page was shown.
     """
 
     variant: VariantBody
@@ -95,6 +43,8 @@ class Row:
     delta: int = 0
     source_field: str = ""
     on_shelf: int | None = None
+    expected_on_shelf: int | None = None
+    is_sku_generated: bool = False
 
 
 class ProductForm:
@@ -110,6 +60,17 @@ class ProductForm:
         self._options = self._read_options()
         if len(self.rows) > 1 and any(row.delta and not row.key for row in self.rows):
             raise invalid_field("delta", "stock_of_variants")
+        self._stored_skus = {variant_key(product, variant): variant.sku for variant in product.variants}
+        kept_keys = {row.key for row in self.rows if not self.is_new(row)}
+        self.removed_skus = {key: sku for key, sku in self._stored_skus.items() if sku and key not in kept_keys}
+
+    def is_new(self, row: Row) -> bool:
+        """Return whether a row adds a variant or changes a SKU. Either starts without stock."""
+        return row.variant.sku != self._stored_skus.get(row.key)
+
+    def has_generated_sku(self, pointer: str) -> bool:
+        """Return whether the SKU at a pointer into `body`, such as `/variants/0/sku`, was generated."""
+        return self.rows[int(pointer.split("/")[2])].is_sku_generated
 
     def body(self) -> dict[str, Any]:
         visit = self._visit
@@ -134,6 +95,7 @@ class ProductForm:
             "options": list(self._options.values()),
             "pictures": [{"hash": image_hash, "alt": alt} for image_hash, alt in self._images.items()],
             "variants": variants,
+            "discard_stock": [*self.removed_skus.values(), *(row.variant.sku for row in self.rows if self.is_new(row))],
             "is_active": "is_active" in visit.form,
             **({"is_limited_release": "is_limited_release" in visit.form} if has_release_switch else {}),
             **({"starts_at": visit.moment("starts_at")} if is_rescheduled else {}),
@@ -229,7 +191,8 @@ class ProductForm:
         on_shelf = visit.number(f"on_shelf{key}") if visit.text(f"on_shelf{key}") else None
         if (delta := visit.number(f"delta{key}", 0)) and on_shelf is not None:
             raise invalid_field(f"delta{key}", "count_and_delta")
-        return Row(variant, key, delta, on_shelf=on_shelf)
+        expected = visit.number(f"expected{key}") if visit.text(f"expected{key}") else None
+        return Row(variant, key, delta, on_shelf=on_shelf, expected_on_shelf=expected)
 
     def _read_options(self) -> dict[int, str]:
         """Return the option names by form index, and generate variants for new values."""
@@ -253,7 +216,9 @@ class ProductForm:
             row.variant = msgspec.structs.replace(
                 row.variant, options=tuple(row.variant.options[index] for index in options)
             )
-        self._generate_skus()
+        for row in self.rows:  # a new product's SKU field is only the stem for its variants
+            row.is_sku_generated = not row.variant.sku or bool(options and not self._product.id)
+        self.generate_skus()
         return options
 
     def _add_variants(self, option: int, values: tuple[str, ...]) -> None:
@@ -275,16 +240,15 @@ class ProductForm:
             ranks: dict[str, int] = {}
             self.rows.sort(key=lambda row: ranks.setdefault(row.variant.options[0], len(ranks)))
 
-    def _generate_skus(self) -> None:
+    def generate_skus(self, suffix: str = "") -> None:
+        """Generate the SKUs that were not typed, from the product's name, `suffix` and the option values."""
         product = self._product
-        first = self.rows[0]
         stem = self._visit.text("sku") or product.handle or "-".join(self._visit.text("name").lower().split())
-        if not product.id and first.variant.options:
-            first.variant = msgspec.structs.replace(first.variant, sku="")
-        used_skus = {row.variant.sku for row in self.rows} | {variant.sku for variant in product.variants}
+        used_skus = {row.variant.sku for row in self.rows if not row.is_sku_generated}
+        used_skus.update(variant.sku for variant in product.variants)
         for row in self.rows:
-            if not row.variant.sku:
-                parts = (truncate_sku(stem, SKU_CHARS_MAX // 2), *row.variant.options)
+            if row.is_sku_generated:
+                parts = (truncate_sku(stem, SKU_CHARS_MAX // 2) + suffix, *row.variant.options)
                 sku = base_sku = truncate_sku("-".join(filter(None, parts)), 5).strip()
                 for number in range(2, len(used_skus) + 3):
                     if sku not in used_skus:

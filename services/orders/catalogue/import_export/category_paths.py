@@ -19,7 +19,7 @@ class CategoryPaths:
         self._categories = categories
         self._staff = staff
         self._is_dry_run = is_dry_run
-        self.tree = Tree({}, 0)
+        self.tree = Tree({}, {}, 0)
         self._planned: dict[Path, int] = {}  # placeholder ids of the categories that a dry run would have created
         self._lock = asyncio.Lock()  # so that both kinds of run reach the limit at the same product
 

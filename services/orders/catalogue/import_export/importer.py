@@ -321,7 +321,8 @@ class Importer:
             replace(variant, is_counted=True) if variant.sku in stock.newly_tracked else variant
             for variant in data.variants
         )
-        data = replace(data, variants=tuple(variants))
+        new_skus = tuple(variant.sku for variant in data.variants if variant.sku not in product.old_skus)
+        data = replace(data, variants=tuple(variants), discard_stock=new_skus)
         write = await self._catalogue.prepare(
             data,
             before,

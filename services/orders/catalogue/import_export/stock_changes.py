@@ -3,6 +3,8 @@
 A quantity is applied only if the stock is unchanged since the file was exported, or since the last import set it if the
 file is not an export. For example, if the file says 10 and 3 units are sold after the first import, importing it again
 leaves the stock at 7. Shelf counts are applied by the same code as any other (`stock_counts.py`).
+
+A new variant starts without stock, even if it reuses the SKU of a removed one (`discarded_stock.py`).
 """
 
 from __future__ import annotations
@@ -42,14 +44,20 @@ class _VariantStock(Struct, frozen=True):
     variant: VariantEntry
     on_hand_record: kvstore.Record | None
     total_record: kvstore.Record | None
+    is_new: bool
 
     @property
-    def on_hand(self) -> int:
+    def stored_on_hand(self) -> int:
         return int(self.on_hand_record.value) if self.on_hand_record else 0
 
     @property
+    def on_hand(self) -> int:
+        return 0 if self.is_new else self.stored_on_hand
+
+    @property
     def total(self) -> int:
-        return int(self.total_record.value) if self.total_record else 0
+        discarded = self.stored_on_hand - self.on_hand
+        return int(self.total_record.value) - discarded if self.total_record else 0
 
     @property
     def target(self) -> int:
@@ -132,14 +140,14 @@ async def _read_stock(store: kvstore.Client, product: MergedProduct) -> list[_Va
     counted_skus = [sku for sku, variant in product.variants.items() if variant.on_shelf is not None]
     totals = dict(zip(counted_skus, await store.get_many(map(total_key, counted_skus)), strict=True))
     return [
-        _VariantStock(sku, variant, record, totals.get(sku))
+        _VariantStock(sku, variant, record, totals.get(sku), is_new=sku not in product.old_skus)
         for (sku, variant), record in zip(product.variants.items(), records, strict=True)
     ]
 
 
 async def _outdated_skus(store: kvstore.Client, stocks: Sequence[_VariantStock]) -> set[str]:
-    """Return the SKUs whose figure in the file is outdated. A SKU that has never had stock accepts any figure."""
-    stocked = [stock for stock in stocks if stock.on_hand_record is not None]
+    """Return the SKUs whose figure in the file is outdated. A new or never stocked variant accepts any figure."""
+    stocked = [stock for stock in stocks if stock.on_hand_record is not None and not stock.is_new]
     prefixes = (adjustments_prefix(stock.sku) for stock in stocked)
     latest_adjustments = await read_ranges(
         store, [kvstore.Range(prefix, kvstore.prefix_end(prefix), limit=1) for prefix in prefixes]

@@ -297,7 +297,8 @@ class ProductSearch:
         if tree is self._tree:
             return
         self._tree = tree
-        self._index.set_category_names({id_: " ".join(node.name for node in tree.path(id_)) for id_ in tree.by_id})
+        names = {id_: " ".join(node.name for node in tree.path(id_)) for id_ in tree.by_id}
+        self._index.set_category_names({alias: name for id_, name in names.items() for alias in tree.aliases(id_)})
 
     def _in_category(self, tree: Tree, category_id: int) -> BitMap:
         return self._index.categories.lookup(tree.subtree(category_id) if category_id in tree.by_id else ())

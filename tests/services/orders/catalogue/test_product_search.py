@@ -190,7 +190,7 @@ async def test_cached_category_tree_is_reloaded_after_a_restore(store: kvstore.C
     categories = Catalogue(store).categories
     category_id = await categories.ensure(("Kept",), None)
     current = await categories.tree()
-    categories._tree = Tree({}, current.version + 1)  # the tree cached before the restore
+    categories._tree = Tree({}, {}, current.version + 1)  # the tree cached before the restore
     assert list((await categories.tree()).by_id) == [category_id]
 
 

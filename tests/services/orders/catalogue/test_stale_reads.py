@@ -117,7 +117,7 @@ async def test_replica_does_not_fill_the_caches_that_writes_trust(
     stop_staleness_clock(monkeypatch)
     await load_prices(store)
     await Categories(store).ensure(["Kitchen"], None)
-    for load in (Pricing(store).read, Categories(store).tree):
+    for load, scans in ((Pricing(store).read, 1), (Categories(store).tree, 2)):
         with patch.object(store, "_read", wraps=store._read) as read, max_staleness(1):
             await load()
-        assert [call.args[1] for call in read.call_args_list] == [ReadLevel.LOCAL, ReadLevel.LINEARIZABLE]
+        assert [call.args[1] for call in read.call_args_list] == [ReadLevel.LOCAL, *[ReadLevel.LINEARIZABLE] * scans]

@@ -227,7 +227,7 @@ async def test_categories_form_a_tree_and_allow_arbitrary_names(store: kvstore.C
             await shop.orders.delete(f"/v1/categories/{top}", headers=staff.headers), 409, "category_not_empty"
         )
         assert (await shop.orders.delete(f"/v1/categories/{dvds}", headers=staff.headers)).status == 204
-        assert await paths() == []
+        assert await paths() == [["Men's"]]
 
 
 def test_descriptions_keep_simple_html_and_lose_active_content() -> None:

@@ -135,11 +135,12 @@ async def test_order_can_be_processed_after_its_sku_is_reassigned(pages: Pages) 
     await (await staff.open("/staff/invoices")).submit("save", {**ADDRESS, "vat_id": "DE123456789", "keep_years": 8})
     await staff.open("/staff/new-product")
     await staff.submit("save", {"name": "<i>Bowl", "sku": sku, "price": "10", "delta": 9})
-    editor = staff.url.path
     await customer.buy({"i-bowl": 4})
     await customer.wait_for_text("Invoice 000001")
     order = f"/staff{customer.url.path}"
-    await (await staff.open(editor)).submit("save", {"sku": "bowl", "is_counted": None, "is_active": None})
+    variants = [{"sku": "bowl", "price": 1000, "is_counted": False}]
+    bowl = {"name": "<i>Bowl", "currency": "EUR", "variants": variants, "is_active": False}
+    await pages.paid_shop.put_ok(pages.paid_shop.staff, f"/v1/catalogue/products/{staff.url.name}", bowl)
 
     await (await staff.open(order)).submit("cancel-lines", {f"pieces:{sku}": 1, "reason": "one less"})
     await staff.submit("ship")
@@ -155,7 +156,7 @@ async def test_order_can_be_processed_after_its_sku_is_reassigned(pages: Pages) 
         "Refunded €31.00"
     )
     assert not staff.page.select("main i")
-    assert (await staff.open(editor)).text("#on-hand") == "8"
+    assert (await staff.open(editor)).text("#on-hand") == "0"
 
     await customer.wait_for_text("Invoice 000001", "#documents")
     invoice = str(customer.page.select("#documents a")[0]["href"])
@@ -186,7 +187,7 @@ async def test_categories_are_added_moved_and_removed(pages: Pages) -> None:
     await (await staff.open("/staff/variant?sku=cup")).submit("save", {f"in-{tea}": "on"})
     assert (await staff.open("/products/cup")).text("#path") == "DVDs & Men's › 茶 / Tea"
     await (await staff.open(f"/staff/categories?change={tea}")).submit("remove")
-    assert (staff.text("#tree"), (await staff.open("/products/cup")).text("#path")) == ("DVDs & Men's", "")
+    assert staff.text("#tree") == (await staff.open("/products/cup")).text("#path") == "DVDs & Men's"
 
 
 async def test_product_in_a_retired_currency_keeps_its_price_when_edited(pages: Pages) -> None:
