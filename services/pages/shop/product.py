@@ -171,7 +171,7 @@ PAGES: Final = [
         f"/products/{{handle:[^/]{{1,{TEXT_CHARS_MAX}}}}}",
         show_product,
         actions={"add": cart.add},
-        shared=("sku", "image", "early"),
+        shared=("sku", "image", "early", "quantity"),
         stage=Stage.CART,
     ),
     Page(QUEUED_ADD_PATH, add_after_waiting, stage=Stage.NEW_CART),

@@ -47,6 +47,8 @@ async function refresh(form, button) {
   const { signal } = (refreshing = new AbortController());
   const body = new URLSearchParams(new FormData(form));
   body.set("then", "update");
+  // The checksums are outdated until the response arrives. Without them, every field counts as edited (edits.py).
+  if (form.elements.checksums) form.elements.checksums.value = "";
   edited.clear();
   let response, page;
   try {
@@ -104,6 +106,15 @@ document.addEventListener("change", ({ target }) => {
   if (button && target.reportValidity()) refresh(target.form, button);
 });
 
+// The header's links leave the checkout as its own buttons do, which keeps the customer's entries.
+document.addEventListener("click", (event) => {
+  const link = event.target.closest("#visitor a");
+  const button = link && document.querySelector(`[data-leaves-for="${link.pathname}"]`);
+  if (!button || event.ctrlKey || event.metaKey) return;
+  event.preventDefault();
+  button.click();
+});
+
 // A proxy would reject an oversized upload with its own error page, and only after a long wait.
 document.addEventListener("change", ({ target }) => {
   if (target.type !== "file") return;
@@ -112,6 +123,16 @@ document.addEventListener("change", ({ target }) => {
   const total = sizes.reduce((sum, size) => sum + size, 0);
   target.setCustomValidity(Math.max(...sizes) > fileMax ? fileError : total > totalMax ? totalError : "");
   if (target.validity.customError) target.reportValidity();
+});
+
+// Choosing a variant loads its page, so pass the quantity on.
+document.addEventListener("input", ({ target }) => {
+  if (target.id !== "add-quantity") return;
+  for (const link of document.querySelectorAll(".option a")) {
+    const query = new URLSearchParams(link.search);
+    query.set("quantity", target.value);
+    link.search = query;
+  }
 });
 
 document.addEventListener("click", (event) => {
