@@ -22,7 +22,7 @@ from services.orders.records.products import (
     total_key,
 )
 from services.shared.store.ids import IdGenerator, now_ms
-from services.shared.store.records import read_ranges, revision_of
+from services.shared.store.records import revision_of
 
 _IDS: Final = IdGenerator()
 
@@ -40,13 +40,14 @@ async def write_off_discarded(
     }
     if not released:
         return []
-    reads = [kvstore.Range(key, keys_only=True) for key in (order_key(order.id), STOCK_DISCARDED)]
-    [placed], latest = await read_ranges(store, reads)
-    latest_revision = latest[0].mod_revision if latest else 0
-    markers = await store.get_many(map(discarded_key, released)) if latest_revision > placed.create_revision else ()
+    [latest] = await store.get_many([STOCK_DISCARDED])
+    if latest is None:
+        return [kvstore.unchanged(STOCK_DISCARDED, 0)]
+    placed, *markers = await store.get_many([order_key(order.id), *map(discarded_key, released)])
+    assert placed is not None, "orders are never deleted"
     adjustments = [
         Adjustment(_IDS.next(), sku, -units, DISCARD_REASON, 0, now_ms())
-        for (sku, units), marker in zip(released.items(), markers, strict=False)
+        for (sku, units), marker in zip(released.items(), markers, strict=True)
         if revision_of(marker) > placed.create_revision
     ]
     for adjustment in adjustments:  # a transaction may write each counter only once
@@ -57,4 +58,4 @@ async def write_off_discarded(
     if adjustments:
         operations += adjustment_records(*adjustments)
     ids_are_free = (kvstore.absent(adjustment_key(adjustment.sku, adjustment.id)) for adjustment in adjustments)
-    return [kvstore.unchanged(STOCK_DISCARDED, latest_revision), *ids_are_free]
+    return [kvstore.unchanged(STOCK_DISCARDED, latest.mod_revision), *ids_are_free]
