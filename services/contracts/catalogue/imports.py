@@ -13,6 +13,7 @@ from services.contracts.catalogue.obstacles import Survey
 from services.contracts.catalogue.products import (
     CATEGORIES_MAX,
     DEPTH_MAX,
+    IMAGE_BYTES_MAX,
     PRODUCT_CATEGORIES_MAX,
     TEXT_CHARS_MAX,
     VARIANTS_MAX,
@@ -153,7 +154,8 @@ REASONS: Final[dict[RemarkCode, str]] = {
     "picture_unreachable": "The image could not be downloaded. Import the file again to retry.",
     "picture_internal": "The image URL points to a private network, so it is not downloaded.",
     "picture_missing": "This is neither an image URL nor a file in the image directory.",
-    "picture_invalid": "The image is too large, or is not a JPEG, PNG or WebP image.",
+    "picture_invalid": f"The image must be a JPEG, PNG or WebP file of up to {IMAGE_BYTES_MAX // 2**20} MiB and "
+    "25 megapixels (50 for most camera JPEGs).",
 }
 
 
