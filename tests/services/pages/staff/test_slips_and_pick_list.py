@@ -117,7 +117,7 @@ async def test_pick_list_totals_what_may_be_packed_and_hands_nothing_over(pages:
 
     await staff.open("/staff/packing")
     (checkbox,) = staff.page.select(f"#order-{partly_shipped['id']} [type=checkbox]")
-    form = {**staff.fields("selected", {"then": "pick"}), checkbox["name"]: checkbox["value"]}
+    form = {**staff.fields("selected", {"then": "pick"}), str(checkbox["name"]): checkbox["value"]}
     await staff.request("POST", staff.url, data=form, headers={"Origin": str(staff.url.origin())})
     assert staff.text("tbody") == "3 cup A cup 1"
 
