@@ -158,9 +158,7 @@ ATTENTION: Final = {
     "customer_blocked": N_("The customer's account or email is blocked. Review the order."),
     "held_by_staff": N_("A staff member put this order on hold. Check the notes."),
     "changed_after_release": N_("The address or payment changed after the hold was released. Review the order."),
-    "undelivered": N_(
-        "Items were refused, returned or not picked up. Ask the customer, then try again or cancel them."
-    ),
+    "undelivered": N_("Items did not reach the customer. Contact them, then try again or cancel the items."),
     "withdrawal": N_("A withdrawal is awaiting review. Check the sender and the withdrawal period."),
     "withdrawn_by_customer": N_("The customer submitted a withdrawal. Confirm it, close it or cancel the items."),
     "money_came_back": N_("A refund issued directly through the provider failed. Review the refunds."),

@@ -32,7 +32,7 @@ from services.admin.audit.orders import orders as _order_checks  # noqa: F401 (r
 from services.admin.audit.orders.order_case import ORDER_CHECKS, DurableJobs, OrderRecords
 from services.admin.audit.orders.order_indexes import attention_index_key, expected_order_number, state_index_key
 from services.admin.audit.orders.stock import PRODUCT_CHECKS, ExpectedStock, ProductStock
-from services.contracts.orders import CaptureMode, LineItem, Payout, RefundLine
+from services.contracts.orders import CaptureMode, HoldReason, LineItem, Payout, RefundLine
 from services.contracts.prices import Quote
 from services.contracts.states import OrderState
 from services.orders.prices.calculation import Item, calculate
@@ -308,7 +308,7 @@ class OrderRules(RuleBasedStateMachine):
             assert before.state is OrderState.CONFIRMED
             assert before.captured >= before.owed
             assert self.full_order().has_address
-            assert not before.holds
+            assert before.holds <= {HoldReason.UNDELIVERED}
 
     @rule()
     def hand_over(self) -> None:
@@ -321,6 +321,12 @@ class OrderRules(RuleBasedStateMachine):
         assert self.order.state is OrderState.CONFIRMED
         assert any(line.open for line in self.order.lines)
 
+    @precondition(lambda self: self.store.records and HoldReason.UNDELIVERED in self.order.holds)
+    @invariant()
+    def check_undelivered_hold(self) -> None:
+        assert self.order.state is OrderState.CONFIRMED
+        assert any(line.missed for line in self.order.lines)
+
     @rule(count=quantity)
     def send_replacement(self, count: int) -> None:
         before = self.full_order()
@@ -328,7 +334,7 @@ class OrderRules(RuleBasedStateMachine):
             lambda draft: fulfilment_rules.send_replacement(draft, (LineItem("cup", count),), "Post", "P")
         ):
             assert count <= before.order.lines[0].delivered
-            assert not before.order.holds
+            assert before.order.holds <= {HoldReason.UNDELIVERED}
             assert (self.order.lines, self.full_order().grants) == (before.order.lines, before.grants)
 
     @rule()
@@ -384,7 +390,7 @@ class OrderRules(RuleBasedStateMachine):
     def take_back(self, number: int, restocked: LineItem | None) -> None:
         before = self.full_order()
         goods = () if restocked is None else (restocked,)
-        if not self.try_command(lambda draft: fulfilment_rules.take_back(draft, number, goods, "nobody lives there")):
+        if not self.try_command(lambda draft: fulfilment_rules.take_back(draft, number, goods, "moved", may_hold=True)):
             return
         if before.shipments[number].state == "shipped":
             self.check_units_reopened(before, before.shipments[number].goods)

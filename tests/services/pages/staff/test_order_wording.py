@@ -11,7 +11,7 @@ from tests.services.pages.order_stories import Story, story
 __all__ = ["story"]
 pytestmark = pytest.mark.integration
 
-_PARCEL_WORDS = r"\bship\b|shipped|shipment|\bparcel|carrier|on (its|the) way|to sender|delivery address|tracking"
+_PARCEL_WORDS = r"\bship\b|shipped|shipment|\bparcel|carrier|on (?:its|the) way|to sender|delivery address|tracking"
 # What must never be said, by way to deliver or to pay.
 UNTRUE = {
     "parcel": r"pick ?up|picked up",
