@@ -27,7 +27,7 @@ _RECENT_ORDERS_MAX: Final = 10  # the page links to the full list
 _NOTICE_ORDERS_MAX: Final = 5  # a notice is stored in the cookie
 
 
-async def show_customers(visit: Visit, **extra_values: object) -> View:
+async def show_customers(visit: Visit, retained: RetainedData | None = None) -> View:
     filters = {name: visit.parameter(name) for name in ("q", "role")}
     if email := visit.parameter("email"):
         filters = {"email": email}
@@ -43,7 +43,7 @@ async def show_customers(visit: Visit, **extra_values: object) -> View:
     erasures: paging.Page[ErasureBody] = paging.Page([], False, None)
     if visit.is_admin:
         erasures = await visit.users.get("/v1/waiting-erasures", paging.Page[ErasureBody])
-    return View("staff/customers.html", page=page, erasures=erasures, roles=_role_choices(visit), **extra_values)
+    return View("staff/customers.html", page=page, erasures=erasures, roles=_role_choices(visit), retained=retained)
 
 
 async def show_customer(visit: Visit) -> View:

@@ -41,7 +41,6 @@ INTERNAL: Final = (
     "orders.payments.old_refunds",  # reads the records of 2.0.0
     "orders.providers.provider.Ability",
     "orders.providers.stripe",  # Stripe's formats
-    "pages.staff.customers._GuestOrder",  # part of a response
     "shared.api.endpoints",
     "shared.emails.mailers",
 )

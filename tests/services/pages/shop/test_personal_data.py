@@ -148,7 +148,7 @@ async def test_admin_can_export_and_erase_a_guest(pages: Pages, monkeypatch: pyt
     await admin.open("/staff/customers")
     await admin.submit("erase-guest", {"email": "ada@example.com", "password": PASSWORD})
     assert len((await pages.store.range(prefix=ERASED_ORDERS)).records) == 2
-    assert "personal data erased: 1. Still open or awaiting a refund: 1." in admin.text()
+    assert "personal data erased: 1. Still open or awaiting a refund: 1 (" in admin.text()
     assert (await pages.paid_shop.post(pages.paid_shop.staff, f"/v1{paths[0]}/notes", {"text": MARKER})).status == 409
     assert (await exported_reasons("ada@example.com"), await exported_reasons("bob@example.com")) == ([None], [MARKER])
 

@@ -27,11 +27,12 @@ PARCEL = {"carrier": "Post", "tracking": "T-1"}
 async def test_staff_can_process_an_order_from_capture_to_return(pages: Pages) -> None:
     paid_shop = pages.paid_shop
     staff = await pages.staff()
+    paid_shop.buyer = await paid_shop.shop.register()  # without an account, the buyer would appear to be erased
     order = await paid_shop.place_order({"cup": 4, "pot": 1})
     await paid_shop.pay(order, capture="manual")
     await staff.wait_for_text(order["number"], "#list-capture")
     await staff.open(f"/staff/orders/{order['id']}")
-    assert staff.forms() == {"capture", "cancel-lines", "cancel", "address", "hold"}
+    assert staff.forms() == {"capture", "cancel-lines", "cancel", "address", "hold", "note"}
     await staff.submit("address", ADDRESS)
     await staff.submit("capture")
     await staff.wait_for_text("being prepared for shipment")
@@ -267,6 +268,7 @@ async def test_refund_to_store_credit_pays_for_the_next_order(pages: Pages) -> N
 async def test_staff_can_write_off_cash_and_revoke_a_guest_link(pages: Pages) -> None:
     paid_shop = pages.paid_shop
     staff = await pages.staff()
+    paid_shop.buyer = await paid_shop.shop.register()
     order = await paid_shop.place_order()
     await paid_shop.post_ok(paid_shop.buyer, f"/v1/orders/{order['id']}/payments", {"provider": "cash_on_delivery"})
     await paid_shop.wait_for_payment(order, "authorised")
