@@ -36,6 +36,7 @@ from services.pages.shop.cart import (
     served_countries,
     show_cart,
 )
+from services.pages.shop.checkout_entries import keep_entries, kept_entries
 from services.pages.shop.limited_releases import checkout_url, limited_lines, read_held_place, url_without_place
 from services.pages.shop.paying import (
     PaymentOption,
@@ -47,7 +48,6 @@ from services.pages.shop.paying import (
     url_after_payment,
 )
 from services.pages.visitor.backend import Refusal, Reply
-from services.pages.visitor.checkout_entries import keep_entries, kept_entries
 from services.pages.visitor.visit import ADDRESS_FIELDS, Visit
 from services.shared.api import paging
 from services.shared.http.admission import Stage

@@ -85,7 +85,7 @@ class Memory(Struct):
     - `cart_units`: the count on the cart link, as of the last time the cart was read.
     - `language`: empty unless the visitor has selected one.
     - `notice`, `is_warning`: a flash message for the next page, and whether it is bad news.
-    - `checkout_entries`: the checkout form, encrypted, which has a cookie of its own (`checkout_entries.py`).
+    - `checkout_entries`: the checkout form, encrypted, which has a cookie of its own (`shop/checkout_entries.py`).
     - `country`, `coupon`: used to price the cart. Empty until selected.
     - `last_order`: the id of this browser's latest order, or 0 once it is known to be paid or closed.
     - `paid_order`: the id of the latest order that this browser paid for, or 0. It gives order pages priority.

@@ -315,7 +315,7 @@ async def test_transfers_reserve_at_most_half_of_coupon_uses(paid_shop: PaidShop
     cups = {"lines": [{"sku": "cup", "quantity": 2}], "coupon": "TWO"}
     transfer = {**cups, "payment": {"provider": "bank_transfer"}}
     unpaid = await paid_shop.post_ok(paid_shop.buyer, "/v1/orders", transfer)
-    assert (await paid_shop.post_ok(paid_shop.buyer, "/v1/orders", transfer))["is_unreserved"]
+    await problem(await paid_shop.post(paid_shop.buyer, "/v1/orders", transfer), 409, "coupon_needs_online_payment")
     by_card = await paid_shop.post_ok(paid_shop.buyer, "/v1/orders", {**cups, "payment": {"token": "tok_ok"}})
     await paid_shop.wait_for_order(by_card, payment_status="paid")
     for order in (unpaid, by_card):

@@ -76,7 +76,7 @@ async def test_signing_in_at_the_checkout_shows_the_cart_if_it_has_grown(pages: 
     await (await pages.customer("ada@example.com")).add_to_cart("cup", 2)
     for sku, quantity, path in (("cup", 2, "/checkout"), ("cup", 1, "/cart"), ("pot", 1, "/cart")):
         guest = await buy_now(await pages.guest(), sku, quantity)
-        await guest.follow_link("#order a", "Sign in")
+        await guest.submit("order", {"leave": "sign-in"})
         await guest.submit("sign-in", {"email": "ada@example.com", "password": PASSWORD})
         assert guest.url.path == path
         assert ("already in your cart" in guest.text()) == (path == "/cart")

@@ -101,5 +101,5 @@ async def test_password_change_keeps_the_coupon(pages: Pages) -> None:
     await set_coupon(pages)
     customer = await check_out_with_coupon(await pages.customer())
     await customer.open("/account/settings")
-    await customer.submit("password", {"password": PASSWORD, "new_password": "another long phrase"})
+    await customer.submit("password", {"old_password": PASSWORD, "new_password": "another long phrase"})
     assert "Coupon TEN" in (await customer.open("/cart")).text("#sums")
