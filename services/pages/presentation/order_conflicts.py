@@ -57,6 +57,7 @@ _EVENT_TOPICS: Final = {
     **dict.fromkeys(("order.dispute_opened", "order.dispute_won", "order.dispute_lost"), Topic.PAYMENTS),
     **dict.fromkeys(("grant", "refund"), Topic.REFUNDS),
     **dict.fromkeys(("order.needs_attention", "order.attended"), Topic.WARNINGS),
+    **dict.fromkeys(("order.sold_out", "order.back_in_stock"), Topic.WARNINGS),
     **dict.fromkeys(("order.email_changed", "order.email_confirmed", "order.link_revoked"), Topic.EMAIL),
     "order.handed_over": Topic.HANDOVER,
     "order.address_changed": Topic.ADDRESS,
@@ -78,6 +79,11 @@ _ACTION_TOPICS: Final = {
 }
 # Customers know of their own payments, and the order's rules decide what they may do after a handover.
 _CUSTOMER_TOPICS: Final = Topic.GOODS | Topic.REFUNDS | Topic.ADDRESS
+# The routine consequences of an event, which would bury it in a list of changes.
+_CONSEQUENCES: Final = {
+    "order.cancelling": ("payment.voiding", "payment.voided"),
+    "grant.approved": ("refund.pending", "refund.succeeded", "grant.settled"),
+}
 
 
 class Changes(NamedTuple):
@@ -153,6 +159,8 @@ async def read_changes(visit: Visit, order_id: int | str, seen: str) -> Changes:
     else:
         command_at = next((event.at for event in events if event.actor), "")
         events = [event for event in events if event.at >= command_at and event.seq > 1]
+    omitted = {consequence for event in events for consequence in _CONSEQUENCES.get(event.type, ())}
+    events = [event for event in events if event.type not in omitted]
     await load_names(visit, (event.actor for event in events if event.actor != page.order.user_id))
     return Changes(view, events)
 

@@ -30,7 +30,7 @@ function reportRemoved(forms, events) {
   const inputs = forms.flatMap((form) => [...form.querySelectorAll("[data-keep] .field :is(textarea, input)")]);
   const fields = inputs.filter((input) => input.value).map((input) => {
     input.readOnly = true;
-    return input.closest(".field");
+    return Object.assign(input.closest(".field"), { className: "field note" });
   });
   document.getElementById("content").before(message, ...fields);
   message.focus();
