@@ -11,7 +11,7 @@ from tests.services.orders.staff.api_keys import DELIVERY, new_key
 from tests.services.pages.conftest import Pages
 from tests.services.pages.purchases import open_paid_order
 from tests.services.pages.staff.colleagues import GRACE, sign_in_grace
-from tests.services.pages.visitor.test_outages import FaultyProxy, proxy
+from tests.services.pages.visitor.faulty_proxy import FaultyProxy, proxy
 from tests.support.shop.shop import PASSWORD
 
 __all__ = ["proxy"]

@@ -9,7 +9,7 @@ import pytest
 from services.shared.auth.tokens import Role
 from tests.services.pages.browsing import Visitor
 from tests.services.pages.conftest import Pages
-from tests.services.pages.visitor.test_outages import FaultyProxy, proxy
+from tests.services.pages.visitor.faulty_proxy import FaultyProxy, proxy
 
 __all__ = ["proxy"]
 pytestmark = pytest.mark.integration

@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator
-from contextlib import suppress
 from types import SimpleNamespace
 from typing import Any
 
@@ -12,74 +10,22 @@ import aiohttp
 import pytest
 
 import kvstore
-from services.pages.visitor import backend, visit
+from services.pages.visitor import backend
 from services.shared.auth.tokens import Role
-from services.shared.http import retries
 from services.shared.serving import monitor
 from tests.services.clocks import set_clock_ahead
 from tests.services.pages.browsing import ADDRESS, Visitor
 from tests.services.pages.conftest import Pages
+from tests.services.pages.visitor.faulty_proxy import FaultyProxy, proxy
 from tests.support.patience import PATIENCE_S, until
 from tests.support.rig.cluster import until as eventually
 from tests.support.shop.shop import PASSWORD
 
+__all__ = ["proxy"]
 pytestmark = pytest.mark.integration
 
 ACCOUNTS_UNAVAILABLE = "Accounts are temporarily unavailable"
 ORDERS_UNAVAILABLE = "carts and orders are temporarily unavailable"
-
-
-class FaultyProxy:
-    """A TCP proxy between the storefront and a service, with three states.
-
-    - "works": forwards everything.
-    - "dead": closes every connection.
-    - "hangs": forwards requests but withholds responses.
-    """
-
-    def __init__(self, port: int, monkeypatch: pytest.MonkeyPatch) -> None:
-        self._port = port
-        self._monkeypatch = monkeypatch
-        self._state = "works"
-        self._unblocked = asyncio.Event()
-        self.withheld_count = 0
-        self.tasks: list[asyncio.Task[None]] = []
-        self.set("works")
-
-    def set(self, state: str) -> None:
-        self._state = state
-        self._monkeypatch.setattr(visit, "OPTIONAL_TIMEOUT_S", 0.05 if state == "hangs" else PATIENCE_S)
-        (self._unblocked.clear if state == "hangs" else self._unblocked.set)()
-
-    def accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        async def connect() -> None:
-            responses, requests = await asyncio.open_connection("127.0.0.1", self._port)
-            await asyncio.gather(self._copy(reader, requests, False), self._copy(responses, writer, True))
-
-        self.tasks.append(asyncio.create_task(connect()))
-
-    async def _copy(self, source: asyncio.StreamReader, target: asyncio.StreamWriter, may_hang: bool) -> None:
-        try:
-            with suppress(ConnectionError):
-                while (data := await source.read(65536)) and self._state != "dead":
-                    if may_hang:
-                        self.withheld_count += self._state == "hangs"
-                        await self._unblocked.wait()
-                    target.write(data)
-        finally:
-            target.close()
-
-
-@pytest.fixture
-async def proxy(pages: Pages, service: str, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[FaultyProxy]:
-    monkeypatch.setattr(retries, "DELAYS_S", (0,))
-    faulty_proxy = FaultyProxy(getattr(pages.paid_shop.shop, service).port, monkeypatch)
-    async with await asyncio.start_server(faulty_proxy.accept, "127.0.0.1") as server:
-        await pages.serve(**{f"{service}_url": f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}"})
-        yield faulty_proxy
-        for task in faulty_proxy.tasks:
-            task.cancel()
-        await asyncio.gather(*faulty_proxy.tasks, return_exceptions=True)
 
 
 @pytest.mark.parametrize(("service", "failure"), [("users", "dead"), ("users", "hangs")])
@@ -95,7 +41,7 @@ async def test_ordering_and_shipping_work_without_the_user_service(
     assert "12 Bell Yard" in customer.text("#ship-to")
     await customer.start_checkout("cup")
     assert ACCOUNTS_UNAVAILABLE in customer.text("#users-unavailable")
-    await customer.submit("order", ADDRESS)
+    await customer.submit("order", {**ADDRESS, "email": "ada@example.com"})
     await customer.wait_for_text("Paid €12.50", "#sums")
 
     await staff.open(f"/staff{customer.url.path}")
