@@ -408,8 +408,8 @@ REFUSALS: Final = {
     "cancels_whole_order": N_("To cancel all remaining items, choose “Cancel order”."),
     "too_many_damaged": N_("Include the damaged or missing items in the quantity to cancel."),
     "precondition_failed": N_(
-        "This was changed after you opened the page, so nothing was saved. The page now shows those changes together "
-        "with yours. Please review it and try again."
+        "This was changed after you opened the page, so your edits were not saved. The page now shows those changes "
+        "together with yours. Please review it and try again."
     ),
     "rate_gone": N_(
         "Someone else has changed or removed this rate, so nothing was saved. The current rates are below."

@@ -40,8 +40,8 @@ from services.pages.visitor.renewals import Renewals
 from services.shared.auth.tokens import Role
 from services.shared.http.client_addresses import HEADER as FORWARDED_FOR
 from services.shared.http.client_addresses import client_address, storefront_forwarded_for, user_agent
-from services.shared.language import EMAIL_LANGUAGE_HEADER
 from services.shared.http.responses import CONTEXT, REQUEST_ID_HEADER
+from services.shared.language import EMAIL_LANGUAGE_HEADER
 from services.shared.overlay import NO_OVERLAY, Overlay
 from services.shared.private_files import Reloadable
 from services.shared.typed_text import clean_code, clean_text
@@ -278,7 +278,7 @@ class Visit:
         self.set_user(UserSession(session.user_id, session.role, *tokens, expires_s, session.needs_second_factor))
 
     def start_session(self, session: SessionBody) -> None:
-        """Switch to a new session of the same user, and rotate the CSRF token in case someone else knows the old one."""
+        """Switch to a new session of the same user, and rotate the CSRF token in case someone knows the old one."""
         self.memory.form_token = Memory().form_token
         self.store_tokens(session)
 

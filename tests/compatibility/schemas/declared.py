@@ -9,6 +9,7 @@ from services.shared.store.migrations import Release
 
 # Written only once the gate is enabled. For example: "orders.records.orders.Order.gift_note": RELEASE_4_0
 GATED: Final[dict[str, Release]] = {
+    "contracts.orders.HoldReason.undelivered": RELEASE_4_0,
     "contracts.catalogue.imports.Remark.code.blank_kept": RELEASE_4_0,
     "contracts.catalogue.imports.Remark.code.category_left_out": RELEASE_4_0,
     "contracts.catalogue.imports.Remark.code.changed_in_shop": RELEASE_4_0,
@@ -20,8 +21,18 @@ GATED: Final[dict[str, Release]] = {
     "contracts.catalogue.imports.Remark.code.stock_untracked": RELEASE_4_0,
     "contracts.catalogue.imports.Remark.code.unknown_word": RELEASE_4_0,
     "orders.catalogue.import_export.imports.Import.answers": RELEASE_4_0,
+    "job.move-orders-to-email": RELEASE_4_0,
+    "job.move-orders-to-email.revision": RELEASE_4_0,
+    "job.move-orders-to-email.start": RELEASE_4_0,
+    "key.orders/email-change/": RELEASE_4_0,
+    "orders.order.account_email.PendingEmailChange": RELEASE_4_0,
     "orders.records.orders.Order.availability_changes": RELEASE_4_0,
     "orders.records.orders.Order.coupon_claim": RELEASE_4_0,
+    "orders.records.unreserved.WaitingOrder": RELEASE_4_0,
+    "orders.rules.notifications.OrderEmail.unreserved-items": RELEASE_4_0,
+    "key.orders/unpaid/waiting/": RELEASE_4_0,
+    "event.order.back_in_stock": RELEASE_4_0,
+    "event.order.sold_out": RELEASE_4_0,
 }
 
 # Written immediately. Say what the last release does with each, and why that does no harm.
@@ -36,5 +47,8 @@ HARMLESS: Final[dict[str, str]] = {
     "orders.catalogue.import_export.imports.Import.questions": "3.6.0 shows a failed import, which changed nothing",
     "pages.visitor.cookie.Memory.checkout_entries": "it has its own cookie, which 3.6.0 ignores",
     "pages.visitor.cookie.Memory.is_warning": "3.6.0 shows the notice in green",
+    "event.account.email_changed": "3.6.0 ignores it, so the orders keep their address, as they did in that release",
+    "job.users.mail.language": "3.6.0 sends the email in the account's language",
+    "shared.store.audit_log.Origin.language": "it describes a request in memory, and is never stored",
     "pages.visitor.cookie.Memory.file_answers": "3.6.0 drops it, which only loses a preselection",
 }

@@ -40,7 +40,7 @@ _STAFF_CODES = """
     refund_outstanding no_such_product too_many_featured days_reversed pickup_abroad needs_responsible_person
     invalid_net_quantity too_many_damaged cancels_whole_order series_not_ahead invalid_release
     invalid_moment start_needs_release file_too_large upload_too_large too_many_parts upload_too_slow
-    other_currency invalid_vat_id rate_gone
+    other_currency invalid_vat_id rate_gone stock_changed removal_unconfirmed sku_in_stock
 """
 _STAFF_TABLES = "ROLES SERVICES WORK_LISTS ATTENTION OWNER_EMAILS ALERTS STORE_ALARMS OUTAGE_ADVICE JOB_KINDS SCOPES"
 _STAFF_WORDING = {

@@ -257,6 +257,7 @@ def all_pages(shop: RunningShop, customer: Person, staff: Person) -> dict[str, t
         "staff-coupon": "/staff/coupons/FIVE", "staff-setup": "/staff/setup",
         "staff-packing": "/staff/packing", "staff-restore": "/staff/restore", "staff-withdrawals": "/staff/withdrawals",
         "staff-slips": f"/staff/packing/slips?order={returned_order_id}", "staff-export": "/staff/packing/export",
+        "staff-pick-list": "/staff/packing/pick-list",
         "demo": "/demo", "mails": "/demo/emails?to=ada@example.com", "staff-invoices": "/staff/invoices",
         "staff-audit": "/staff/audit?action=ship_order",  # filtered, because each view adds to the log
     }  # fmt: skip
