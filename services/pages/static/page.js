@@ -74,6 +74,10 @@ async function refresh(form, button) {
   for (const control of [...form.elements].filter((field) => !edited.has(field.name))) {
     if (control.options) for (const option of control.options) option.selected = option.defaultSelected;
     else if (control.type === "radio") control.checked = control.defaultChecked;
+    else if (/text|number/.test(control.type) && control.value === body.get(control.name)) {
+      // A field that was once typed in no longer follows its attribute.
+      control.value = control.defaultValue;
+    }
   }
   document.getElementById("refusal")?.focus();
 }
