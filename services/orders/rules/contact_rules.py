@@ -40,8 +40,11 @@ def correct_email(draft: Draft, ship_to: bytes, *, is_blocked: bool) -> None:
 
 
 def follow_account_email(draft: Draft, ship_to: bytes) -> None:
-    """Replace the contact with `ship_to`, an encoded `ShipTo` with the account's new address."""
-    draft.change_address(ship_to, "order.email_changed")
+    """Replace the contact with `ship_to`, an encoded `ShipTo` with the account's new address.
+
+    A released order stays released, because its buyer, payment and delivery address are those that staff approved.
+    """
+    draft.set_contact(ship_to, "order.email_changed")
     draft.set(is_email_rejected=False)
     draft.clear_flags(Attention.EMAIL_REJECTED)
 

@@ -113,6 +113,18 @@ async def test_orders_end_at_the_last_of_several_addresses(mailing: Pages) -> No
 
 
 @pytest.mark.integration
+async def test_released_order_can_still_be_shipped_after_an_email_change(mailing: Pages, order_mails: Outbox) -> None:
+    customer, staff = await mailing.customer(OLD), await mailing.staff()
+    path = await buy(customer)
+    await (await staff.open(f"/staff{path}")).submit("hold")
+    await staff.submit("release")
+    await change_email(mailing, customer, NEW)
+    await wait_for_contact(mailing, path, NEW)
+    await ship(staff, path)
+    assert (await order_mails.next("order-shipped")).to == NEW
+
+
+@pytest.mark.integration
 async def test_open_checkout_does_not_order_with_the_former_address(mailing: Pages, order_mails: Outbox) -> None:
     customer = await mailing.customer(OLD)
     other_tab = await Visitor(customer.session, customer.url).start_checkout("cup")
