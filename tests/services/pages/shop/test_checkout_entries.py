@@ -105,6 +105,8 @@ async def test_browser_keeps_the_address(pages: Pages, browser: Browser, has_scr
     await page.get_by_role("button", name="Add to cart").click()
     await page.get_by_role("button", name="Go to checkout").click()
     await page.fill("#order-line1", "12 Bell Yard")
+    for path in ("/cart", "/sign-in"):  # without JavaScript, the header's links would lose the entries
+        await expect(page.locator(f"#visitor [href='{path}']")).to_be_visible(visible=has_scripts)
     await page.click("#visitor [href='/cart']" if has_scripts else "main :text-is('Edit')")
     await page.get_by_role("button", name="Go to checkout").click()
     await expect(page.locator("#order-line1")).to_have_value("12 Bell Yard")
