@@ -75,7 +75,7 @@ _ACTION_TOPICS: Final = {
     "address": Topic.ADDRESS | Topic.HANDOVER,
     "reissue": Topic.ADDRESS | Topic.INVOICE,
     "tracking": Topic.TRACKING,
-    "deliver": Topic.WARNINGS,
+    "deliver": Topic.GOODS | Topic.REFUNDS | Topic.WARNINGS,
 }
 # Customers know of their own payments, and the order's rules decide what they may do after a handover.
 _CUSTOMER_TOPICS: Final = Topic.GOODS | Topic.REFUNDS | Topic.ADDRESS
@@ -119,6 +119,8 @@ async def _read_page(visit: Visit, order_id: int | str) -> OrderPageBody:
 
 
 def _bears_on(event: EventBody, topics: Topic) -> bool:
+    if not event.actor and event.type in _CONSEQUENCES["grant.approved"]:
+        return False  # an approved refund was paid out, and the approval has its own event
     topic = _EVENT_TOPICS.get(event.type) or _EVENT_TOPICS.get(event.type.partition(".")[0])
     return topic is None or topic in topics
 

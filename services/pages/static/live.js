@@ -70,7 +70,8 @@ function connect(shownEvent = "") {
 for (const type of ["input", "submit"]) {
   document.addEventListener(type, (event) => event.target.closest("form")?.setAttribute("data-keep", ""));
 }
-document.addEventListener("submit", (event) => (submittedForm = event.target));
+// A form that is submitted to another tab stays in use.
+document.addEventListener("submit", ({ target, submitter }) => (submittedForm = submitter?.formTarget ? null : target));
 // If this page is a POST response, stop the browser from offering to resubmit it on Back.
 history.replaceState(null, "", location.href);
 if (document.querySelector(".stream-lost")) {

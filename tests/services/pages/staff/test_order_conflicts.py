@@ -5,16 +5,20 @@ from __future__ import annotations
 from copy import copy
 
 import pytest
-from playwright.async_api import Browser, expect
+from playwright.async_api import Browser, Page, expect
 
 from tests.services.pages.browsing import ADDRESS, Visitor
 from tests.services.pages.conftest import Pages
 from tests.services.pages.purchases import open_paid_order
 from tests.services.pages.staff.colleagues import GRACE, GRACE_EMAIL, sign_in_grace
 from tests.support.browser import NO_CHROMIUM, TIMEOUT_MS, find_chromium
+from tests.support.patience import PATIENCE_S
+from tests.support.rig.cluster import until
+from tests.support.shop.psp import API_KEY
 from tests.support.shop.shop import PASSWORD
 
 integration = pytest.mark.integration
+needs_chromium = pytest.mark.skipif(find_chromium() is None, reason=NO_CHROMIUM)
 
 
 async def order_by_transfer(pages: Pages) -> Visitor:
@@ -178,6 +182,42 @@ async def test_irrelevant_changes_block_nothing(pages: Pages) -> None:
 
 
 @integration
+async def test_payout_of_a_refund_that_staff_have_seen_blocks_nothing(pages: Pages) -> None:
+    customer, staff = await open_paid_order(pages, cups=2, card="tok_refund_pending")
+    await pages.paid_shop.control_sandbox("failures", {"settle_ms": 60_000}, "PUT")
+    await staff.submit("cancel-lines", {"pieces:cup": 1, "reason": "broken"})
+    await until(pages.paid_shop.books.refunds, PATIENCE_S, "a refund at the provider")
+    await pages.paid_shop.control_sandbox("settle")
+    await customer.wait_for_text("Sent", "#refund-1")
+    await copy(staff).submit("ship", {"then": "slip"})
+    await staff.submit("ship")
+
+
+@integration
+async def test_each_refund_at_the_provider_stops_a_refund_form(pages: Pages) -> None:
+    shop = pages.paid_shop
+    _, staff = await open_paid_order(pages)
+    url = shop.psp.make_url(f"/v1/charges/{(await shop.charges())[0].id}/refunds")
+    for number in (1, 2):
+        headers = {"Authorization": f"Bearer {API_KEY}", "Idempotency-Key": f"desk-{number}"}
+        (await shop.session.post(url, json={"amount": 100, "currency": "EUR"}, headers=headers)).release()
+        await copy(staff).wait_for_text("€1.00", f"#refund-{number}")
+        await staff.submit("refund", {"amount": "1", "reason": "a scratch"}, 412)
+
+
+@integration
+@pytest.mark.parametrize(("form", "values"), [("lose-1", {}), ("refund", {"everything": "on"})])
+async def test_delivery_is_not_recorded_over_an_unseen_loss_or_refund(
+    pages: Pages, form: str, values: dict[str, str]
+) -> None:
+    _, staff = await open_paid_order(pages)
+    await staff.submit("ship")
+    await (await sign_in_grace(pages, staff.url.path)).submit(form, {"reason": "missing", **values})
+    assert GRACE in (await staff.submit("deliver-1", status=412)).text("#refusal")
+    await staff.submit("deliver-1")
+
+
+@integration
 async def test_resubmitted_form_does_not_conflict_with_itself(pages: Pages) -> None:
     _, staff = await open_paid_order(pages)
     form = staff.fields("refund", {"amount": "1", "reason": "a scratch"})
@@ -187,16 +227,49 @@ async def test_resubmitted_form_does_not_conflict_with_itself(pages: Pages) -> N
     assert (staff.status, len(staff.page.select("[id^=grant-]"))) == (200, 1)
 
 
-@integration
-@pytest.mark.skipif(find_chromium() is None, reason=NO_CHROMIUM)
-async def test_live_page_explains_why_an_open_form_has_gone(pages: Pages, browser: Browser) -> None:
-    customer, staff = await open_paid_order(pages)
+async def open_in_browser(pages: Pages, browser: Browser, path: str) -> Page:
     await sign_in_grace(pages, "/staff")
-    page = await browser.new_page()
-    await page.goto(str(pages.server.make_url(f"/sign-in?next={staff.url.path}")))
+    page = await (await browser.new_context()).new_page()
+    await page.goto(str(pages.server.make_url(f"/sign-in?next={path}")))
     await page.fill("#sign-in [name=email]", GRACE_EMAIL)
     await page.fill("#sign-in [name=password]", PASSWORD)
     await page.press("#sign-in [name=password]", "Enter")
+    return page
+
+
+@integration
+@needs_chromium
+async def test_back_button_does_not_refill_a_refund_that_was_issued(pages: Pages, browser: Browser) -> None:
+    _, staff = await open_paid_order(pages)
+    page = await open_in_browser(pages, browser, staff.url.path)
+    await page.click("#open-refund summary")
+    await page.fill("#refund-amount", "1")
+    await page.fill("#refund-reason", "a scratch")
+    await page.click("#refund button")
+    await expect(page.locator("#notice")).to_contain_text("Refund recorded", timeout=TIMEOUT_MS)
+    await page.go_back()
+    await page.click("#open-refund summary")
+    assert await page.input_value("#refund-amount") == ""
+
+
+@integration
+@needs_chromium
+async def test_live_page_reports_a_cancellation_after_a_slip_was_printed(pages: Pages, browser: Browser) -> None:
+    _, staff = await open_paid_order(pages)
+    page = await open_in_browser(pages, browser, staff.url.path)
+    await page.click("#open-ship summary")
+    async with page.context.expect_page() as slip:
+        await page.click("#ship [value=slip]")
+    await expect((await slip.value).locator("h2")).to_have_text("Packing slip", timeout=TIMEOUT_MS)
+    await (await staff.open()).submit("cancel", {"reason": "a duplicate"})
+    await expect(page.get_by_role("alert")).to_contain_text("a duplicate", timeout=TIMEOUT_MS)
+
+
+@integration
+@needs_chromium
+async def test_live_page_explains_why_an_open_form_has_gone(pages: Pages, browser: Browser) -> None:
+    customer, staff = await open_paid_order(pages)
+    page = await open_in_browser(pages, browser, staff.url.path)
     await page.click("#open-ship summary")
     await page.fill("#ship-tracking", "JJD01")
     await page.fill("#note-text", "Half a sentence")
