@@ -40,7 +40,7 @@ async def find_orders_to_pick(search: OrderSearch, caller: Caller, cursor: str |
 async def build_pick_list(
     store: kvstore.Client, orders: OrderStore, ids: Sequence[int], next_cursor: str | None
 ) -> PickListBody:
-    """Return the total of what these orders' packing slips would list, omitting orders that need review."""
+    """Return the total of the physical goods on these orders' packing slips, omitting orders that need review."""
     restore = await read_restore(store)
     names: dict[str, str] = {}
     units: Counter[str] = Counter()
@@ -55,10 +55,12 @@ async def build_pick_list(
             if full_order is None or not lines or needs_review(full_order.order):
                 omitted.append(order_number(order_id))
                 continue
-            included.append(full_order.order.number)
-            names |= {line.sku: line.name for line in full_order.order.lines}
-            units.update({line.sku: line.quantity for line in lines})
-            order_counts.update(line.sku for line in lines)
+            goods = {line.sku: line.name for line in full_order.order.lines if line.needs_shipping}
+            if quantities := {line.sku: line.quantity for line in lines if line.sku in goods}:
+                included.append(full_order.order.number)
+                names |= goods
+                units.update(quantities)
+                order_counts.update(quantities.keys())
     totals = [PickLine(sku, names[sku], units[sku], order_counts[sku]) for sku in sorted(units, key=str.casefold)]
     return PickListBody(totals, included, omitted, next_cursor)
 

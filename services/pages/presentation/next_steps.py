@@ -43,6 +43,11 @@ _PREPARING_MESSAGES = {
     DeliveryKind.PICKUP: N_("The order is being prepared for pickup."),
     DeliveryKind.SERVICE: N_("The order is being prepared."),
 }
+_UNDELIVERED_MESSAGES = {
+    DeliveryKind.PARCEL: N_("Items were not delivered. They will be sent again or cancelled."),
+    DeliveryKind.PICKUP: N_("Items were not picked up. They will be prepared again or cancelled."),
+    DeliveryKind.SERVICE: N_("Items were not provided. They will be provided later or cancelled."),
+}
 
 
 class PendingStep(Struct, frozen=True):
@@ -217,10 +222,8 @@ def _shipping_message(view: OrderView) -> _Message:
     if view.shipping_hold is ShippingHold.HELD and set(view.holds) != {HoldReason.UNDELIVERED}:
         return N_("The order is on hold. Release the hold or cancel the order."), {}
     came_back = order.is_on_hold and any(parcel.state is ShipmentState.RETURNED_TO_SENDER for parcel in view.shipments)
-    if came_back and order.quote.is_pickup:
-        return N_("Items were not picked up. They will be prepared again or cancelled."), {}
     if came_back:
-        return N_("Items were not delivered. They will be sent again or cancelled."), {}
+        return _UNDELIVERED_MESSAGES[order.delivery_kind], {}
     if view.shipping_hold is ShippingHold.DISPUTED:
         return N_("The order is on hold because the payment was disputed."), {}
     if view.shipping_hold is ShippingHold.REFUNDED:
@@ -242,9 +245,8 @@ def _delivery_message(view: OrderView, pending: Turn) -> _Message:
     if order.delivery_kind is DeliveryKind.PICKUP:
         return N_("The order is ready for pickup.") if is_whole_order else N_("Some items are ready for pickup."), {}
     if order.delivery_kind is DeliveryKind.SERVICE:
-        return N_("Some items have been provided.") if unshipped_units(order) else N_(
-            "The order has been fulfilled."
-        ), {}
+        is_partial = unshipped_units(order) > 0
+        return N_("Some items have been provided.") if is_partial else N_("The order has been fulfilled."), {}
     parcel = next(shipment for shipment in view.shipments if shipment.number == pending.number)
     values: dict[str, object] = {"carrier": parcel.carrier, "tracking": parcel.tracking}
     return _IN_TRANSIT_MESSAGES[bool(parcel.carrier), bool(parcel.tracking)], values

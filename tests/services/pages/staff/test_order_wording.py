@@ -15,8 +15,8 @@ _PARCEL_WORDS = r"\bship\b|shipped|shipment|\bparcel|carrier|on (?:its|the) way|
 # What must never be said, by way to deliver or to pay.
 UNTRUE = {
     "parcel": r"pick ?up|picked up",
-    "pickup": _PARCEL_WORDS + r"|\bdelivered|due on delivery",
-    "service": _PARCEL_WORDS + r"|pick ?up|shipping to",
+    "pickup": _PARCEL_WORDS + r"|\bdelivered|due on delivery|before sending",
+    "service": _PARCEL_WORDS + r"|pick ?up|shipping to|sent again|before sending",
     "card": r"is due|will collect|do not pay",
     "credit": r"is due|will collect|do not pay|in your account",
     "transfer": r"is due|will collect",
@@ -72,6 +72,8 @@ async def test_wording_is_true_in_every_state(story: Story, payment: str, delive
         await story.do(form, values)
         assert expected in await read_everything(story, *untrue)
     await read_everything(story, "will collect", "€[0-9.]+ is due", "Waiting for the carrier")
+    await story.do("return", {"pieces:course" if delivery == "service" else "pieces:cup": 1})
+    assert "wait for our approval" in await read_everything(story, *untrue)
 
     await story.place(payment, delivery)
     await story.emails()

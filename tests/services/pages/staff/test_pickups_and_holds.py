@@ -58,6 +58,7 @@ async def test_old_pickup_is_not_taken_for_collected(story: Story, monkeypatch: 
     await story.do("ship")
     await deliver_if_old(story, monkeypatch)
     assert story.customer.text("#state") == "Ready for pickup"
+    assert (await story.staff.open("/staff")).page.select(f"#list-delivery a[href$='/{story.order_id}']")
 
 
 @integration
@@ -68,6 +69,7 @@ async def test_partly_refused_cash_order_shows_the_amount_paid(story: Story) -> 
     await story.do("ship")
     await story.do("take-back-2", {"reason": "refused"})
     await story.do("cancel-lines", {"pieces:cup": 1, "pieces:pot": 1, "reason": "refused"})
+    assert (await story.staff.open("/staff")).text("#list-capture li").endswith("€12.50")
     await story.emails()
     await story.do("mark-paid-1", {"reference": "receipt 1"})
     receipt = await story.emails()
@@ -159,6 +161,7 @@ async def test_lost_dispute_has_the_same_amounts_on_the_page_and_in_the_export(s
     exported = [row["gross"] for row in await export_rows(story.pages.paid_shop)]
     await story.open()
     assert story.staff.text("#documents .number").replace("€", "").split() == exported == ["52.50", "-52.50", "0.00"]
+    assert "counts as zero" in (await story.staff.follow_link("#documents a", "Dispute lost")).text("#document")
 
 
 @integration

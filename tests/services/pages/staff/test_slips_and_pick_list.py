@@ -123,6 +123,18 @@ async def test_pick_list_totals_what_may_be_packed_and_hands_nothing_over(pages:
 
 
 @pytest.mark.integration
+async def test_pick_list_has_only_physical_goods(pages: Pages) -> None:
+    paid_shop = pages.paid_shop
+    course = {"name": "A course", "price": 1250, "currency": "EUR", "needs_shipping": False}
+    await paid_shop.put_ok(paid_shop.staff, "/v1/products/course", course)
+    await paid_shop.post_ok(paid_shop.staff, "/v1/products/course/stock", {"delta": 10, "reason": "seats"})
+    await paid_shop.place_paid_order({"course": 1})
+    await paid_shop.place_paid_order({"course": 1, "cup": 2})
+    staff = await open_pick_list(await pages.staff())
+    assert staff.text("tbody, tfoot, #omitted") == "2 cup A cup 1 2 Total 1"
+
+
+@pytest.mark.integration
 async def test_pick_list_covers_more_orders_than_the_packing_page(
     pages: Pages, monkeypatch: pytest.MonkeyPatch
 ) -> None:
