@@ -21,7 +21,7 @@ MOVEMENTS: Final = b"orders/movement/"
 # A sale paid within this time has no record, so statistics also read orders placed up to this long before their period.
 PROMPT_PAYMENT_WINDOW_MS: Final = 60_000
 
-_PAID_STATES: Final = frozenset({OrderState.CONFIRMED, OrderState.COMPLETED})
+PAID_STATES: Final = frozenset({OrderState.CONFIRMED, OrderState.COMPLETED})
 _LOST_SALE_STATES: Final = frozenset({OrderState.CANCELLING, OrderState.CANCELLED, OrderState.EXPIRED})
 
 
@@ -50,8 +50,8 @@ def movements_from(at_ms: int) -> bytes:
     return b"%b%016d" % (MOVEMENTS, at_ms)
 
 
-def order_id_of(movement_key: bytes) -> bytes:
-    return movement_key.split(b"/")[-2]
+def order_id_of(movement_key: bytes) -> int:
+    return int(movement_key.split(b"/")[-2])
 
 
 def first_movement(order: Order) -> Movement | None:
@@ -72,7 +72,7 @@ def record_movement(before: Order, after: Order, refunded_twice: int, revision: 
     paid = lost = 0
     if after.state is not before.state:
         lost = (after.state in _LOST_SALE_STATES) - (before.state in _LOST_SALE_STATES)
-        paid = 0 if after.state in _LOST_SALE_STATES else (after.state in _PAID_STATES) - (before.state in _PAID_STATES)
+        paid = 0 if after.state in _LOST_SALE_STATES else (after.state in PAID_STATES) - (before.state in PAID_STATES)
     if after.paid_ms != before.paid_ms and (first := first_movement(after)):
         amount = amount - first.amount
         paid = paid - first.paid

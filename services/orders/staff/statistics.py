@@ -2,7 +2,7 @@
 
 Money counts when it moves, so past revenue never changes. An outcome that is reversed, as an expiry is by a late
 payment, is removed from the interval in which it was counted. No count is therefore negative, and the days of a week
-add up to the week. To find reversals, up to `MOVEMENTS_MAX` movements after the period are read too.
+add up to the week. `reversals.py` finds the reversals that came after the period.
 
 Nothing is precomputed, because that would slow down every order. Orders are read through the state index and movements
 (`records/movements.py`) by time, newest first. All reads use one revision, so an order that changes concurrently is
@@ -17,7 +17,7 @@ from collections import Counter
 from collections.abc import AsyncGenerator, Iterable, Iterator, Sequence
 from contextlib import aclosing
 from datetime import date, datetime, time, timedelta
-from itertools import chain, islice
+from itertools import islice
 from typing import Annotated, Final, Literal
 
 from msgspec import Meta, Struct, field
@@ -28,7 +28,6 @@ from services.contracts.states import OrderState
 from services.orders.records.damage import decode_intact
 from services.orders.records.id_indexes import order_id_at, position_range, read_positions, state_index_prefixes
 from services.orders.records.movements import (
-    MOVEMENTS,
     PROMPT_PAYMENT_WINDOW_MS,
     Movement,
     decode_movement,
@@ -37,6 +36,7 @@ from services.orders.records.movements import (
     order_id_of,
 )
 from services.orders.records.orders import STATE_INDEX, decode_order, order_key
+from services.orders.staff.reversals import Outcome, Reversal, find_later_reversals
 from services.shared.api.endpoints import Query
 from services.shared.api.paging import parse_time_parameter
 from services.shared.problems import parameter_problem
@@ -90,25 +90,25 @@ class _Sums(Struct):
 class _Intervals:
     """Accumulates the figures of a period. Add each order's movements newest first."""
 
-    def __init__(self, starts_ms: Sequence[int], end_ms: int) -> None:
+    def __init__(self, starts_ms: Sequence[int], end_ms: int, later_reversals: set[Reversal]) -> None:
         self._starts_ms = starts_ms
         self._end_ms = end_ms
         self._sums = [_Sums() for _ in starts_ms]
-        self._reversals: set[tuple[bytes, str]] = set()  # (order id, outcome), until that outcome is added
+        self._reversals = later_reversals  # each is kept until its outcome is added
 
     def at(self, at_ms: int) -> _Sums:
         """Return the sums of the interval that contains a time, or a throwaway if none does."""
         index = bisect(self._starts_ms, at_ms) - 1
         return self._sums[index] if index >= 0 and at_ms < self._end_ms else _Sums()
 
-    def add(self, order_id: bytes, movement: Movement) -> None:
+    def add(self, order_id: int, movement: Movement) -> None:
         sums = self.at(movement.at_ms)
         sums.paid += self._stands(order_id, "paid", movement.paid)
         sums.lost += self._stands(order_id, "lost", movement.lost)
         if movement.amount:
             sums.revenue[movement.currency] += movement.amount
 
-    def _stands(self, order_id: bytes, outcome: str, change: int) -> bool:
+    def _stands(self, order_id: int, outcome: Outcome, change: int) -> bool:
         """Return whether `change` is an outcome that was not reversed later."""
         if change < 0:
             self._reversals.add((order_id, outcome))
@@ -129,14 +129,13 @@ class _Intervals:
 async def read_statistics(store: kvstore.Client, query: StatisticsQuery) -> StatisticsBody:
     """Return the statistics of a period. Raises `Problem` `invalid_parameter`."""
     from_ms, to_ms = _bounds_ms(query)
-    intervals = _Intervals(_interval_starts_ms(query, from_ms, to_ms), to_ms)
+    starts_ms = _interval_starts_ms(query, from_ms, to_ms)
     revision = (await store.range(STATE_INDEX)).revision
 
     factor = _CALENDAR_FACTOR if query.calendar_unit else 1
-    start, end = movements_from(from_ms), movements_from(to_ms)
-    later, _ = await _read_movements(store, end, kvstore.prefix_end(MOVEMENTS), MOVEMENTS_MAX, revision, reverse=False)
-    within, is_complete = await _read_movements(store, start, end, factor * MOVEMENTS_MAX, revision, reverse=True)
-    for count, (order_id, movement) in enumerate(chain(reversed(later), within), 1):
+    movements, is_complete = await _read_movements(store, from_ms, to_ms, factor * MOVEMENTS_MAX, revision)
+    intervals = _Intervals(starts_ms, to_ms, await find_later_reversals(store, movements, to_ms, revision))
+    for count, (order_id, movement) in enumerate(movements, 1):
         intervals.add(order_id, movement)
         if count % _PAGE_SIZE == 0:
             await asyncio.sleep(0)
@@ -151,26 +150,26 @@ async def read_statistics(store: kvstore.Client, query: StatisticsQuery) -> Stat
             for order in await decode_intact(store, [record], decode_order):
                 intervals.at(order.created_ms).placed += 1
                 if first := first_movement(order):
-                    intervals.add(b"%d" % order.id, first)
+                    intervals.add(order.id, first)
     return StatisticsBody(intervals.bodies(), is_complete)
 
 
 async def _read_movements(
-    store: kvstore.Client, start: bytes, end: bytes, limit: int, revision: int, *, reverse: bool
-) -> tuple[list[tuple[bytes, Movement]], bool]:
-    """Return up to `limit` movements in a key range with their order ids, and whether that is all of them."""
-    movements: list[tuple[bytes, Movement]] = []
+    store: kvstore.Client, from_ms: int, to_ms: int, limit: int, revision: int
+) -> tuple[list[tuple[int, Movement]], bool]:
+    """Return up to `limit` movements with their order ids, newest first, and whether that is all of them."""
+    start, end = movements_from(from_ms), movements_from(to_ms)
+    movements: list[tuple[int, Movement]] = []
     remaining = limit
     while start < end:
-        page = await store.range(start, end, limit=min(remaining, _PAGE_SIZE), revision=revision, reverse=reverse)
+        page = await store.range(start, end, limit=min(remaining, _PAGE_SIZE), revision=revision, reverse=True)
         for record in page.records:
             for movement in await decode_intact(store, [record], decode_movement):
                 movements.append((order_id_of(record.key), movement))
         remaining -= len(page.records)
         if not (page.more and remaining):
             return movements, not page.more
-        last_key = page.records[-1].key
-        start, end = (start, last_key) if reverse else (kvstore.key_after(last_key), end)
+        end = page.records[-1].key
     return movements, True
 
 

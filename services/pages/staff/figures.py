@@ -32,12 +32,16 @@ async def read_figures(visit: Visit) -> Figures:
     day = date_parameter(visit, "day")
     period = Period(day, day) if day else chosen_period(visit, reader.now().date())
     bounds = {"placed_from": reader.midnight(period.first), "placed_to": reader.midnight(period.last, 1)}
+    hourly = None
     if period.days == 1:
-        return Figures(period, "hour", await visit.orders.get("/v1/order-statistics", StatisticsBody, **bounds))
+        hourly = await visit.orders.get("/v1/order-statistics", StatisticsBody, **bounds)
+        # Hourly figures have a lower limit, which keeps the dashboard cheap during a sale unless a day is chosen.
+        if hourly.is_complete or not (day or visit.parameter("from")):
+            return Figures(period, "hour", hourly)
     unit: Literal["day", "month"] = "day" if period.days <= _DAILY_BARS_MAX else "month"
     if period.days > _DAYS_MAX:
         return Figures(period, unit, None)
     parameters = {**bounds, "calendar_unit": unit, "time_zone": str(visit.site.zone)}
     reply = await visit.orders.send("GET", "/v1/order-statistics", parameters=parameters, is_large=True)
     statistics = reply.decoded(StatisticsBody)
-    return Figures(period, unit, statistics if statistics.is_complete else None)
+    return Figures(period, unit, statistics) if statistics.is_complete else Figures(period, "hour", hourly)

@@ -92,7 +92,8 @@ async def test_calendar_intervals_follow_the_time_zone(shop: Shop) -> None:
 
 async def test_oldest_movements_are_omitted_over_the_limit(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
     for number in range(5):
-        await shop.store.put(movements_from(NOON_MS + number), encode(Movement(NOON_MS + number, "EUR", 10**number)))
+        movement = Movement(NOON_MS + number, "EUR", 10**number)
+        await shop.store.put(movements_from(movement.at_ms) + b"/1/1", encode(movement))
     monkeypatch.setattr(statistics, "_PAGE_SIZE", 3)
     for limit, revenue in ((5, 11111), (4, 11110)):
         monkeypatch.setattr(statistics, "MOVEMENTS_MAX", limit)
@@ -122,7 +123,7 @@ async def test_statistics_are_read_at_a_single_revision(shop: Shop, monkeypatch:
 
     async def write_then_read(store: kvstore.Client, ranges: list[kvstore.Range]) -> Any:
         await shop.store.txn(success=[*order_at(4, "expired"), *order_at(5, "cancelled")])
-        await shop.store.put(movements_from(paid_ms), encode(Movement(paid_ms, "EUR", lost=1)))
+        await shop.store.put(movements_from(paid_ms) + b"/1/1", encode(Movement(paid_ms, "EUR", lost=1)))
         return await read_ranges(store, ranges)
 
     monkeypatch.setattr(statistics, "read_ranges", write_then_read)

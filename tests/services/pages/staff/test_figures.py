@@ -14,8 +14,10 @@ from msgspec.structs import replace
 from playwright.async_api import Browser
 
 from demo.seed.prices import INVOICING, REDUCED_TAX_CLASS, TABLES
+from services.contracts.states import OrderState
 from services.orders.records.invoices import decode_summary, summary_key
 from services.orders.records.movements import MOVEMENTS, Movement, decode_movement, movements_from
+from services.orders.records.orders import EventRecord, Order, event_key, order_key
 from services.shared.store.records import encode
 from tests.services.orders.invoices.invoicing import ADDRESS
 from tests.services.orders.staff.searching import store_orders, to_ms
@@ -64,16 +66,36 @@ async def test_late_payment_corrects_the_day_on_which_the_order_expired(pages: P
     assert (await staff.follow_link("#statistics a", "Last 7 days")).text(".facts") == counts(1, 1, 0)
 
 
-async def test_stored_reversals_make_no_count_negative(pages: Pages) -> None:
+async def test_reversals_are_found_however_much_has_happened_since(
+    pages: Pages, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("services.orders.staff.statistics.MOVEMENTS_MAX", 2)
     start_ms = to_ms("2026-03-01T12:00:00Z")
     # Authorised, lapsed, expired, reopened and cancelled, on five days.
-    for day, (paid, lost) in enumerate([(1, 0), (-1, 0), (0, 1), (1, -1), (0, 1)]):
-        await store_movement(pages, 1, Movement(start_ms + day * DAY_MS, "EUR", paid=paid, lost=lost))
+    steps = [("confirmed", 1, 0), ("pending_payment", -1, 0), ("expired", 0, 1), ("confirmed", 1, -1)]
+    for day, (state, paid, lost) in enumerate([*steps, ("cancelling", 0, 1)]):
+        at_ms = start_ms + day * DAY_MS
+        await store_movement(pages, 1, Movement(at_ms, "EUR", paid=paid, lost=lost))
+        await pages.store.put(event_key(1, day + 2), encode(EventRecord(1, day + 2, f"order.{state}", at_ms)))
+    order = Order(1, "", 7, OrderState.CANCELLING, "EUR", (), 5, start_ms, updated_ms=at_ms, payments=2)
+    await pages.store.put(order_key(1), encode(order))
+    for number in (3, 4):  # other orders' refunds, between the expiry and the late payment
+        await store_movement(pages, number, Movement(start_ms + 2 * DAY_MS + DAY_MS // 2, "EUR", -5))
     await store_movement(pages, 2, Movement(start_ms + 2 * DAY_MS, "EUR", lost=1))
     staff = await pages.staff()
     days = [(await staff.open(f"/staff?day=2026-03-0{day}")).text(".facts") for day in range(1, 6)]
     assert days == [counts(0, 0, 0), counts(0, 0, 0), counts(0, 0, 1), counts(0, 1, 0), counts(0, 0, 1)]
     assert (await staff.open("/staff?from=2026-03-01&to=2026-03-05")).text(".facts") == counts(0, 1, 2)
+
+
+async def test_a_chosen_day_has_the_same_limit_as_a_month(pages: Pages, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("services.orders.staff.statistics.ORDERS_MAX", 1)
+    for _ in range(3):
+        await pages.paid_shop.place_order({"cup": 1})
+    staff = await (await pages.staff()).open("/staff")
+    assert "too many orders on this day" in staff.text("#statistics")
+    await staff.follow_link("#statistics a", "Today")
+    assert (staff.text(".facts"), staff.text("#statistics .note")) == (counts(3, 0, 0), "")
 
 
 async def test_any_period_is_counted_in_the_shops_time_zone(pages: Pages, monkeypatch: pytest.MonkeyPatch) -> None:
