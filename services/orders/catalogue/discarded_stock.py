@@ -2,7 +2,7 @@
 
 Discarding a SKU's stock (`ProductInput.discard_stock`) writes off the units on hand, and rewrites the SKU's marker.
 Orders that are older than the marker contain the removed variant, so units that they cancel or return are written off
-too. Each write-off is an adjustment, which keeps the stock history complete.
+too, and they may take none. Each write-off is an adjustment, which keeps the stock history complete.
 """
 
 from __future__ import annotations
@@ -11,18 +11,18 @@ from typing import Final
 
 import kvstore
 from services.orders.catalogue.writes import adjustment_records
-from services.orders.records.orders import Order, order_key
+from services.orders.records.orders import Order
 from services.orders.records.products import (
     DISCARD_REASON,
     STOCK_DISCARDED,
     Adjustment,
     adjustment_key,
-    discarded_key,
     on_hand_key,
     total_key,
 )
+from services.orders.records.unreserved import read_removed_skus
+from services.shared.problems import field_problem
 from services.shared.store.ids import IdGenerator, now_ms
-from services.shared.store.records import revision_of
 
 _IDS: Final = IdGenerator()
 
@@ -32,24 +32,22 @@ async def write_off_discarded(
 ) -> list[kvstore.Compare]:
     """Change an order's `operations` so that they put no units of a removed variant back on hand.
 
-    Return the comparisons that the transaction needs. Raises `KvError`.
+    Return the comparisons that the transaction needs. Raises `KvError`, and `Problem` `insufficient_stock` if the
+    order takes such units, as for a late payment or a replacement.
     """
     adds = {operation.key: operation for operation in operations if isinstance(operation, kvstore.Add)}
-    released = {
-        line.sku: add.delta for line in order.lines if (add := adds.get(on_hand_key(line.sku))) and add.delta > 0
-    }
-    if not released:
+    deltas = {line.sku: add.delta for line in order.lines if (add := adds.get(on_hand_key(line.sku))) and add.delta}
+    if not deltas:
         return []
     [latest] = await store.get_many([STOCK_DISCARDED])
     if latest is None:
         return [kvstore.unchanged(STOCK_DISCARDED, 0)]
-    placed, *markers = await store.get_many([order_key(order.id), *map(discarded_key, released)])
-    assert placed is not None, "orders are never deleted"
-    adjustments = [
-        Adjustment(_IDS.next(), sku, -units, DISCARD_REASON, 0, now_ms())
-        for (sku, units), marker in zip(released.items(), markers, strict=True)
-        if revision_of(marker) > placed.create_revision
-    ]
+    adjustments = []
+    for sku in sorted(await read_removed_skus(store, order.id, deltas)):
+        if deltas[sku] < 0:
+            detail = f"The variant {sku} was removed after this order was placed: refund it instead"
+            raise field_problem("/lines", "unknown_product", detail, problem="insufficient_stock")
+        adjustments.append(Adjustment(_IDS.next(), sku, -deltas[sku], DISCARD_REASON, 0, now_ms()))
     for adjustment in adjustments:  # a transaction may write each counter only once
         operations.remove(adds[on_hand_key(adjustment.sku)])
         if restock := adds.get(total_key(adjustment.sku)):

@@ -17,11 +17,13 @@ import kvstore
 from services.orders.order.order_store import OrderStore
 from services.orders.records.damage import decode_intact, report_damage
 from services.orders.records.orders import order_key
+from services.orders.records.products import discarded_key
 from services.orders.records.unreserved import (
     WAITING_ORDERS,
     decode_waiting_order,
     is_covered,
     read_free_units,
+    read_removed_skus,
     waiting_entry,
 )
 from services.orders.rules.draft import Draft
@@ -60,8 +62,12 @@ async def _check_waiting_orders(store: kvstore.Client) -> None:
     records = [record async for record in store.scan(prefix=WAITING_ORDERS)]
     entries = await decode_intact(store, records, decode_waiting_order)
     free_units = await read_free_units(store, {sku for entry in entries for sku in entry.units})
+    markers = await store.get_many([discarded_key(sku) for sku in free_units])
+    reused_skus = {sku for sku, marker in zip(free_units, markers, strict=True) if marker}
     for entry in entries:
         is_sold_out = not is_covered(entry.units, free_units)
+        if not is_sold_out and (skus := reused_skus.intersection(entry.units)):
+            is_sold_out = bool(await read_removed_skus(store, entry.order_id, skus))
         if is_sold_out != entry.is_reported_sold_out:
             try:
                 await OrderStore(store).apply(entry.order_id, _record_availability)

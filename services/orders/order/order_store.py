@@ -49,7 +49,14 @@ from services.orders.records.unpaid_counts import (
     coupon_share,
     holds_coupon_unpaid,
 )
-from services.orders.records.unreserved import is_covered, needed_units, read_free_units, waiting_entry, waiting_key
+from services.orders.records.unreserved import (
+    is_covered,
+    needed_units,
+    read_free_units,
+    read_removed_skus,
+    waiting_entry,
+    waiting_key,
+)
 from services.orders.rules import staff_permissions
 from services.orders.rules.bodies import encode_order_body, part_body, redact_part
 from services.orders.rules.draft import (
@@ -128,7 +135,8 @@ class OrderStore:
 
     async def _with_availability(self, snapshot: FullOrder) -> FullOrder:
         units = needed_units(snapshot.order)
-        is_sold_out = not is_covered(units, await read_free_units(self._store, units))
+        removed_skus = await read_removed_skus(self._store, snapshot.order.id, units)
+        is_sold_out = not is_covered(units, await read_free_units(self._store, units.keys() - removed_skus))
         await alert_if_reserved(self._store, snapshot.order.units if is_sold_out else {})
         return replace(snapshot, is_sold_out=is_sold_out)
 

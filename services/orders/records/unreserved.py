@@ -7,7 +7,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from typing import Final
 
 import msgspec
@@ -15,9 +15,9 @@ from msgspec import Struct
 
 import kvstore
 from services.orders.records.limited_releases import read_demand
-from services.orders.records.orders import Order
-from services.orders.records.products import decode_item, item_key, on_hand_key
-from services.shared.store.records import read_values
+from services.orders.records.orders import Order, order_key
+from services.orders.records.products import decode_item, discarded_key, item_key, on_hand_key
+from services.shared.store.records import read_values, revision_of
 
 WAITING_ORDERS: Final = b"orders/unpaid/waiting/"
 # Abandoned card payments can take the last units and return them all day. After the third "sold out", emails stop.
@@ -60,6 +60,16 @@ async def read_free_units(store: kvstore.Client, skus: Iterable[str]) -> dict[st
         claimed = (await read_demand(store, item.sku))[0].claimed_units if item.is_limited_release else 0
         free_units[item.sku] = max(0, on_hand - claimed)
     return free_units
+
+
+async def read_removed_skus(store: kvstore.Client, order_id: int, skus: Collection[str]) -> set[str]:
+    """Return the SKUs whose variant was removed after the order was placed (`catalogue/discarded_stock.py`).
+
+    Their stock belongs to whichever variant has reused the SKU. Raises `KvError`.
+    """
+    placed, *markers = await store.get_many([order_key(order_id), *map(discarded_key, skus)])
+    assert placed is not None, "orders are never deleted"
+    return {sku for sku, marker in zip(skus, markers, strict=True) if revision_of(marker) > placed.create_revision}
 
 
 def is_covered(units: Mapping[str, int], free_units: Mapping[str, int]) -> bool:

@@ -27,6 +27,7 @@ from services.pages.staff.product_form import (
     BLANK_OPTION_COUNT,
     NEW_VARIANT_KEY,
     ProductForm,
+    edits_missing_variant,
     variant_key,
 )
 from services.pages.staff.product_stock import Stock, adjust_existing_stock, adjust_stock, check_removals, read_stock
@@ -140,11 +141,7 @@ async def save(visit: Visit) -> str:
     changes only once their outcome is known, so a lost response cannot add units twice.
     """
     is_new = "id" not in visit.request.match_info
-    stored = (
-        _empty_product("") if is_new else await visit.orders.get(_product_path(visit.path_param("id")), ProductBody)
-    )
-    form = ProductForm(visit, stored)
-    await check_removals(visit, form)
+    stored, form = await _read_form(visit)
     adjusted_rows = [row for row in form.rows if row.delta or row.on_shelf is not None]
     new_rows = [row for row in adjusted_rows if form.is_new(row)]
     for row in new_rows:
@@ -174,6 +171,34 @@ async def save(visit: Visit) -> str:
             visit.form = {}  # the other fields are already saved
             raise
     return _url_after_save(visit, product_id)
+
+
+async def _read_form(visit: Visit) -> tuple[ProductBody, ProductForm]:
+    """Return the stored product, and the form applied to it. Raises `Refusal`.
+
+    If the product has changed, an invalid form is reported as a conflict, because the change may be what broke it.
+    """
+    stored = _empty_product("")
+    is_outdated = False
+    if "id" in visit.request.match_info:
+        reply = await visit.orders.send("GET", _product_path(visit.path_param("id")))
+        stored = reply.decoded(ProductBody)
+        is_outdated = reply.headers["ETag"] != visit.text("etag")
+    conflict = Refusal("precondition_failed", 412)
+    if is_outdated and edits_missing_variant(visit, stored):
+        conflict.text = N_(
+            "A variant that you edited was removed or replaced after you opened the page, so your entries for it are "
+            "gone. Nothing was saved. Please review the page and try again."
+        )
+        raise conflict
+    try:
+        form = ProductForm(visit, stored)
+        await check_removals(visit, form)
+    except Refusal as refusal:
+        if is_outdated and refusal.code == "invalid_body":
+            raise conflict from None
+        raise
+    return stored, form
 
 
 async def _write_product(visit: Visit, form: ProductForm, product_id: int) -> Reply:

@@ -17,6 +17,7 @@ from services.contracts.catalogue.descriptions import as_html
 from services.contracts.catalogue.products import SKU_CHARS_MAX, VARIANTS_MAX, ProductBody, VariantBody, truncate_sku
 from services.contracts.currencies import MINOR_DIGITS
 from services.pages.visitor.backend import Refusal, invalid_field
+from services.pages.visitor.edits import Edits
 from services.pages.visitor.visit import Visit
 
 NEW_VARIANT_KEY: Final = "-new"  # the key of the blank row for adding a variant
@@ -27,6 +28,14 @@ _TEXT_FIELDS: Final = ("name", "handle", "brand", "currency")
 def variant_key(product: ProductBody, variant: VariantBody) -> str:
     """Return the suffix for a variant's field names. The SKU is hashed because browsers escape quotes in names."""
     return "-" + hashlib.sha256(variant.sku.encode()).hexdigest()[:12] if product.options else ""
+
+
+def edits_missing_variant(visit: Visit, product: ProductBody) -> bool:
+    """Return whether the form changes the price or the stock of a variant that the product no longer has."""
+    keys = {name.removeprefix("sku") for name in visit.form if name.startswith("sku")}
+    missing_keys = keys - {NEW_VARIANT_KEY, *(variant_key(product, variant) for variant in product.variants)}
+    edits = Edits(visit.form)
+    return any(edits.is_edited(name + key) for key in missing_keys for name in ("price", "delta", "on_shelf"))
 
 
 @dataclass

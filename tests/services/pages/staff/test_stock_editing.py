@@ -8,6 +8,8 @@ from typing import Any
 import aiohttp
 import pytest
 
+from tests.services.orders.checkout.unpaid_orders import place_order
+from tests.services.orders.ordering import TRANSFER
 from tests.services.pages.browsing import ADDRESS, Visitor
 from tests.services.pages.conftest import Pages
 
@@ -121,6 +123,70 @@ async def test_orders_for_a_removed_variant_return_no_units_to_its_successor(pag
     assert available(await staff.open()) == [5, 3]
     await colleague.wait_for_text("Refunded €30.00", "#sums")
     await pages.paid_shop.assert_audit_clean()
+
+
+async def replace_medium(staff: Visitor) -> None:
+    """Remove `shirt-M`, and give its SKU to a new variant with 30 units."""
+    new_variant = {"sku-new": "shirt-M", "value-0-new": "L", "price-new": "12", "delta-new": 30}
+    await (await staff.open()).submit("save", {f"remove{suffix(staff, 'M')}": "on", **new_variant}, 409)
+    await confirm(staff)
+
+
+@pytest.mark.integration
+async def test_late_payment_and_replacement_take_no_units_from_a_successor(pages: Pages) -> None:
+    paid_shop = pages.paid_shop
+    staff = await shirt_editor(pages)
+    expired = await paid_shop.place_order({"shirt-M": 1})
+    await paid_shop.post_ok(paid_shop.buyer, f"/v1/orders/{expired['id']}/payments", {"provider": "bank_transfer"})
+    await paid_shop.wait_for_payment(expired, "requires_action")
+    await paid_shop.expire_payment_deadline(expired)
+    await paid_shop.wait_for_order(expired, state="expired")
+    delivered = await order_page(pages, await paid_shop.place_paid_order({"shirt-M": 1}))
+    await (await delivered.submit("ship")).submit("deliver-1")
+    await replace_medium(staff)
+
+    late = await (await order_page(pages, expired)).submit("accept-late-1", {"reference": "statement 9"}, 409)
+    await delivered.submit("replace", {"pieces:shirt-M": 1}, 409)
+    assert all("variant in this order has been removed" in page.text("#refusal") for page in (late, delivered))
+    assert available(await staff.open()) == [5, 30]
+    await paid_shop.assert_audit_clean()
+
+
+@pytest.mark.integration
+async def test_unreserved_order_is_sold_out_once_its_sku_is_reused(pages: Pages) -> None:
+    staff = await shirt_editor(pages)
+    order = await place_order(pages.paid_shop, {"shirt-M": 15}, TRANSFER)  # too many to reserve
+    await pages.paid_shop.wait_for_payment(order, "requires_action")
+    await replace_medium(staff)
+    colleague = await order_page(pages, order)
+    await colleague.wait_for_text("Items sold out")
+    path = f"/v1/orders/{order['id']}/payments/1/mark-paid"
+    await pages.paid_shop.post_ok(
+        pages.paid_shop.staff, path, {"amount": order["total"], "reference": "9", "if_sold_out": "wait"}
+    )
+    assert available(await staff.open()) == [5, 30]
+    await pages.paid_shop.assert_audit_clean()
+
+
+@pytest.mark.integration
+async def test_quantity_for_a_variant_that_a_colleague_renamed_is_not_dropped_silently(pages: Pages) -> None:
+    staff = await shirt_editor(pages)
+    await staff.submit("save", {"values-0": "L"})
+    large = suffix(staff, "L")
+    await (await (await pages.staff()).open(staff.url.path)).submit("save", {f"sku{large}": "L-1"})
+    await staff.submit("save", {f"delta{large}": 9, f"delta{suffix(staff, 'S')}": 1}, 412)
+    assert "your entries for it are gone" in staff.text("#refusal")
+    assert available(await staff.submit("save")) == [6, 20, 0]
+
+
+@pytest.mark.integration
+async def test_colleagues_change_is_not_blamed_on_an_untouched_field(pages: Pages) -> None:
+    staff = await (await pages.staff()).open("/staff/new-product")
+    await staff.submit("save", {"name": "Vase", "price": "10"})
+    await (await (await pages.staff()).open(staff.url.path)).submit("save", {"sku": "V-1", "delta": 4})
+    assert (await staff.submit("save", {"delta": 7}, 412)).invalid_fields() == []
+    await staff.submit("save")
+    assert (staff.fields("save")["sku"], staff.text("#on-hand")) == ("V-1", "11")
 
 
 @pytest.mark.integration
