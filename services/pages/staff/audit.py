@@ -23,6 +23,7 @@ from services.shared.api.audit_api import AuditEntryBody
 from services.shared.store.ids import order_number, parse_id, parse_order_number
 
 _ENTRIES_PER_PAGE: Final = 25
+_ORDER_NUMBER: Final = re.compile(r"\b\w{4}\W\w{4}\W\w{4}\b", re.ASCII)
 
 
 class Row(NamedTuple):
@@ -48,8 +49,9 @@ def merge_pages(pages: Mapping[str, paging.Page[AuditEntryBody]], limit: int) ->
 
 
 def _parse_target(text: str) -> str:
-    """Return the resource for an order number, which may follow a word as in "Order #…", and otherwise `text`."""
-    for number in (text, re.sub(r"^[^\W\d]+[\s:：/]+", "", text)):
+    """Return the resource for an order number, even within a phrase such as "Order #…", and otherwise `text`."""
+    phrase = text.removeprefix("orders/")
+    for number in () if "/" in phrase else (phrase, *_ORDER_NUMBER.findall(phrase)):
         if order_id := parse_order_number(number):
             return f"orders/{order_id}"
     return text

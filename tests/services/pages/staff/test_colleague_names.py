@@ -66,6 +66,7 @@ async def test_audit_log_accepts_an_order_number_as_typed(pages: Pages) -> None:
     _, staff = await open_paid_order(pages)
     number = (await staff.submit("ship")).text("h1 .nowrap")
     admin = await pages.staff(Role.ADMIN)
-    for text in (number, f" #{number.lower()}", number.replace("-", " "), f"Order {number}", f"orders/{number}"):
+    phrases = (f"Order {number}", f"orders/{number}", f"Order number: {number}.", f"订单{number}")
+    for text in (number, f" #{number.lower()}", number.replace("-", " "), *phrases):
         await admin.open(f"/staff/audit?{urlencode({'about': text})}")
         assert f"ship_order · Order {number}" in admin.text("#entries")
