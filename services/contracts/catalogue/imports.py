@@ -107,7 +107,7 @@ REASONS: Final[dict[RemarkCode, str]] = {
     "other_currency": "All variants of a product must use the same currency, shown here.",
     "repeated_variant": "Another row has the same options.",
     "unknown_variant": "No matching variant was found. A new one requires a handle, a price and all options.",
-    "too_large": f"The product has more than {VARIANTS_MAX} variants, or too much text. Split it up.",
+    "too_large": f"The product has more than {VARIANTS_MAX} variants, or 400 KB of text. Split it up.",
     "contended": "The product was being edited during the import. Import the file again.",
     "missing_sku": "The row has no SKU, so one was generated.",
     "repeated_sku": "The SKU is already in use, so a new one was generated.",

@@ -40,6 +40,7 @@ MISSING_ETAG: Final = '"0"'  # the ETag of a record that does not exist yet
 _VISITS_MAX: Final = IN_FLIGHT_MAX * 2 // 5  # leaves a fifth of the capacity free even if both services hang
 # These codes mean that the service is temporarily unavailable and the request had no effect.
 _UNAVAILABLE_CODES: Final = frozenset({"store_unavailable", "overloaded", "shutting_down"})
+_BODY_LIMIT: Final = re.compile(r"body size ([0-9]+) exceeded")  # each endpoint has its own, which aiohttp reports
 
 log = structlog.get_logger("services.pages")
 
@@ -79,6 +80,10 @@ def field_pointer(name: str) -> str:
 
 def invalid_field(name: str, code: str, **values: object) -> Refusal:
     return Refusal("invalid_body", errors=(FieldError(field_pointer(name), code, ""),), values=values)
+
+
+def form_too_large(bytes_max: int) -> Refusal:
+    return Refusal("form_too_large", 413, values={"limit": f"{bytes_max // 1024} KiB"})
 
 
 class Reply(Struct, frozen=True):
@@ -276,5 +281,7 @@ class Service:
             raise aiohttp.ClientError(f"status {response.status} without a problem details body") from None
         if problem.code in _UNAVAILABLE_CODES:
             raise self._backend.unavailable_error()
+        if problem.code == "body_too_large" and (limit := _BODY_LIMIT.search(problem.detail)):
+            raise form_too_large(int(limit[1]))
         is_transient = problem.retryable and problem.status == 503
         raise Refusal(problem.code, problem.status, problem.detail, problem.errors, is_transient=is_transient)

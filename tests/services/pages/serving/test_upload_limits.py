@@ -11,6 +11,8 @@ import aiohttp
 import pytest
 from playwright.async_api import Browser
 
+from services.contracts.catalogue.products import IMAGES_MAX
+from services.orders.catalogue.writes import PRODUCT_BYTES_MAX
 from services.pages.serving import routing
 from services.pages.staff import packing
 from services.shared.auth.tokens import Role
@@ -51,10 +53,22 @@ async def test_each_page_names_its_own_limit(pages: Pages) -> None:
         assert admin.text("#refusal") == f"A file is too large. The limit is {limit // MIB} MiB for each file."
 
 
+async def test_too_much_text_names_the_limit(pages: Pages) -> None:
+    guest = await (await pages.guest()).open("/sign-in")
+    assert "The limit is 64 KiB" in (await guest.submit("sign-in", {"email": "x" * 70_000}, 413)).text()
+    staff = await (await pages.staff()).open("/staff/categories")
+    assert "The limit is 64 KiB" in (await staff.submit("add", {"name": "x" * 70_000}, 413)).text()  # the API's
+    assert "The limit is 251 KiB" in (await staff.submit("add", {"name": "x" * 300_000}, 413)).text()
+    values = "\n".join(f"{number}{'字' * 250}" for number in range(250))
+    product = {"option-0": "Size", "values-0": values, "description": "字" * 80_000}
+    assert await upload(await staff.open("/staff/new-product"), [1], name="Vase", price="1", **product) == 422
+    assert f"{PRODUCT_BYTES_MAX // 1024} KB of text and {IMAGES_MAX} images" in staff.text("#refusal")
+
+
 async def test_other_limits_are_not_blamed_on_the_size_of_files(pages: Pages, monkeypatch: pytest.MonkeyPatch) -> None:
     staff = await pages.staff()
     assert await upload(await staff.open("/staff/new-product"), [1], description="x" * MIB) == 413
-    assert "too much text" in staff.text()
+    assert "too much text. The limit is 1024 KiB" in staff.text()
     assert await upload(await staff.open("/staff/new-product"), [1] * 1000) == 413
     assert "limit of 1,000 fields and files" in staff.text()
 

@@ -14,11 +14,11 @@ from msgspec.structs import replace
 from PIL import Image
 
 import kvstore
-from services.contracts.catalogue.imports import Counts
+from services.contracts.catalogue.imports import REASONS, Counts
 from services.contracts.catalogue.products import IMAGE_BYTES_MAX, IMAGES_MAX, VARIANTS_MAX
 from services.orders.catalogue.catalogue import Catalogue
 from services.orders.catalogue.import_export.image_sources import file_name
-from services.orders.catalogue.resizing import SIDES
+from services.orders.catalogue.resizing import PIXELS_MAX, SIDES
 from services.orders.catalogue.writes import ProductWrite, StoredProduct
 from services.orders.records.products import Variant, image_file_key, on_hand_key
 from tests.services.orders.catalogue.import_export.files import (
@@ -321,6 +321,15 @@ async def test_report_does_not_truncate_column_names(store: kvstore.Client) -> N
 async def test_zero_price_is_reported_in_a_russian_file(store: kvstore.Client) -> None:
     report = await run_import(store, "Артикул,Имя,Базовая цена\ncup,Cup,0\nmug,Mug,5\n")
     assert (report.counts.created, remark_codes(report)) == (2, {(2, "free")})
+
+
+async def test_remark_on_an_oversized_image_names_the_limits(store: kvstore.Client, tmp_path: Path) -> None:
+    (tmp_path / "long.png").write_bytes(png("red") + bytes(IMAGE_BYTES_MAX))
+    Image.new("1", (5001, PIXELS_MAX // 5000)).save(tmp_path / "wide.png")
+    file = "Handle,Title,Variant SKU,Variant Price,Image Src\na,A,a,1,long.png\nb,B,b,1,wide.png\n"
+    report = await run_import(store, file, directory=tmp_path)
+    assert remark_codes(report) == {(2, "picture_invalid"), (3, "picture_invalid")}
+    assert f"{IMAGE_BYTES_MAX // 2**20} MiB and {PIXELS_MAX // 10**6} megapixels" in REASONS["picture_invalid"]
 
 
 async def test_description_images_follow_the_gallery(store: kvstore.Client, tmp_path: Path) -> None:
