@@ -33,7 +33,7 @@ LIST_CONTROLS = """() => [...document.querySelectorAll("a[href], button, summary
 MARK_CONTROLS = """(part) => {
   if (part === "main") document.querySelector(part).focus();
   const controls = [...document.querySelectorAll(`${part} :is(a, button, summary, input, select, textarea)`)].filter(
-    (node) => node.checkVisibility() && !node.disabled && !(node.type === "radio" && !node.checked));
+    (node) => node.checkVisibility() && !node.disabled && !node.ariaHidden && !(node.type === "radio" && !node.checked));
   window.unreached = new Set(controls);
   document.addEventListener("focusin", ({ target }) => {
     if (getComputedStyle(target).outlineStyle !== "none") window.unreached.delete(target);
@@ -390,7 +390,8 @@ def test_every_page_is_small_accessible_and_usable_without_javascript(shop: Runn
         first_event_bytes = 0
         if window.locator("script[type=module]").count():  # other pages look the same without JavaScript
             expect(window.get_by_text("Live", exact=True)).to_be_visible()
-            first_event_bytes = len(responses[0].body())  # the stream starts by resending the page
+            # The stream starts by resending the page, without its scripts.
+            first_event_bytes = len(re.sub(rb"(?s)<script.*?</script>", b"", responses[0].body()))
             no_script.goto(address)
             if no_script.evaluate(LIST_CONTROLS) != window.evaluate(LIST_CONTROLS):
                 problems.append(f"{name} has different controls without JavaScript")

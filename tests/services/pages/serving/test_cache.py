@@ -109,6 +109,7 @@ async def test_cached_responses_never_leak_data_between_visitors(pages: Pages, h
         "hash": image,
         "size": "small",
         "part": "1",
+        "quantity": "2",
         "q": "cup",
         "category": str(category["id"]),
         "currency": "EUR",

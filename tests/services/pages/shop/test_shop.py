@@ -30,7 +30,7 @@ async def test_guest_keeps_cart_on_registering_and_replaces_declined_card(pages:
     assert not guest.page.select("[value=checkout]")
     await guest.submit("update", {"remove": "pot", "pieces:cup": 1})
     await guest.submit("update", {"then": "checkout", "pieces:cup": 3})
-    await guest.follow_link("a[href^='/register']")
+    await guest.submit("order", {"leave": "register"})
     await guest.submit("register", {"name": "Ada", "email": "zoë@example.com", "password": PASSWORD})
     assert (guest.url.path, guest.text(".summary .total")) == ("/checkout", "Total €37.50")
 

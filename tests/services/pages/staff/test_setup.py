@@ -40,7 +40,7 @@ async def test_admin_can_set_name_logo_and_legal_pages(pages: Pages) -> None:
 
     other_admin = await (await pages.staff(Role.ADMIN)).open("/staff/setup/terms/en")
     await (await admin.open("/staff/setup/terms/en")).submit("save", {"text": "Our <terms>"})
-    assert (await other_admin.submit("save", {"text": "Mine"}, 412)).text("textarea") == "Mine"
+    assert (await other_admin.submit("save", {"text": "Mine"}, 412)).text("textarea") == "Mine Our <terms>"
     assert (await guest.open("/terms")).text("article p[lang=en]") == "Our <terms>"
     for text, expected in (("条款", "条款"), ("", "Our <terms>")):
         await (await admin.open("/staff/setup/terms/zh")).submit("save", {"text": text})

@@ -169,7 +169,7 @@ async def test_every_form_redisplays_invalid_input_without_raw_api_errors(
         forms = (await admin.open(path)).page.select("main form[method=post][id]")
         original_html = admin.html
         for form in forms:
-            names = [str(field["name"]) for field in form.select("textarea, input[type=text]")]
+            names = [str(field["name"]) for field in form.select("textarea, input[name]:not([type])")]
             if not names:
                 continue
             admin.html = original_html

@@ -47,6 +47,8 @@ async def test_no_write_endpoint_ignores_a_precondition(store: kvstore.Client, t
             "/v1/orders": (await place_paid_order(paid_shop, paid_shop.buyer))["id"],
             "/v1/carts": (await paid_shop.post_ok(admin, "/v1/carts"))["id"],
             "/v1/catalogue/products": await shop.product_id("cup"),
+            "/v1/categories": (await paid_shop.post_ok(admin, "/v1/categories", {"name": "Cups"}))["id"],
+            "/v1/users": (await shop.register(Role.STAFF)).id,
             "/v1/users/me/addresses": (await address.json())["id"],
         }
         failures = []
