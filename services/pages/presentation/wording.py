@@ -340,7 +340,8 @@ REFUSALS: Final = {
     "handle_taken": N_("Another product already uses this URL handle."),
     "no_variants": N_("A product needs at least one variant. To stop selling it, untick “For sale”."),
     "product_too_large": N_(
-        "This product exceeds the size limit. Shorten the description, or remove variants or images."
+        "A product may have up to 400 KB of text and 250 images. Shorten the description, or remove variants or "
+        "images. If you changed many of them, save in two steps."
     ),
     "category_taken": N_("A category with this name already exists here."),
     "category_not_empty": N_("This category has subcategories. Move or delete them first."),
@@ -392,7 +393,7 @@ REFUSALS: Final = {
     "malformed_request": N_("Invalid request. Please reload the page."),
     **dict.fromkeys(_VALIDATION_CODES, _INVALID_FIELD),
     "invalid_parameter": N_("This search is not valid. Please check your entries."),
-    "body_too_large": N_("This form contains too much text. Please shorten it."),
+    "form_too_large": N_("This form contains too much text. The limit is %(limit)s."),
     "invalid_file": N_("This is not a product file that the shop can read, so nothing was imported. %(reason)s."),
     "empty_file": N_("Choose a file that is not empty."),
     "import_started": N_("This file has already been read with other answers. To change them, upload it again."),
@@ -580,6 +581,8 @@ def state_key(delivery_kind: str, state: str) -> str:
 
 def refusal_text(refusal: Refusal) -> str:
     """Return the untranslated message for an error. `refusal.values` fills in its placeholders."""
+    if refusal.code == "insufficient_stock" and any(error.code == "unknown_product" for error in refusal.errors):
+        return N_("A variant in this order has been removed, so it has no stock. Refund the customer instead.")
     return refusal.text or REFUSALS.get(refusal.code, N_("This request could not be completed."))
 
 
@@ -651,7 +654,10 @@ DOCUMENTS: Final = {
     "dispute_won": (N_("Dispute won"), N_("The customer's bank has returned this amount to the shop.")),
     "dispute_lost": (
         N_("Dispute lost"),
-        N_("The amount charged back when the dispute was opened will not be returned."),
+        N_(
+            "This amount will not be returned. It was deducted when the dispute was opened, so this entry counts as "
+            "zero in lists, totals and the export."
+        ),
     ),
     "adjustment_in": (N_("Adjustment"), _ADJUSTMENT),
     "adjustment_out": (N_("Adjustment"), _ADJUSTMENT),

@@ -50,7 +50,7 @@ TEMPLATES: Final = Path(__file__).parent.parent / "templates"
 _STATIC: Final = Path(__file__).parent.parent / "static"
 # Minify: strip comments and the whitespace around punctuation, except inside strings.
 _STYLE: Final = re.sub(
-    rb'(?s)("[^"]*")|/\*.*?\*/|\s+(?=[{}])|(?<=[{};:,])\s+', rb"\1", (_STATIC / "style.css").read_bytes()
+    rb'(?s)("[^"]*")|/\*.*?\*/|;?\s*(?=})|\s+(?=[{>])|(?<=[{};:,>])\s+', rb"\1", (_STATIC / "style.css").read_bytes()
 )
 _SOFT_BACKGROUNDS: Final = ("#eeeeea", "#262b29")  # light and dark `--soft`, where links have the least contrast
 
