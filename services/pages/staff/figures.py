@@ -6,6 +6,7 @@ from typing import Final, Literal, NamedTuple
 
 from services.contracts.orders import StatisticsBody
 from services.pages.staff.periods import Period, chosen_period, date_parameter
+from services.pages.visitor.backend import Refusal
 from services.pages.visitor.visit import Visit
 
 _DAILY_BARS_MAX: Final = 92  # a quarter
@@ -32,6 +33,8 @@ async def read_figures(visit: Visit) -> Figures:
     day = date_parameter(visit, "day")
     period = Period(day, day) if day else chosen_period(visit, reader.now().date())
     bounds = {"placed_from": reader.midnight(period.first), "placed_to": reader.midnight(period.last, 1)}
+    if bounds["placed_from"] == bounds["placed_to"]:  # the time zone skipped this day
+        raise Refusal("invalid_parameter", 400)
     hourly = None
     if period.days == 1:
         hourly = await visit.orders.get("/v1/order-statistics", StatisticsBody, **bounds)

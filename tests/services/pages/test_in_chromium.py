@@ -33,7 +33,8 @@ LIST_CONTROLS = """() => [...document.querySelectorAll("a[href], button, summary
 MARK_CONTROLS = """(part) => {
   if (part === "main") document.querySelector(part).focus();
   const controls = [...document.querySelectorAll(`${part} :is(a, button, summary, input, select, textarea)`)].filter(
-    (node) => node.checkVisibility() && !node.disabled && !node.ariaHidden && !(node.type === "radio" && !node.checked));
+    (node) => node.checkVisibility() && !node.disabled && !node.ariaHidden &&
+      !(node.type === "radio" && !node.checked));
   window.unreached = new Set(controls);
   document.addEventListener("focusin", ({ target }) => {
     if (getComputedStyle(target).outlineStyle !== "none") window.unreached.delete(target);

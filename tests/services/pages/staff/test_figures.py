@@ -135,6 +135,12 @@ async def invoiced_order(pages: Pages, book_price: int = 1070) -> dict[str, Any]
     return order
 
 
+async def test_a_day_that_the_time_zone_skipped_is_rejected(pages: Pages) -> None:
+    await pages.serve(zone=ZoneInfo("Pacific/Apia"))
+    staff = await pages.staff()
+    assert (await staff.open("/staff?day=2011-12-30")).status == 400
+
+
 def shown_amounts(staff: Visitor, selector: str) -> list[Decimal]:
     return [Decimal(cell.get_text().replace("€", "")) for cell in staff.page.select(f"{selector} td")]
 
