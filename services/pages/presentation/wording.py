@@ -393,6 +393,7 @@ REFUSALS: Final = {
     "malformed_request": N_("Invalid request. Please reload the page."),
     **dict.fromkeys(_VALIDATION_CODES, _INVALID_FIELD),
     "invalid_parameter": N_("This search is not valid. Please check your entries."),
+    "body_too_large": N_("This form contains too much text. Please shorten it."),
     "form_too_large": N_("This form contains too much text. The limit is %(limit)s."),
     "invalid_file": N_("This is not a product file that the shop can read, so nothing was imported. %(reason)s."),
     "empty_file": N_("Choose a file that is not empty."),

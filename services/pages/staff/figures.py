@@ -33,11 +33,11 @@ async def read_figures(visit: Visit) -> Figures:
     day = date_parameter(visit, "day")
     period = Period(day, day) if day else chosen_period(visit, reader.now().date())
     bounds = {"placed_from": reader.midnight(period.first), "placed_to": reader.midnight(period.last, 1)}
-    if bounds["placed_from"] == bounds["placed_to"]:  # the time zone skipped this day
-        raise Refusal("invalid_parameter", 400)
     hourly = None
     if period.days == 1:
         hourly = await visit.orders.get("/v1/order-statistics", StatisticsBody, **bounds)
+        if not hourly.intervals:  # the time zone skipped this day
+            raise Refusal("invalid_parameter", 400)
         # Hourly figures have a lower limit, which keeps the dashboard cheap during a sale unless a day is chosen.
         if hourly.is_complete or not (day or visit.parameter("from")):
             return Figures(period, "hour", hourly)
