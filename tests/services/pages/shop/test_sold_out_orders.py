@@ -89,6 +89,7 @@ async def test_customer_is_told_when_the_goods_are_gone(pages: Pages, outbox: Ou
     assert "Please do not pay" in await next_email(outbox, "sold out")
 
 
+@pytest.mark.slow
 async def test_customer_is_told_at_most_twice_that_the_goods_are_back(pages: Pages, outbox: Outbox) -> None:
     guest = await order_the_last_cup(pages)
     for number in range(3):

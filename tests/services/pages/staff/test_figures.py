@@ -183,7 +183,9 @@ async def test_invoice_totals_agree_with_the_export(pages: Pages, monkeypatch: p
     assert "Invoice 000001" in staff.text("#documents")
 
 
-@pytest.mark.parametrize("locale", ["en-GB", "de-DE", "zh-CN"])
+@pytest.mark.parametrize(
+    "locale", ["de-DE", *(pytest.param(tag, marks=pytest.mark.slow) for tag in ("en-GB", "zh-CN"))]
+)
 async def test_invoices_fit_a_small_phone(pages: Pages, browser: Browser, locale: str) -> None:
     order = await invoiced_order(pages, book_price=1_234_567)
     staff = await pages.staff()

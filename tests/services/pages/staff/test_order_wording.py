@@ -44,10 +44,10 @@ async def read_everything(story: Story, *untrue: str) -> str:
     ("payment", "delivery"),
     [
         *(("cash", delivery) for delivery in TRUE),
-        ("card", "parcel"),
         ("transfer", "pickup"),
-        ("credit", "service"),
-        ("free", "pickup"),
+        pytest.param("card", "parcel", marks=pytest.mark.slow),
+        pytest.param("credit", "service", marks=pytest.mark.slow),
+        pytest.param("free", "pickup", marks=pytest.mark.slow),
     ],
 )
 async def test_wording_is_true_in_every_state(story: Story, payment: str, delivery: str) -> None:
