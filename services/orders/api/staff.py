@@ -44,7 +44,7 @@ from services.shared.problems import Problem, parameter_problem
 from services.shared.spreadsheets.writing import CSV, XLSX
 from services.shared.store.audit_log import AuditLog
 from services.shared.store.idempotency import Response
-from services.shared.store.ids import Id, now_ms
+from services.shared.store.ids import ID_MAX, Id, now_ms
 from services.shared.store.records import encode
 from services.shared.store.sealing import DECODE_ERRORS
 
@@ -67,7 +67,8 @@ def _order_ids(count_max: int) -> Meta:
 
 
 def _parse_ids(text: str) -> list[int]:
-    return list(dict.fromkeys(map(int, text.split(","))))
+    """Return the distinct ids in a comma-separated list, skipping numbers that no order can have."""
+    return [number for number in dict.fromkeys(map(int, text.split(","))) if 0 < number <= ID_MAX]
 
 
 class SlipQuery(Query, frozen=True):

@@ -199,7 +199,7 @@ def _interval_starts_ms(query: StatisticsQuery, from_ms: int, to_ms: int) -> lis
 def _calendar_starts_ms(query: StatisticsQuery, from_ms: int, to_ms: int) -> Iterator[int]:
     """Yield `from_ms`, and then the start of each day or month before `to_ms`."""
     if (zone := find_zone(query.time_zone)) is None:
-        raise parameter_problem("time_zone", "invalid_value", "Use a time zone such as Europe/Berlin")
+        raise parameter_problem("time_zone", "not_found", "This time zone is unknown. Use one such as Europe/Berlin")
     if from_ms not in _CALENDAR_RANGE_MS or to_ms not in _CALENDAR_RANGE_MS:
         raise parameter_problem("calendar_unit", "not_combinable", "Choose a period between the years 1970 and 9998")
     start_ms = from_ms

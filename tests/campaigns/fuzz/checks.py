@@ -33,7 +33,7 @@ _SCHEMA_ERRORS = frozenset(
 _SEMANTIC_ERRORS = frozenset(
     {"not_combinable", "duplicate", "invalid_phone", "invalid_postal_code", "url_refused", "unknown_type"}
 )
-# Likewise for pagination cursors, references to pictures and categories, and lengths in bytes.
+# Likewise for pagination cursors, references to pictures, categories and time zones, and lengths in bytes.
 _SEMANTIC_ERRORS |= {"invalid_cursor", "not_found", "too_many_bytes"}
 # Likewise for conflicts between price table rows, or between the fields of a coupon or manufacturer.
 _SEMANTIC_ERRORS |= {

@@ -81,8 +81,10 @@ async def test_calendar_intervals_follow_the_time_zone(shop: Shop) -> None:
     assert [interval["begins_at"][5:13] for interval in days["intervals"]][-3:] == ["03-28T23", "03-29T22", "03-30T22"]
     months = await get_statistics(shop, 340 * 24 * HOUR_MS, calendar_unit="month", **berlin)
     assert [interval["begins_at"][:13] for interval in months["intervals"]][-2:] == ["2026-12-31T23", "2027-01-31T23"]
+    unknown_zone = await request_statistics(shop, 1, calendar_unit="day", time_zone="Europe")
+    (error,) = (await problem(unknown_zone, 400, "invalid_parameter"))["errors"]
+    assert (error["pointer"], error["code"]) == ("/time_zone", "not_found")
     for params in (
-        {"time_zone": "Europe"},
         {"placed_from": "0001-01-01T00:00:00Z"},
         {"placed_from": "9999-12-31T00:00:00Z", "placed_to": "9999-12-31T23:00:00Z"},
         {"placed_from": "2025-01-01T00:00:00Z"},

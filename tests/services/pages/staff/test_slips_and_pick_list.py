@@ -115,6 +115,9 @@ async def test_pick_list_totals_what_may_be_packed_and_hands_nothing_over(pages:
     assert staff.text("tfoot") == "3 Total 1"
     assert held["number"] in staff.text("#omitted")
 
+    await staff.open(f"/staff/packing/pick-list?order=0&order={whole['id']}&order={2**53}")  # no order has such an id
+    assert staff.text("tfoot") == "3 Total 1"
+
     await staff.open("/staff/packing")
     (checkbox,) = staff.page.select(f"#order-{partly_shipped['id']} [type=checkbox]")
     form = {**staff.fields("selected", {"then": "pick"}), str(checkbox["name"]): checkbox["value"]}
