@@ -666,6 +666,7 @@ class HoldReason(StrEnum):
     LOST_AFTER_REFUND = "lost_after_refund"
     UNRESERVED = "unreserved"
     UNDELIVERED = "undelivered"
+    PICKUP_REFUNDED = "pickup_refunded"
 
 
 class ShippingHold(StrEnum):

@@ -336,6 +336,7 @@ def _reopen(draft: Draft, lost: tuple[LineItem, ...]) -> None:
     draft.set_lines(changed_lines)
     if lost:  # a label for the rest of the order does not include these units
         require_new_label(draft)
+        settle(draft)
 
 
 def _undo_loss(draft: Draft, shipment: Shipment) -> None:

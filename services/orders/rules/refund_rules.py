@@ -38,6 +38,7 @@ from services.contracts.orders import (
 from services.contracts.states import GRANT, REFUND, GrantEvent, GrantState, OrderState, RefundEvent, RefundState
 from services.orders.providers.provider import DeclineCode, Operation, request_key
 from services.orders.records.orders import Attention, Grant, Order, Refund
+from services.orders.rules.bodies import awaits_pickup
 from services.orders.rules.draft import REFUND_JOB, Draft, FullOrder, job_subject, reconcile_soon, settle
 from services.orders.rules.refund_parts import NO_PURPOSE, GrantTotals, Purpose
 from services.shared.problems import Problem, field_problem
@@ -75,11 +76,13 @@ def refund(
     *,
     to_credit: bool = False,
     in_addition: bool = False,
+    may_hold: bool = False,
 ) -> Grant:
     """Grant a refund for `lines` and `shipping`, or `amount` as goodwill, or by default everything that remains.
 
     Each line specifies either a number of shipped units or an amount. If another grant is outstanding, staff must
-    confirm with `in_addition`.
+    confirm with `in_addition`. With `may_hold`, which requires `RELEASE_4_0`, refunding goods that are ready for pickup
+    puts the order on hold.
 
     Raises `Problem`: `order_state`, `not_in_order`, `invalid_body`, `amount_too_large`, `too_many_refunds`,
     `refund_outstanding`, and those of `pay_out`.
@@ -104,7 +107,17 @@ def refund(
         amount, purpose = totals.ungranted, totals.all_remaining(is_cancelled=False)
     check_grant(draft, amount)
     grant = add_grant(draft, GrantOrigin.STAFF, amount, reason, purpose)
+    if may_hold and awaits_pickup(order) and _covers_uncollected_goods(draft, grant):
+        draft.hold(HoldReason.PICKUP_REFUNDED)
     return pay_new_grant(draft, grant.number, to_credit=to_credit)
+
+
+def _covers_uncollected_goods(draft: Draft, grant: Grant) -> bool:
+    """Return whether a new grant refunds an uncollected unit in full, instead of only reducing its price."""
+    totals = grant_totals(draft)
+    uncollected = {line.sku: line for line in draft.order.lines if line.shipped > line.delivered}
+    parts = [part for part in grant.lines if part.sku in uncollected]
+    return not totals.ungranted or any(part.quantity or not totals.remaining(uncollected[part.sku]) for part in parts)
 
 
 def pay_new_grant(draft: Draft, number: int, *, to_credit: bool) -> Grant:

@@ -159,6 +159,7 @@ ATTENTION: Final = {
     "held_by_staff": N_("A staff member put this order on hold. Check the notes."),
     "changed_after_release": N_("The address or payment changed after the hold was released. Review the order."),
     "undelivered": N_("Items did not reach the customer. Contact them, then try again or cancel the items."),
+    "pickup_refunded": N_("Items were refunded before pickup. Select “Not picked up”, or release the hold."),
     "withdrawal": N_("A withdrawal is awaiting review. Check the sender and the withdrawal period."),
     "withdrawn_by_customer": N_("The customer submitted a withdrawal. Confirm it, close it or cancel the items."),
     "money_came_back": N_("A refund issued directly through the provider failed. Review the refunds."),

@@ -10,6 +10,7 @@ from services.shared.store.migrations import Release
 # Written only once the gate is enabled. For example: "orders.records.orders.Order.gift_note": RELEASE_4_0
 GATED: Final[dict[str, Release]] = {
     "contracts.orders.HoldReason.undelivered": RELEASE_4_0,
+    "contracts.orders.HoldReason.pickup_refunded": RELEASE_4_0,
     "contracts.catalogue.imports.Remark.code.blank_kept": RELEASE_4_0,
     "contracts.catalogue.imports.Remark.code.category_left_out": RELEASE_4_0,
     "contracts.catalogue.imports.Remark.code.changed_in_shop": RELEASE_4_0,

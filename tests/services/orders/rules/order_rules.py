@@ -231,7 +231,7 @@ class OrderRules(RuleBasedStateMachine):
     @rule(amount=st.none() | st.integers(1, 30))
     def refund(self, amount: int | None) -> None:
         before = total_granted(self.full_order())
-        if self.try_command(lambda draft: refund_rules.refund(draft, amount, "late", in_addition=True)):
+        if self.try_command(lambda draft: refund_rules.refund(draft, amount, "late", in_addition=True, may_hold=True)):
             assert total_granted(self.full_order()) == (self.order.captured if amount is None else before + amount)
 
     @rule(sku=st.sampled_from(SKUS), count=quantity, is_amount=st.booleans())

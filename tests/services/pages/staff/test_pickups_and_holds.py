@@ -53,6 +53,35 @@ async def test_chargeback_stops_the_handover_of_a_ready_pickup(story: Story, mon
 
 
 @integration
+@pytest.mark.parametrize("refund", [{"everything": "on"}, {"pieces:cup": 1}, {"reduction:cup": "12.50"}])
+async def test_refund_stops_the_handover_of_a_ready_pickup(story: Story, refund: dict[str, object]) -> None:
+    await story.place("card", "pickup")
+    await story.do("ship")
+    await story.do("refund", {**refund, "reason": "asked by phone"})
+    assert "refunded before pickup" in story.staff.text("#hold")
+    assert "deliver-1" not in story.staff.forms()
+    assert "cannot be picked up at the moment" in story.customer.text("#waits")
+
+    await story.do("take-back-1", {"reason": "refunded"})
+    assert "refunded before pickup" not in story.staff.text()
+    await story.pages.paid_shop.assert_audit_clean()
+
+
+@integration
+async def test_reduced_or_released_pickup_can_be_handed_over(story: Story) -> None:
+    await story.place("card", "pickup")
+    await story.do("ship")
+    await story.do("refund", {"reduction:cup": "2", "reason": "scratched"})
+    await story.staff.wait_for_text("Refunded")
+    assert "deliver-1" in story.staff.forms()
+
+    await story.do("refund", {"everything": "on", "reason": "on the house"})
+    await story.do("release")
+    await story.do("deliver-1")
+    await story.customer.wait_for_text("Completed", "#state")
+
+
+@integration
 async def test_old_pickup_is_not_taken_for_collected(story: Story, monkeypatch: pytest.MonkeyPatch) -> None:
     await story.place("cash", "pickup")
     await story.do("ship")
