@@ -86,7 +86,7 @@ def filter_failure(
 ) -> bool:
     """Discard an "invalid query parameter accepted" failure if the parameter was valid as sent.
 
-    URL encoding drops empty lists and turns numbers into strings.
+    URL encoding drops empty lists and turns numbers and null into strings.
     """
     match = re.search(r"Invalid component: parameter `(\w+)` in query - ", failure.message)
     if not isinstance(failure, AcceptedNegativeData) or match is None:
@@ -97,7 +97,8 @@ def filter_failure(
         return parameter is not None and bool(parameter.is_required)
     if parameter is None or len(values) > 1:
         return True
-    return not jsonschema_rs.is_valid(parameter.validation_schema, values[0], validate_formats=True)
+    value = None if values[0] == "null" and jsonschema_rs.is_valid(parameter.validation_schema, None) else values[0]
+    return not jsonschema_rs.is_valid(parameter.validation_schema, value, validate_formats=True)
 
 
 def _has_whole_floats(value: Any) -> bool:
