@@ -157,7 +157,7 @@ _clusters:
 	@echo "pytest (4 workers): cluster and simulation tests, in parallel with mypy"
 	@$(PYTEST) --tier integration tests/cluster tests/campaigns/simulation
 
-# Every process of this virtual environment is measured while the hook exists: see tests/support/process_coverage.py.
+# Every process of this virtual environment is measured while the hook exists: see bench/rig/process_coverage.py.
 # The report is written even if tests fail. TESTS=tests/kvstore/raft selects tests.
 COVERAGE := build/coverage
 COVERAGE_PYTHON := $(COVERAGE)/venv/bin/python
@@ -166,7 +166,7 @@ coverage:
 	@rm -rf $(COVERAGE_HOOK) $(COVERAGE)/data $(COVERAGE)/html $(COVERAGE)/report.txt
 	@$(MAKE) --no-print-directory VENV=$(COVERAGE)/venv $(COVERAGE)/venv/installed-to-test
 	@mkdir $(COVERAGE)/data
-	@ln -sf "$$PWD/tests/support/process_coverage.py" "$$(dirname $(COVERAGE_HOOK))/coverage_hook.py"
+	@ln -sf "$$PWD/bench/rig/process_coverage.py" "$$(dirname $(COVERAGE_HOOK))/coverage_hook.py"
 	@echo 'import coverage_hook; coverage_hook.start()' > $(COVERAGE_HOOK)
 	@echo "pytest (4 workers), with coverage"
 	@$(COVERAGE_PYTHON) -m pytest -n 4 $(SHARED) $(TESTS); status=$$?; \

@@ -1,8 +1,3 @@
-"""Importing this package clears the shell's settings.
+"""The tests and campaigns. pytest imports this package first, before any module that reads a setting on import."""
 
-pytest, the campaigns and the benchmarks all import it first, before any module that reads a setting on import.
-"""
-
-from tests.support.environment import clear_inherited_settings
-
-clear_inherited_settings()
+import bench  # noqa: F401 - clears the shell's settings

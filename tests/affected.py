@@ -21,7 +21,8 @@ from typing import Final
 
 import pytest
 
-from tests.support.imports import ROOT, imported_modules, modules, relative_path
+from bench.rig.environment import ROOT
+from tests.support.imports import imported_modules, modules, relative_path
 
 # `make check` should finish within a minute, including ruff, mypy and pytest's startup.
 TIME_BUDGET_S: Final = 35

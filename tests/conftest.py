@@ -17,17 +17,17 @@ import pytest
 import structlog
 from hypothesis.internal.conjecture import engine, providers
 
+from bench.rig import forks
+from bench.rig.environment import SECRETS, working_directory
 from kvstore.cli.shared import GC_THRESHOLDS
-from tests.support.environment import SECRETS, working_directory
 from tests.support.in_memory import use_small_stores
 from tests.support.length import IS_LONG_RUN, length
 from tests.support.loops import CheckedLoop, IdleClockLoop
-from tests.support.rig import forks
 from tests.support.seeds import seed_generators
 
 if TYPE_CHECKING:
+    from bench.rig.cluster import Cluster
     from tests.support.fakes.pki import Pki
-    from tests.support.rig.cluster import Cluster
 
 # By default Hypothesis shrinks a failing example for up to five minutes, so the test would time out and be reported as
 # flaky.
@@ -157,8 +157,8 @@ def tls_cluster(
     request: pytest.FixtureRequest, pki: Pki, tmp_path_factory: pytest.TempPathFactory
 ) -> Iterator[Cluster]:
     """Yield a running cluster that requires TLS. It has one node unless the security campaign asks for more."""
+    from bench.rig.cluster import Cluster
     from tests.campaigns.security.run_options import get_run_options
-    from tests.support.rig.cluster import Cluster
 
     cluster = Cluster(
         tmp_path_factory.mktemp("cluster"),

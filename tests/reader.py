@@ -19,7 +19,7 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from tests.support.patience import PATIENCE_S
+from bench.rig.patience import PATIENCE_S
 
 _EXAMPLE: Final = re.compile(r"^```(python|sh)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 _FILE_NAME_COMMENT: Final = re.compile(r"# (\w+\.py)\n")

@@ -20,6 +20,7 @@ import kvstore
 from bench.common import markdown
 from bench.common.arguments import absolute_path, between
 from bench.common.results import BenchError
+from bench.rig.cluster import until
 from bench.sale import measure as sale
 from bench.sale.connections import Connection
 from bench.sale.shop import ADMIN
@@ -36,7 +37,6 @@ from services.orders.records.products import PRODUCTS_CHANGED, on_hand_key, tota
 from services.shared.auth.tokens import Role
 from services.shared.store.ids import IdGenerator, now_ms
 from services.users.service import create_staff
-from tests.support.rig.cluster import until
 
 _PUTS_PER_TXN = 1000  # a transaction is limited to 1,024 operations
 _TIMEOUT_S = 600.0  # ten times as long as exporting 100,000 products

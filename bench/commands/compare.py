@@ -26,12 +26,12 @@ from bench.common.arguments import absolute_path, between, subset_of
 from bench.common.processes import run_tool
 from bench.common.results import BenchError, Machine, Measurement, write_json
 from bench.peers.etcd import Etcd, LoadSettings
+from bench.rig.environment import ROOT
+from bench.rig.process import Process
 from bench.sale import measure as sale
 from bench.store.load import Point
 from bench.store.workloads import Kind
 from bench.visit import measure as visit
-from tests.support.rig.cluster import ROOT
-from tests.support.rig.process import Process
 
 WORKING_TREE = "working tree"
 KEYS = 2000  # as in `python -m bench core`

@@ -21,11 +21,11 @@ from bench.common.cluster import MeasuredCluster, populate
 from bench.common.processes import current_commit
 from bench.common.results import ROUNDS_MIN, BenchError, Measurement, Report, write_json
 from bench.peers.etcd import KINDS, SYSTEM, Etcd, LoadSettings
+from bench.rig.cluster import free_ports
+from bench.rig.process import Process, python
 from bench.store import clients, load, workloads
 from bench.store.load import Load, Point
 from bench.store.workloads import Kind
-from tests.support.rig.cluster import free_ports
-from tests.support.rig.process import Process, python
 
 # The points that every round measures, including those in the published tables.
 _MAIN_POINTS = (

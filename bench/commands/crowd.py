@@ -25,7 +25,7 @@ from bench.crowd.figures import TIMELINE_STEP_S
 from bench.crowd.measure import KINDS, Result, Run, Scenario, measure
 from bench.crowd.shop import PROXIES
 from bench.crowd.visitors import BROWSER_CONNECTIONS, VisitorTiming
-from tests.support.rig.process import Process, python
+from bench.rig.process import Process, python
 
 _DEFAULT_SCENARIOS = "ample:0.7,ample:2,ample:5,ample:10,scarce:10000people,sign-ins:5,crawler:10"
 _SCENARIO_PATTERN = re.compile(rf"({'|'.join(KINDS)}):(?:([\d.]+)|([1-9]\d*)people)(?::([1-9]\d*)s)?")

@@ -23,8 +23,8 @@ from bench.common import machine, markdown
 from bench.common.arguments import between
 from bench.common.cluster import MeasuredCluster
 from bench.common.results import BenchError
+from bench.rig.environment import ROOT
 from demo.seed.products import generate_product
-from tests.support.imports import ROOT
 
 _POLL_INTERVAL_S = 0.02
 _SEED = 1

@@ -16,11 +16,11 @@ from rich.console import Console
 from bench.commands import compare, report
 from bench.common import machine, markdown
 from bench.common.results import BenchError, Machine, write_json
+from bench.rig.environment import ROOT
+from bench.rig.process import Process, python
 from bench.scale_out import ceiling
 from bench.scale_out.leader import RUN_FILE, SAMPLES_FILE, Run, Samples
 from bench.scale_out.traffic import Workload
-from tests.support.rig.cluster import ROOT
-from tests.support.rig.process import Process, python
 
 _WINDOW_S = 10.0  # twice the lifetime of a cached page
 _TIMEOUT_S = 7200.0  # a round with the longest window takes an hour

@@ -21,8 +21,8 @@ from rich.table import Table
 from bench.common.cluster import MeasuredCluster
 from bench.common.processes import require, run_tool
 from bench.common.results import BenchError
-from tests.support.rig.cluster import free_ports
-from tests.support.rig.process import Process, python, wait_until
+from bench.rig.cluster import free_ports
+from bench.rig.process import Process, python, wait_until
 
 _VALUE = "xxx"
 # The command that redis-benchmark sends for each of its tests.

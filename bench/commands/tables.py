@@ -20,9 +20,9 @@ from bench.common.results import ROUNDS_MIN, BenchError, Measurement, Report, me
 from bench.failover.trial import Fault
 from bench.peers import etcd
 from bench.peers.web import sale as web_sale
+from bench.rig.environment import ROOT
 from bench.store import clients
 from bench.store.load import BACKGROUND_PUTS_PER_SECOND
-from tests.support.imports import ROOT
 
 README = ROOT / "README.md"
 PERFORMANCE_PAGE = ROOT / "docs/store/performance.md"

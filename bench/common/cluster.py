@@ -9,9 +9,9 @@ from typing import Self
 
 import kvstore
 from bench.common.results import BenchError
+from bench.rig.cluster import Cluster
+from bench.rig.process import wait_until
 from kvstore.protocol import versions
-from tests.support.rig.cluster import Cluster
-from tests.support.rig.process import wait_until
 
 NODES = 3
 # A local node normally responds within milliseconds.

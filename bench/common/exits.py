@@ -7,8 +7,8 @@ from typing import NoReturn
 from rich.console import Console
 
 from bench.common.results import BenchError
+from bench.rig.process import ProcessError
 from kvstore import KvError
-from tests.support.rig.process import ProcessError
 
 
 def exit_code(measure: Callable[[], int], console: Console) -> int:

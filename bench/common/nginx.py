@@ -10,9 +10,9 @@ from pathlib import Path
 
 from bench.common.processes import require
 from bench.common.results import BenchError
+from bench.rig.environment import ROOT
+from bench.rig.process import Process
 from kvstore.cli.certs.authority import issue, new_authority
-from tests.support.rig.cluster import ROOT
-from tests.support.rig.process import Process
 
 _CONFIG_DIRECTORY = ROOT / "deploy/nginx"
 _PORTS = {"pages": 8000, "users": 8001, "orders": 8002}

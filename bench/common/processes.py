@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from bench.common.results import BenchError
-from tests.support.imports import ROOT
+from bench.rig.environment import ROOT
 
 
 def check_imports(tree: Path) -> None:

@@ -8,8 +8,8 @@ from pathlib import Path
 
 from bench.common.processes import require
 from bench.common.results import BenchError
-from tests.support.rig.cluster import ROOT
-from tests.support.rig.process import Process
+from bench.rig.environment import ROOT
+from bench.rig.process import Process
 
 CADDYFILE = ROOT / "deploy/one-machine/Caddyfile"
 # Service -> the text that precedes its port in the Caddyfile, and that port.

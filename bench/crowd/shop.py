@@ -23,6 +23,9 @@ from bench.common import machine, nginx, proxy
 from bench.common.cluster import find_leader
 from bench.common.results import BenchError
 from bench.crowd.accounts import Account, create_sessions
+from bench.rig.cluster import free_ports
+from bench.rig.process import python
+from bench.rig.shop import ServiceProcess
 from bench.sale import measure as sale
 from bench.sale.connections import ConnectionPool
 from bench.sale.shop import ADMIN, OurShop
@@ -34,9 +37,6 @@ from services.admin.audit.orders.orders import ORDERS
 from services.admin.audit.run import Report
 from services.contracts.states import OrderState
 from services.orders.records.orders import STATE_INDEX, Order, decode_order
-from tests.support.rig.cluster import free_ports
-from tests.support.rig.process import python
-from tests.support.rig.shop import ServiceProcess
 
 PROXIES = ("caddy", "nginx")
 _CADDY_UNIT = proxy.CADDYFILE.parent / "caddy.service.d/own-shop.conf"

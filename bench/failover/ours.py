@@ -13,6 +13,8 @@ import kvstore
 from bench.common.cluster import NODES, MeasuredCluster
 from bench.common.results import BenchError
 from bench.failover.trial import Client, WriteFailed
+from bench.rig.cluster import until
+from bench.rig.patience import PATIENCE_S
 from bench.sale.buyers import FIRST_USER_ID, Buyers
 from bench.sale.connections import ConnectionPool
 from bench.sale.measure import Run, count_webhooks, provider_auth, running
@@ -20,8 +22,6 @@ from bench.sale.orders import Order, synthetic
 from bench.sale.shop import OurShop
 from services.admin.audit.orders.orders import ORDERS
 from services.orders.records.orders import decode_order
-from tests.support.patience import PATIENCE_S
-from tests.support.rig.cluster import until
 
 # About 50 purchases per second. A few fast buyers would soon all be waiting for the frozen worker, and their wait would
 # look like a pause of the whole shop.

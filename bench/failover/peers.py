@@ -17,8 +17,8 @@ from bench.failover.trial import Client, WriteFailed
 from bench.peers import patroni
 from bench.peers.etcd import Etcd, LoadSettings, installed_version
 from bench.peers.postgres_server import find_program
+from bench.rig.patience import PATIENCE_S
 from kvstore.protocol import defaults
-from tests.support.patience import PATIENCE_S
 
 # Far shorter than a deployment could afford, so that the client adds little to a pause.
 _ETCD_ATTEMPT_TIMEOUT_S = 0.03

@@ -20,12 +20,12 @@ from msgspec import Struct, field
 
 from bench.common.processes import require, run_tool
 from bench.common.results import BenchError, Measurement
+from bench.rig.cluster import free_ports
+from bench.rig.patience import PATIENCE_S
+from bench.rig.process import Process, wait_until
 from bench.store import etcd_grpc, load, workloads
 from bench.store.load import Load, Point
 from bench.store.workloads import Kind
-from tests.support.patience import PATIENCE_S
-from tests.support.rig.cluster import free_ports
-from tests.support.rig.process import Process, wait_until
 
 SYSTEM = "etcd (3 nodes, gRPC)"
 NODES = 3

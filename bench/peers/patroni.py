@@ -15,10 +15,10 @@ from bench.common import machine
 from bench.common.processes import run_tool
 from bench.common.results import BenchError
 from bench.peers.postgres_server import DATABASE, USER, find_program, unprivileged_user
-from tests.support.imports import ROOT
-from tests.support.patience import PATIENCE_S
-from tests.support.rig.cluster import free_ports
-from tests.support.rig.process import Process, wait_until
+from bench.rig.cluster import free_ports
+from bench.rig.environment import ROOT
+from bench.rig.patience import PATIENCE_S
+from bench.rig.process import Process, wait_until
 
 # Patroni raises any shorter timer to these values.
 _CLUSTER_SETTINGS = {"ttl": 20, "loop_wait": 1, "retry_timeout": 3, "synchronous_mode": "quorum"}

@@ -15,7 +15,7 @@ from pathlib import Path
 from bench.common import machine
 from bench.common.processes import require, run_tool
 from bench.common.results import BenchError
-from tests.support.rig.process import Process, wait_until
+from bench.rig.process import Process, wait_until
 
 DATABASE = "postgres"
 USER = "bench"

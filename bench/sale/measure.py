@@ -21,6 +21,10 @@ from msgspec import Struct
 
 from bench.common import machine
 from bench.common.results import BenchError, Measurement, percentile
+from bench.rig.cluster import free_ports
+from bench.rig.shop import (
+    SandboxProcess,
+)
 from bench.sale.buyers import Buyers
 from bench.sale.connections import ConnectionPool
 from bench.sale.orders import Demand, Order
@@ -29,10 +33,6 @@ from bench.sale.system import COUPON, Product, SaleSystem, Setup, SupportsDocume
 from services.shared.events.signatures import new_secret
 from services.shared.http.connections import raise_descriptor_limit
 from services.users.authentication.signing_keys import KeyRing
-from tests.support.rig.cluster import free_ports
-from tests.support.rig.shop import (
-    SandboxProcess,
-)
 
 WORKLOAD = "paid sales"
 BUYERS = 256

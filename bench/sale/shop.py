@@ -23,6 +23,15 @@ import kvstore
 from bench.common import machine
 from bench.common.cluster import NODES, MeasuredCluster
 from bench.common.results import BenchError
+from bench.rig.cluster import free_ports
+from bench.rig.process import Process, python
+from bench.rig.shop import (
+    SANDBOX_AUDIT_OPTION,
+    ServiceProcess,
+    Shop,
+    WorkerProcess,
+    sandbox_variables,
+)
 from bench.sale.connections import ConnectionPool
 from bench.sale.orders import CURRENCY, STOCK
 from bench.sale.system import COUPON, Product, Setup
@@ -48,15 +57,6 @@ from services.shared.store.personal_data import SHOP, personal_data
 from services.shared.store.records import encode
 from services.shared.work.jobs import EMAIL_JOB, queue_of
 from services.users.authentication.signing_keys import SIGNING_KEYS
-from tests.support.rig.cluster import free_ports
-from tests.support.rig.process import Process, python
-from tests.support.rig.shop import (
-    SANDBOX_AUDIT_OPTION,
-    ServiceProcess,
-    Shop,
-    WorkerProcess,
-    sandbox_variables,
-)
 
 ADMIN = "bench"  # the name of our access key
 _SETUP_CONCURRENCY = 16

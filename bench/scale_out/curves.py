@@ -21,6 +21,10 @@ from msgspec.structs import replace
 from bench.common import machine
 from bench.common.cluster import MeasuredCluster, populate
 from bench.common.results import Measurement
+from bench.rig.cluster import free_ports, until
+from bench.rig.patience import PATIENCE_S
+from bench.rig.process import Process
+from bench.rig.shop import Shop
 from bench.sale import measure as sale
 from bench.sale import orders
 from bench.sale.shop import OurShop
@@ -30,10 +34,6 @@ from bench.store import load, workloads
 from bench.visit import measure as visit
 from bench.visit.shop import ShopWithStorefront
 from bench.visit.visitors import VISITS_PER_CYCLE, Catalogue
-from tests.support.patience import PATIENCE_S
-from tests.support.rig.cluster import free_ports, until
-from tests.support.rig.process import Process
-from tests.support.rig.shop import Shop
 
 PAGES = "pages"
 ORDERS = "orders"

@@ -11,10 +11,10 @@ import msgspec
 
 from bench.common.processes import run_tool
 from bench.common.results import BenchError, Measurement, percentile
+from bench.rig.environment import ROOT
 from bench.store import callers, workloads
 from bench.store.load import Load
 from bench.store.workloads import Kind
-from tests.support.imports import ROOT
 
 KINDS = (Kind.GET, Kind.PUT)
 _START_TIMEOUT_S = 60.0  # importing and connecting normally take a second

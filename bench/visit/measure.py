@@ -20,6 +20,7 @@ from msgspec import Struct
 
 from bench.common import machine, proxy
 from bench.common.results import BenchError, Measurement, percentile
+from bench.rig.cluster import free_ports
 from bench.sale import measure as sale
 from bench.sale.connections import Connection, ConnectionPool, client_address
 from bench.sale.system import Setup
@@ -34,7 +35,6 @@ from bench.visit.visitors import (
     plan_visit,
     visit,
 )
-from tests.support.rig.cluster import free_ports
 
 WORKLOAD = "visits"
 VISITORS = 32  # visitors never pause, so this saturates the shop, and more would only add latency

@@ -6,12 +6,12 @@ import asyncio
 from pathlib import Path
 
 import kvstore
+from bench.rig.cluster import free_ports
+from bench.rig.shop import ServiceProcess
 from bench.sale.shop import ADMIN, OurShop
 from bench.visit.visitors import PASSWORD, SEED, Catalogue
 from demo.seed.load import load_images, load_prices, load_products, load_users
 from services.admin.access_keys import provision_access_keys
-from tests.support.rig.cluster import free_ports
-from tests.support.rig.shop import ServiceProcess
 
 # Trust the addresses that Caddy and the storefront forward, so that rate limits apply per visitor.
 _PROXY_OPTIONS = ("--no-access-log", "--trusted-proxy=127.0.0.1")

@@ -6,6 +6,7 @@ import asyncio
 import tomllib
 from collections.abc import Iterable, Iterator
 
+from bench.rig.environment import ROOT
 from docs.site.markup import table
 from kvstore.protocol.model import (
     BLOCK_ARGUMENTS_MAX,
@@ -21,7 +22,6 @@ from kvstore.redis.protocol.reply import REPLY_BYTES_MAX
 from kvstore.redis.storage.database import KEY_NAME_BYTES_MAX, STRING_BYTES_MAX
 from kvstore.work import WORK_US_MAX
 from tests.kvstore.redis.command_lists import command_groups, documented_commands, probe_support
-from tests.support.imports import ROOT
 
 
 def page() -> Iterator[str]:

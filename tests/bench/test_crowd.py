@@ -18,7 +18,7 @@ from bench.crowd import figures, queue_script
 from bench.crowd.api_bots import ApiBot
 from bench.crowd.measure import Result, count_unconfirmed
 from bench.crowd.visitors import ABANDONED, COMPLETED, GAVE_UP, SOLD_OUT, Observations, Visitor, VisitorTiming
-from tests.support.patience import PATIENCE_S
+from bench.rig.patience import PATIENCE_S
 
 pytestmark = pytest.mark.slow
 

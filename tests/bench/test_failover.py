@@ -17,8 +17,8 @@ from bench.commands.failover import check_our_writes
 from bench.common.results import BenchError
 from bench.failover.ours import Store
 from bench.failover.trial import Client, Fault, Timing, WriteFailed, measure
-from tests.support.patience import block_until, until
-from tests.support.rig.process import Process
+from bench.rig.patience import block_until, until
+from bench.rig.process import Process
 
 
 class FaultyStore(Store):

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.environment import working_directory
+from bench.rig.environment import working_directory
 
 pytestmark = pytest.mark.slow
 

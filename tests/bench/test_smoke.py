@@ -16,8 +16,8 @@ from typing import Any
 import pytest
 
 from bench.common.results import BenchError
+from bench.rig.process import Process, python
 from bench.scale_out.quota import Quota
-from tests.support.rig.process import Process, python
 from tests.support.skips import needs_git
 
 pytestmark = pytest.mark.slow

@@ -7,7 +7,7 @@ from itertools import chain
 
 from packaging.requirements import Requirement
 
-from tests.support.imports import ROOT
+from bench.rig.environment import ROOT
 
 # The other groups contain development tools, which only `make` installs, at the versions in constraints.txt.
 _RUNTIME_GROUPS = ("shop", "traces")

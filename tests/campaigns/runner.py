@@ -45,8 +45,8 @@ from rich.console import Console
 from rich.live import Live
 from rich.text import Text
 
+from bench.rig.environment import working_directory
 from tests.support.checkers.verdict import Inconsistent
-from tests.support.environment import working_directory
 
 T = TypeVar("T")
 OptionsT = TypeVar("OptionsT", bound=msgspec.Struct)

@@ -5,9 +5,9 @@ from __future__ import annotations
 import asyncio
 import itertools
 
+from bench.rig.patience import PATIENCE_S
 from kvstore import Client
 from tests.support.length import length
-from tests.support.patience import PATIENCE_S
 
 WRITER_COUNT = 4
 # Keeps the writers from saturating the CPU.

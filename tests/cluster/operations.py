@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import shutil
 
-from tests.support import patience
-from tests.support.patience import PATIENCE_S
-from tests.support.rig.cluster import Cluster, run_command, until
+from bench.rig import patience
+from bench.rig.cluster import Cluster, run_command, until
+from bench.rig.patience import PATIENCE_S
 
 # Several appends' worth of log, so that a joining node pauses in the configuration of that time.
 MEGABYTES_WHILE_ALONE = 12

@@ -17,13 +17,12 @@ from pathlib import Path
 import pytest
 
 import kvstore
-from kvstore.backup.directory import DirectoryReader
-from kvstore.protocol import versions
-from tests.support import patience
-from tests.support.patience import PATIENCE_S
-from tests.support.rig.cluster import ROOT, Cluster, NodeProcess, free_ports, run_command, until
-from tests.support.rig.process import Process, python
-from tests.support.rig.shop import (
+from bench.rig import patience
+from bench.rig.cluster import Cluster, NodeProcess, free_ports, run_command, until
+from bench.rig.environment import ROOT
+from bench.rig.patience import PATIENCE_S
+from bench.rig.process import Process, python
+from bench.rig.shop import (
     SANDBOX_AUDIT_OPTION,
     SandboxProcess,
     ServiceProcess,
@@ -32,6 +31,8 @@ from tests.support.rig.shop import (
     command,
     sandbox_variables,
 )
+from kvstore.backup.directory import DirectoryReader
+from kvstore.protocol import versions
 
 CHECKOUT = os.environ.get("KVSTORE_PREVIOUS", "")
 

@@ -8,9 +8,9 @@ import pytest
 from aiohttp import ClientSession
 from prometheus_client.parser import text_string_to_metric_families
 
+from bench.rig.cluster import Cluster, free_ports, until
+from bench.rig.patience import PATIENCE_S
 from kvstore import Refused
-from tests.support.patience import PATIENCE_S
-from tests.support.rig.cluster import Cluster, free_ports, until
 
 
 class HttpCluster(Cluster):

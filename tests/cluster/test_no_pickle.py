@@ -14,10 +14,11 @@ from pathlib import Path
 
 import pytest
 
+from bench.rig import patience
+from bench.rig.cluster import Cluster
+from bench.rig.environment import ROOT
+from bench.rig.patience import PATIENCE_S
 from tests.cluster.programs.no_pickle_node import MARKER_VARIABLE
-from tests.support import patience
-from tests.support.patience import PATIENCE_S
-from tests.support.rig.cluster import ROOT, Cluster
 
 # Enough for several flushes, each of which compacts the log, so that the killed node needs a snapshot.
 BATCHES = 20

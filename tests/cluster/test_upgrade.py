@@ -13,6 +13,10 @@ from typing import get_args
 
 import pytest
 
+from bench.rig import patience
+from bench.rig.cluster import CLI_MODULE, Cluster, run_command, until
+from bench.rig.environment import ROOT
+from bench.rig.patience import PATIENCE_S
 from kvstore import Client, OutcomeUnknown, Refused, Unavailable
 from kvstore.backup.format import FORMAT, BackupWriter, Header
 from kvstore.protocol import model, versions
@@ -26,10 +30,7 @@ from tests.cluster.operations import (
     run_cli,
     wait_for_version,
 )
-from tests.support import patience
-from tests.support.patience import PATIENCE_S
-from tests.support.rig.cluster import CLI_MODULE, ROOT, Cluster, run_command, until
-from tests.support.rig.damage import TableDamage
+from tests.support.damage import TableDamage
 
 NEXT_MAIN = "tests.cluster.programs.next_version"
 NEXT_VERSION = versions.VERSION + 1

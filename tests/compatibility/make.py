@@ -22,6 +22,9 @@ import time_machine
 import uvloop
 
 import kvstore
+from bench.rig.cluster import until
+from bench.rig.environment import ROOT, working_directory
+from bench.rig.patience import PATIENCE_S
 from demo.seed.prices import COUPONS, TABLES
 from services.admin.audit.run import audit
 from services.contracts.catalogue.products import quote_segment
@@ -52,10 +55,7 @@ from services.users.service import create_staff
 from tests.compatibility.archive import RELEASES, Manifest, pack
 from tests.kvstore.backup.encryption_keys import generate_key as new_write_key
 from tests.kvstore.backup.sites import Site
-from tests.support.environment import working_directory
 from tests.support.fakes.gateway import InProcessGateway
-from tests.support.patience import PATIENCE_S
-from tests.support.rig.cluster import ROOT, until
 from tests.support.shop.busy_shop import run_scenarios
 from tests.support.shop.job_runs import create_job_run, decode_job
 from tests.support.shop.limited_releases import release_shoe

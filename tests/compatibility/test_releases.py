@@ -21,6 +21,7 @@ import pytest
 from click.testing import CliRunner
 
 import kvstore
+from bench.rig.environment import ROOT
 from kvstore.cli.backup import restore
 from services.admin.audit.run import audit
 from services.admin.sql_export.command import export_tables
@@ -43,7 +44,6 @@ from services.shared.work.jobs import queue_of
 from services.shared.work.worker import Worker
 from tests.compatibility.archive import RELEASES, Manifest, unpack
 from tests.support.fakes.gateway import InProcessGateway
-from tests.support.imports import ROOT
 from tests.support.shop.job_runs import create_job_run
 from tests.support.shop.paid_shop import PaidShop
 from tests.support.shop.shop import problem, sync_erased_list

@@ -15,19 +15,20 @@ from pathlib import Path
 import aiohttp
 import pytest
 
-from demo.page.local_cluster import DemoFailed, LocalCluster, _is_kvstore_process
-from services.shared.local_shop import USERS_STORE, LocalStore
-from services.shared.private_files import ADMIN, access_key
-from services.shared.store.master_keys import MASTER_KEY
-from tests.support.length import length
-from tests.support.rig.cluster import ROOT, free_base_port, free_ports
-from tests.support.rig.process import Process, python
-from tests.support.rig.shop import (
+from bench.rig.cluster import free_base_port, free_ports
+from bench.rig.environment import ROOT
+from bench.rig.process import Process, python
+from bench.rig.shop import (
     SandboxProcess,
     ServiceProcess,
     WorkerProcess,
     sandbox_variables,
 )
+from demo.page.local_cluster import DemoFailed, LocalCluster, _is_kvstore_process
+from services.shared.local_shop import USERS_STORE, LocalStore
+from services.shared.private_files import ADMIN, access_key
+from services.shared.store.master_keys import MASTER_KEY
+from tests.support.length import length
 
 KILL_TO_ORDER_MS_MAX = 3000  # from killing the leader to the next order; twice the documented median
 

@@ -9,12 +9,12 @@ import msgspec
 import pytest
 
 import kvstore
+from bench.rig.cluster import Cluster, until
+from bench.rig.patience import PATIENCE_S
 from demo.page.controls import DemoControls
 from demo.page.local_cluster import DevCluster, DevNode
 from demo.page.state import ControlRefused, Sale
 from demo.scenario.flash_sale import FlashSale, SaleOptions, reconcile
-from tests.support.patience import PATIENCE_S
-from tests.support.rig.cluster import Cluster, until
 from tests.support.shop.paid_shop import PaidShop
 
 

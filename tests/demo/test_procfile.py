@@ -9,12 +9,11 @@ from pathlib import Path
 import pytest
 from honcho.environ import parse_procfile
 
+from bench.rig.environment import ROOT, SECRETS
+from bench.rig.patience import PATIENCE_S
+from bench.rig.process import Process, python, wait_until
 from demo import launch
-from tests.support.environment import SECRETS
-from tests.support.imports import ROOT
-from tests.support.patience import PATIENCE_S
-from tests.support.rig.namespaces import isolated_shell, run
-from tests.support.rig.process import Process, python, wait_until
+from tests.support.namespaces import isolated_shell, run
 
 OPTIONAL_FEATURES = {
     "STORES": "2",

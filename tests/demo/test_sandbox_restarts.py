@@ -12,6 +12,9 @@ from typing import Any
 import aiohttp
 import pytest
 
+from bench.rig.cluster import until
+from bench.rig.patience import PATIENCE_S
+from bench.rig.shop import SandboxProcess
 from demo.sandbox.adapter import SandboxProvider
 from demo.sandbox.failures import Failure, Settings
 from demo.sandbox.journal import FILE_NAME, Journal, JournalDamaged
@@ -29,9 +32,6 @@ from services.orders.providers.provider import (
     Void,
 )
 from services.shared.serving.serve import CannotServe
-from tests.support.patience import PATIENCE_S
-from tests.support.rig.cluster import until
-from tests.support.rig.shop import SandboxProcess
 from tests.support.shop.psp import (
     API_KEY,
     WEBHOOK_SECRET,

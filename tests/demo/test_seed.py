@@ -10,6 +10,8 @@ import msgspec
 import pytest
 
 import kvstore
+from bench.rig.cluster import Cluster
+from bench.rig.shop import command
 from demo.seed.assortment import CATEGORIES
 from demo.seed.drawings import SHAPES, draw, image_for, motif_for
 from demo.seed.load import can_sign_in, load_images, load_products, load_users, variant_motifs
@@ -24,8 +26,6 @@ from services.shared.problems import Problem
 from services.users.email_index import EMAILS
 from services.users.records import NEWEST_USERS, ROLES
 from tests.services.orders.catalogue.products import RED, add_image
-from tests.support.rig.cluster import Cluster
-from tests.support.rig.shop import command
 from tests.support.shop.indexes import check_indexes
 from tests.support.shop.shop import Shop
 

@@ -19,11 +19,12 @@ import httpx2
 import pytest
 
 import kvstore
+from bench.rig.cluster import Cluster, free_ports, until
+from bench.rig.environment import ROOT
+from bench.rig.patience import PATIENCE_S
+from bench.rig.process import Process
 from examples import tickets
 from tests.support.fakes.gateway import InProcessGateway
-from tests.support.patience import PATIENCE_S
-from tests.support.rig.cluster import ROOT, Cluster, free_ports, until
-from tests.support.rig.process import Process
 from tests.support.stores import embedded_store
 
 EXAMPLES = ROOT / "examples"

@@ -11,13 +11,13 @@ from unittest.mock import Mock
 
 import pytest
 
+from bench.rig.cluster import Cluster
+from bench.rig.patience import PATIENCE_S
 from examples import tiny_client
 from examples.tiny_client import ADD, ANSWER, PUT, TXN, Client, Error
 from kvstore.protocol.errors import CODES
 from tests.kvstore.server.single_node import ADMIN_KEY, SECRET, running_cluster
 from tests.support.imports import imports
-from tests.support.patience import PATIENCE_S
-from tests.support.rig.cluster import Cluster
 
 PATH = Path(tiny_client.__file__)
 CLOSE_SESSION = [17]

@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 
 import kvstore
+from bench.rig.patience import PATIENCE_S
 from kvstore import Client, OutcomeUnknown, StartupError, Unavailable
 from kvstore.embedded import EmbeddedClient, EmbeddedConnector
 from kvstore.system.env import SystemFiles
@@ -20,7 +21,6 @@ from tests.kvstore.suites.client_suite import KvFactory, value_of
 from tests.kvstore.suites.lease_suite import LeaseSuite
 from tests.kvstore.suites.lock_suite import LockSuite
 from tests.kvstore.suites.watch_suite import WatchSuite
-from tests.support.patience import PATIENCE_S
 
 ROOT = Path(__file__).parents[2]
 

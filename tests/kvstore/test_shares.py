@@ -11,6 +11,7 @@ from typing import Any, cast
 import pytest
 from msgspec import Raw
 
+from bench.rig.patience import until
 from kvstore.protocol import codec, model
 from kvstore.protocol.model import GrantLease, OpenSession, Put, Range, RemoveAccess
 from kvstore.server.listeners import native
@@ -27,7 +28,6 @@ from tests.kvstore.server.reads.watch_hub_setup import FakeConnection
 from tests.kvstore.server.single_node import ADMIN_KEY, running_cluster
 from tests.kvstore.state.model import Call, error_code
 from tests.kvstore.state.node import AccessNode
-from tests.support.patience import until
 
 
 def test_caller_gets_at_most_half_of_remaining_capacity() -> None:

@@ -15,6 +15,7 @@ import msgspec
 import pytest
 
 import kvstore
+from bench.rig.patience import PATIENCE_S
 from kvstore import work
 from kvstore.protocol import codec, model
 from kvstore.protocol.model import Block, Delete, Put, Range, RunCommands, Txn
@@ -26,7 +27,6 @@ from kvstore.work import Slices, TooMuchWork, Work
 from tests.kvstore.redis.fakes import ROOT
 from tests.kvstore.redis.node import Node, block, numbers
 from tests.kvstore.state.model import decode_results, encode_entry
-from tests.support.patience import PATIENCE_S
 
 TOO_MUCH_WORK = block_replies.REFUSED + b"ERR this needs too much time"
 

@@ -15,10 +15,10 @@ import pytest
 from aiohttp import web
 
 from bench.common import proxy
-from tests.support.imports import ROOT
-from tests.support.patience import PATIENCE_S
-from tests.support.rig.cluster import free_ports, until
-from tests.support.rig.process import Process
+from bench.rig.cluster import free_ports, until
+from bench.rig.environment import ROOT
+from bench.rig.patience import PATIENCE_S
+from bench.rig.process import Process
 
 DEPLOY = ROOT / "deploy"
 # The exact set of secrets that each program receives.

@@ -10,9 +10,9 @@ from pathlib import Path
 
 import pytest
 
+from bench.rig.environment import ROOT
 from tests.campaigns.verify.history import git
 from tests.repository.commits import commit
-from tests.support.imports import ROOT
 from tests.support.skips import needs_git
 
 pytestmark = needs_git

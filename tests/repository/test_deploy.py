@@ -22,6 +22,9 @@ import yaml
 import yarl
 from prometheus_client import CollectorRegistry
 
+from bench.rig.cluster import free_ports, run_command, until
+from bench.rig.environment import ROOT
+from bench.rig.patience import PATIENCE_S
 from kvstore.cli import main as exit_codes
 from kvstore.protocol.model import NodeStatus, PeerStatus
 from kvstore.server.listeners.native import NativeStats
@@ -40,9 +43,6 @@ from services.shared.work.metrics import WorkMetrics
 from services.users.api.credit import rejection_metric
 from tests.repository.deployment import DEPLOY, SECRETS, require_program
 from tests.support.fakes.virtual_time import VirtualTime
-from tests.support.imports import ROOT
-from tests.support.patience import PATIENCE_S
-from tests.support.rig.cluster import free_ports, run_command, until
 
 UNITS = DEPLOY / "systemd"
 ALERTS = DEPLOY / "prometheus" / "alerts.yaml"

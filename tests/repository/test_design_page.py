@@ -10,10 +10,10 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.imports import ROOT
-from tests.support.patience import PATIENCE_S
-from tests.support.rig.namespaces import isolated_shell, run
-from tests.support.rig.process import wait_until
+from bench.rig.environment import ROOT
+from bench.rig.patience import PATIENCE_S
+from bench.rig.process import wait_until
+from tests.support.namespaces import isolated_shell, run
 
 PAGE = (ROOT / "docs/design.md").read_text(encoding="utf-8")
 TRANSLATION = (ROOT / "docs/design.zh.md").read_text(encoding="utf-8")

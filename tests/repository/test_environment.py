@@ -10,8 +10,7 @@ import sys
 
 import pytest
 
-from tests.support.environment import CLEARED_MARKER
-from tests.support.imports import ROOT
+from bench.rig.environment import CLEARED_MARKER, ROOT
 
 _SETTINGS = {"KVSTORE_URL": "kvstore://own:7421", "MAIL_URL": "smtp://own", "A_FUTURE_SETTING": "1"}
 

@@ -12,7 +12,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.imports import ROOT, imported_modules, imports, modules, relative_path, sources, top_package
+from bench.rig.environment import ROOT
+from tests.support.imports import imported_modules, imports, modules, relative_path, sources, top_package
 
 # Finds imports in the source of a subprocess, which is only a string to the parser.
 _SCRIPT_IMPORT = re.compile(r"\b(?:from|import) (tests[\w.]*\.test_\w+)")
@@ -209,11 +210,12 @@ def test_examples_and_services_import_only_exported_api() -> None:
 
 
 def test_top_level_packages_do_not_import_their_dependants() -> None:
-    for path in sources("kvstore", "services"):
-        for module in imports(path):
-            assert top_package(module) not in {"demo", "tests", "bench"}, f"{relative_path(path)} imports {module}"
-            if path.is_relative_to(ROOT / "kvstore"):
-                assert top_package(module) != "services", f"{relative_path(path)} imports {module}"
+    layers = ("kvstore", "services", "demo", "bench", "tests")
+    for position, package in enumerate(layers):
+        dependants = layers[position + 1 :]
+        for path in sources(package):
+            for module in imports(path, with_types=True):
+                assert top_package(module) not in dependants, f"{relative_path(path)} imports {module}"
 
 
 def test_nothing_imports_a_test_module() -> None:

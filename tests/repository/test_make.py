@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import re
 
+from bench.rig.environment import ROOT
 from tests.campaigns.verify.campaigns import CAMPAIGNS, GROUPS
 from tests.campaigns.verify.history import git
-from tests.support.imports import ROOT
 from tests.support.skips import needs_git
 
 pytestmark = needs_git

@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 from bench.common.nginx import run_nginx
-from tests.support.patience import PATIENCE_S
-from tests.support.rig.cluster import free_ports
+from bench.rig.cluster import free_ports
+from bench.rig.patience import PATIENCE_S
 
 
 def test_only_cheap_curves_are_accepted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -22,9 +22,10 @@ import pytest
 from packaging.specifiers import SpecifierSet
 
 import kvstore
+from bench.rig.environment import ROOT
 from kvstore.raft.engine import PYSYNCOBJ_VERSION
 from tests.campaigns.oldest import lower_bounds
-from tests.support.imports import ROOT, imports, relative_path, sources, top_package
+from tests.support.imports import imports, relative_path, sources, top_package
 from tests.support.skips import needs_git
 
 PYPROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())

@@ -9,12 +9,12 @@ from pathlib import Path
 
 import msgpack
 
+from bench.rig.environment import ROOT
+from bench.rig.patience import PATIENCE_S
 from kvstore.client.transport.session import _PRE_LOG_REJECTIONS
 from kvstore.protocol import codec
 from kvstore.protocol.keys import key_bytes
 from tests.kvstore.server.single_node import running_cluster
-from tests.support.imports import ROOT
-from tests.support.patience import PATIENCE_S
 
 PAGE = ROOT / "docs/store/protocol.md"
 TEXT = PAGE.read_text(encoding="utf-8")

@@ -17,13 +17,13 @@ import aiohttp
 import pytest
 
 from bench.common import proxy
+from bench.rig.patience import PATIENCE_S
 from services.contracts.catalogue.imports import FILE_BYTES_MAX
 from services.orders.catalogue.inputs import ProductInput
 from services.pages.visitor.cookie import HEADER_BYTES_MAX
 from services.shared.auth.tokens import TOKEN_TTL_S
 from services.shared.queue.messages import REPORTS_PATH
 from tests.repository.deployment import DEPLOY, POOL_SIZE, QUEUE_FILES, ProxyHarness
-from tests.support.patience import PATIENCE_S
 
 BUSY_PAGE = (DEPLOY / "nginx/busy.html").read_text()
 only_caddy = pytest.mark.parametrize("harness", ["caddy"], indirect=True)

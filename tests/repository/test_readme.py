@@ -12,9 +12,9 @@ from pathlib import Path
 
 import pytest
 
+from bench.rig.cluster import free_base_port, free_ports
+from bench.rig.patience import PATIENCE_S
 from tests.reader import examples, expected_output
-from tests.support.patience import PATIENCE_S
-from tests.support.rig.cluster import free_base_port, free_ports
 
 ROOT = Path(__file__).parents[2]
 README = (ROOT / "README.md").read_text(encoding="utf-8")

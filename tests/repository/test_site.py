@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 
 import kvstore
+from bench.rig.environment import ROOT
 from tests.campaigns.verify.history import git
-from tests.support.imports import ROOT
 from tests.support.skips import needs_git
 
 pytestmark = needs_git

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.rig.process import python
+from bench.rig.process import python
 
 SKIPPED_TEST = "def test_skipped(): pytest.skip()"
 

@@ -7,8 +7,8 @@ import subprocess
 
 import pytest
 
-from tests.support.imports import ROOT
-from tests.support.rig.process import python
+from bench.rig.environment import ROOT
+from bench.rig.process import python
 
 # An integration directory, and a file with both marked and unmarked tests.
 PATHS = ("tests/repository/test_make.py", "tests/kvstore/raft/log/test_sync.py")

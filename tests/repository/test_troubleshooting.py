@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import re
 
+from bench.rig.environment import ROOT
 from services.contracts.shop import AlertKind
 from services.pages.presentation.wording import ALERTS
 from services.shared.store.alarms import KNOWN_KINDS
-from tests.support.imports import ROOT
 
 _PAGE = (ROOT / "docs/shop/troubleshooting.md").read_text(encoding="utf-8")
 

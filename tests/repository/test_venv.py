@@ -15,7 +15,7 @@ from pathlib import Path
 import pip
 import pytest
 
-from tests.support.imports import ROOT
+from bench.rig.environment import ROOT
 from tests.support.skips import needs_git
 
 _VERSION = sysconfig.get_python_version()

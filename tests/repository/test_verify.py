@@ -9,13 +9,13 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
+from bench.rig.environment import ROOT
 from tests.campaigns.verify import NOT_RUN, history, page
 from tests.campaigns.verify.campaigns import Campaign
 from tests.campaigns.verify.failures import FAILURES
 from tests.campaigns.verify.history import RECORDED, Result, Run, git
 from tests.campaigns.verify.runner import Overrides, verify
 from tests.repository.commits import commit
-from tests.support.imports import ROOT
 from tests.support.skips import needs_git
 
 pytestmark = needs_git

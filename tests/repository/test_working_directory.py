@@ -8,10 +8,10 @@ from pathlib import Path
 import msgspec
 import pytest
 
+from bench.rig.cluster import run_command
+from bench.rig.environment import ROOT
+from bench.rig.process import Process
 from tests.campaigns.runner import Campaign
-from tests.support.imports import ROOT
-from tests.support.rig.cluster import run_command
-from tests.support.rig.process import Process
 
 # These match code that imports or starts the shop, and code that uses the checkout as a working directory.
 _USES_SHOP = re.compile(r"""^from (tests\.)?services\b|["']services["'.]""", re.MULTILINE)
@@ -21,7 +21,7 @@ _EXEMPT_FILES = {
     "tests/repository/test_layers.py",
     "tests/repository/test_package.py",
     "tests/affected.py",
-    "tests/support/rig/forks.py",  # each child changes to its own directory
+    "bench/rig/forks.py",  # each child changes to its own directory
 }
 
 
@@ -56,4 +56,4 @@ def test_no_file_starts_the_shop_in_the_checkout() -> None:
         if path != Path(__file__)
     }
     matches = {name for name, text in texts.items() if _USES_SHOP.search(text) and _RUNS_IN_CHECKOUT.search(text)}
-    assert matches <= _EXEMPT_FILES, "pass cwd=working_directory(), from tests/support/environment.py"
+    assert matches <= _EXEMPT_FILES, "pass cwd=working_directory(), from bench/rig/environment.py"

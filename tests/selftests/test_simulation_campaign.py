@@ -18,6 +18,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
+from bench.rig.patience import PATIENCE_S
 from kvstore import Client, StartupError, Unavailable
 from kvstore.server.node import ServerNode
 from tests.campaigns.simulation import __main__ as command
@@ -29,7 +30,6 @@ from tests.campaigns.simulation.faults.nemesis import FAULTS
 from tests.campaigns.simulation.report.campaign import LIFECYCLE_PERCENT_MIN, Summary, campaign
 from tests.campaigns.simulation.report.outcome import Counts, Options, Outcome
 from tests.campaigns.simulation.report.pool import RUN_RAISED, WORKER_DIED, WORKER_HUNG, run_in_pool
-from tests.support.patience import PATIENCE_S
 
 pytestmark = pytest.mark.slow
 

@@ -18,6 +18,8 @@ from aiohttp.test_utils import TestServer
 from argon2 import PasswordHasher
 
 import kvstore
+from bench.rig.cluster import Cluster
+from bench.rig.patience import PATIENCE_S
 from services.orders.app import create_app as create_orders
 from services.shared.api.endpoints import Api, Endpoint
 from services.shared.telemetry import tracing
@@ -25,8 +27,6 @@ from services.users.app import create_app as create_users
 from tests.campaigns.security.run_options import get_run_options
 from tests.services.trace_collector import ENDPOINT_VARIABLE, Collector, StartRecording
 from tests.support.length import IS_LONG_RUN
-from tests.support.patience import PATIENCE_S
-from tests.support.rig.cluster import Cluster
 from tests.support.shop.caches import cache_startup_work
 from tests.support.shop.paid_shop import PaidShop
 from tests.support.shop.programs import service_clients

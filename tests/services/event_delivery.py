@@ -12,6 +12,8 @@ import pytest
 from aiohttp import ClientResponse
 from prometheus_client import CollectorRegistry
 
+from bench.rig.cluster import until
+from bench.rig.patience import PATIENCE_S
 from services.contracts import events
 from services.shared.auth import ended_sessions
 from services.shared.events import delivery, rounds
@@ -19,8 +21,6 @@ from services.shared.events.delivery import Delivery
 from services.shared.events.signatures import sign
 from services.shared.store.records import encode
 from services.users.records import EVENTS
-from tests.support.patience import PATIENCE_S
-from tests.support.rig.cluster import until
 from tests.support.shop.shop import Shop
 
 

@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 
 import kvstore
+from bench.rig.cluster import until
+from bench.rig.patience import PATIENCE_S
 from kvstore.cli.data.history import compact_all
-from tests.support.patience import PATIENCE_S
-from tests.support.rig.cluster import until
 
 QUOTA_BYTES = 2 * 1024 * 1024
 JUNK_PREFIX = b"junk/"

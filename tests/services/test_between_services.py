@@ -20,6 +20,7 @@ from aiohttp import web
 from aiohttp.test_utils import RawTestServer, TestServer
 
 import kvstore
+from bench.rig.patience import PATIENCE_S
 from kvstore import unstable
 from kvstore.cli.main import run
 from kvstore.protocol.limits import EMBEDDED_NODE
@@ -59,7 +60,6 @@ from tests.services.event_delivery import run_delivery as delivering
 from tests.services.restoring import restore_backup
 from tests.services.users.accounts import block, set_role
 from tests.services.users.erasure import erase
-from tests.support.patience import PATIENCE_S
 from tests.support.shop.job_runs import create_job_run, decode_job
 from tests.support.shop.paid_shop import ADDRESS, PaidShop
 from tests.support.shop.shop import PASSWORD, Clock, Person, Shop, bearer_header, problem, sync_erased_list

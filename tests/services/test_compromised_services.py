@@ -19,6 +19,7 @@ from aiohttp import web
 from aiohttp.test_utils import TestServer
 
 import kvstore
+from bench.rig.environment import SECRETS
 from services.admin.permissions import PERMISSIONS
 from services.contracts.events import ACCOUNT_ERASED, INBOX_PATH
 from services.pages.visitor.cookie import Cookies, Memory, UserSession
@@ -35,7 +36,6 @@ from services.shared.work import jobs
 from services.users.authentication.signing_keys import SigningKey
 from services.users.email_jobs import RESET
 from tests.services.pages.conftest import SECRET, Pages
-from tests.support.environment import SECRETS
 from tests.support.shop.paid_shop import PaidShop
 from tests.support.shop.programs import client_for
 from tests.support.shop.shop import Person, Shop

@@ -11,6 +11,8 @@ import msgspec
 import pytest
 
 import kvstore
+from bench.rig.cluster import until
+from bench.rig.patience import PATIENCE_S
 from services.admin.audit.run import audit
 from services.contracts.orders import LineItem, RefundLine
 from services.orders.migrations import MIGRATIONS
@@ -33,8 +35,6 @@ from tests.services.orders.ordering import place_paid_order
 from tests.services.orders.payments.transactions import act_at_provider
 from tests.services.restoring import restore_backup
 from tests.services.sample_migration import NUMBERS_PREFIX, add_one, build_migrations, distinct_values, put_zeros
-from tests.support.patience import PATIENCE_S
-from tests.support.rig.cluster import until
 from tests.support.shop.old_releases import charge_back_as_in_1_0_0, strip_grants
 from tests.support.shop.paid_shop import PaidShop
 from tests.support.shop.programs import client_for

@@ -9,6 +9,8 @@ from typing import Any
 import pytest
 
 import kvstore
+from bench.rig.environment import ROOT
+from bench.rig.patience import until
 from services.admin.audit.run import audit
 from services.contracts import events
 from services.orders.records.alerts import AlertKind, recent_alerts
@@ -22,8 +24,6 @@ from tests.services.orders.staff.api_keys import KEY_REQUEST
 from tests.services.restoring import restore_backup
 from tests.services.subscription_api import SUBSCRIPTION, URL, Subscriptions
 from tests.services.users.accounts import set_role
-from tests.support.imports import ROOT
-from tests.support.patience import until
 from tests.support.shop.shop import PASSWORD, Person, Shop, bearer_header, problem
 from tests.support.stores import embedded_store
 

@@ -11,10 +11,10 @@ from pathlib import Path
 import aiohttp
 import pytest
 
+from bench.rig.cluster import Cluster, free_ports, until
+from bench.rig.patience import PATIENCE_S
+from bench.rig.shop import ServiceProcess, command
 from services.users.authentication.signing_keys import SigningKeys
-from tests.support.patience import PATIENCE_S
-from tests.support.rig.cluster import Cluster, free_ports, until
-from tests.support.rig.shop import ServiceProcess, command
 
 pytestmark = pytest.mark.integration
 

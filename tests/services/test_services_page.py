@@ -16,6 +16,7 @@ import aiohttp
 import pytest
 
 import kvstore
+from bench.rig.environment import ROOT
 from services.contracts.events import ORDER_TYPES, USER_TYPES
 from services.contracts.orders import HoldReason
 from services.orders.jobs import DEAD_LETTER_REASONS
@@ -29,7 +30,6 @@ from services.shared.emails import mailers
 from services.shared.work.worker import Worker
 from services.users.command import create_staff as create_staff_command
 from services.users.service import create_staff
-from tests.support.rig.cluster import ROOT
 from tests.support.shop.curl_examples import Shell, extract_commands, extract_functions
 from tests.support.shop.event_history import check_changes_emit_events
 from tests.support.shop.paid_shop import PaidShop

@@ -9,12 +9,12 @@ import aiohttp
 import pytest
 
 import kvstore
+from bench.rig.cluster import Cluster, free_ports, until
+from bench.rig.patience import PATIENCE_S
+from bench.rig.process import Process, python
 from services.shared.store.owners import Service
 from tests.services.shared.events.subscribing import provision
 from tests.services.trace_collector import Collector
-from tests.support.patience import PATIENCE_S
-from tests.support.rig.cluster import Cluster, free_ports, until
-from tests.support.rig.process import Process, python
 from tests.support.shop.paid_shop import PaidShop
 from tests.support.shop.shop import Person
 

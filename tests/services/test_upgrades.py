@@ -14,6 +14,8 @@ import pytest
 from msgspec.structs import replace
 
 import kvstore
+from bench.rig.cluster import until
+from bench.rig.patience import PATIENCE_S
 from services.admin.audit.run import audit
 from services.orders.migrations import MIGRATIONS
 from services.orders.order.order_store import OrderStore
@@ -28,8 +30,6 @@ from services.shared.store.records import encode
 from services.users.migrations import MIGRATIONS as USER_MIGRATIONS
 from tests.services.full_store import JUNK_PREFIX, QUOTA_BYTES, free_space
 from tests.services.sample_migration import NUMBERS_PREFIX, add_one, build_migrations, distinct_values, put_zeros
-from tests.support.patience import PATIENCE_S
-from tests.support.rig.cluster import until
 from tests.support.shop.paid_shop import PaidShop
 from tests.support.shop.programs import client_for
 from tests.support.stores import embedded_store

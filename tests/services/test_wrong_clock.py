@@ -8,6 +8,8 @@ from unittest.mock import AsyncMock, Mock, patch
 import pytest
 
 import kvstore
+from bench.rig.cluster import until
+from bench.rig.patience import PATIENCE_S
 from services.contracts.shop import AlertKind
 from services.orders import schedules
 from services.orders.payments import reconciliation_rounds
@@ -30,8 +32,6 @@ from services.shared.work import jobs
 from services.users.authentication.signing_keys import RETIRED_KEY_TTL_S, SigningKeys
 from tests.services.clocks import DAY_S, YEAR_S, clock_ahead
 from tests.services.orders.emails.mailing import pop_summaries
-from tests.support.patience import PATIENCE_S
-from tests.support.rig.cluster import until
 from tests.support.shop.job_runs import create_job_run, decode_job
 from tests.support.shop.paid_shop import PaidShop
 from tests.support.shop.shop import Shop

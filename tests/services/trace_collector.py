@@ -8,9 +8,9 @@ from typing import Any, NamedTuple
 from aiohttp import web
 from opentelemetry.proto.collector.trace.v1.trace_service_pb2 import ExportTraceServiceRequest
 
+from bench.rig.cluster import until
+from bench.rig.patience import PATIENCE_S
 from services.shared.telemetry import tracing
-from tests.support.patience import PATIENCE_S
-from tests.support.rig.cluster import until
 
 ENDPOINT_VARIABLE = "OTEL_EXPORTER_OTLP_ENDPOINT"
 StartRecording = Callable[..., None]

@@ -5,12 +5,8 @@ from pathlib import Path
 import aiohttp
 from yarl import URL
 
-from services.shared.auth.tokens import Role
-from services.shared.store.owners import Service
-from services.users.service import create_staff
-from tests.services.pages.browsing import ADDRESS, Visitor
-from tests.support.rig.cluster import Cluster, free_ports
-from tests.support.rig.shop import (
+from bench.rig.cluster import Cluster, free_ports
+from bench.rig.shop import (
     SANDBOX_AUDIT_OPTION,
     SandboxProcess,
     ServiceProcess,
@@ -19,6 +15,10 @@ from tests.support.rig.shop import (
     command,
     sandbox_variables,
 )
+from services.shared.auth.tokens import Role
+from services.shared.store.owners import Service
+from services.users.service import create_staff
+from tests.services.pages.browsing import ADDRESS, Visitor
 from tests.support.shop.shop import PASSWORD
 
 STAFF_EMAIL = "staff@example.com"

@@ -2,8 +2,8 @@ from __future__ import annotations
 
 from pathlib import Path
 
+from bench.rig.cluster import Cluster
 from tests.cluster.operations import join_as_voter, run_cli, wait_for_exit
-from tests.support.rig.cluster import Cluster
 
 
 async def test_writes_survive_a_failover_a_join_and_a_leave(tmp_path: Path) -> None:

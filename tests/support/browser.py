@@ -7,7 +7,7 @@ import shutil
 
 from playwright.sync_api import ViewportSize
 
-from tests.support.patience import PATIENCE_S
+from bench.rig.patience import PATIENCE_S
 
 NO_CHROMIUM = "Chromium was not found. Install it (Debian: apt install chromium), or set CHROMIUM to its path"
 WIDE, NARROW = ViewportSize(width=1280, height=860), ViewportSize(width=360, height=740)

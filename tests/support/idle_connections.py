@@ -7,7 +7,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.support.patience import PATIENCE_S
+from bench.rig.patience import PATIENCE_S
 
 
 @contextlib.contextmanager

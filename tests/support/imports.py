@@ -6,9 +6,8 @@ import ast
 import functools
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Final
 
-ROOT: Final = Path(__file__).parents[2]
+from bench.rig.environment import ROOT
 
 
 def sources(*directories: str) -> list[Path]:

@@ -6,7 +6,7 @@ import shutil
 
 import pytest
 
-from tests.support.imports import ROOT
+from bench.rig.environment import ROOT
 
 needs_git = pytest.mark.skipif(
     not (shutil.which("git") and (ROOT / ".git").exists()), reason="git is not installed, or this is not a clone"

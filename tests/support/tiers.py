@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.imports import ROOT
+from bench.rig.environment import ROOT
 
 _BENCHMARKS = ROOT / "bench"
 _INTEGRATION_DIRECTORIES = frozenset(

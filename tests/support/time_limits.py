@@ -24,7 +24,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.patience import PATIENCE_S
+from bench.rig.patience import PATIENCE_S
 
 # The slowest test takes a minute or two, or five times that on a slow or busy machine.
 TEST_TIME_LIMIT_S = 900.0

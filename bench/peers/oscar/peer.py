@@ -21,6 +21,9 @@ from bench.common import machine
 from bench.common.processes import require, run_tool
 from bench.common.results import BenchError, Measurement
 from bench.peers.postgres_server import PostgresServer
+from bench.rig.cluster import free_ports
+from bench.rig.environment import ROOT
+from bench.rig.process import Process, python
 from bench.sale.orders import STOCK
 from bench.visit.browser import Browser
 from bench.visit.measure import Load, Run
@@ -28,8 +31,6 @@ from bench.visit.visitors import PASSWORD, SEED, Catalogue, Plan, Storefront, cu
 from demo.seed.load import seed_image, variant_motifs
 from demo.seed.products import SeedProduct
 from services.pages.visitor.visit import SHARED_TTL_S
-from tests.support.rig.cluster import ROOT, free_ports
-from tests.support.rig.process import Process, python
 
 SYSTEM = "django-oscar + PostgreSQL (1 node)"
 DIFFERENCES = (

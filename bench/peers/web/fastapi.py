@@ -7,9 +7,9 @@ from collections.abc import Iterable
 from pathlib import Path
 
 from bench.peers import postgres_server
+from bench.rig.process import Process, python, wait_until
 from bench.sale.orders import CURRENCY, STOCK
 from services.users.authentication.signing_keys import KeyRing
-from tests.support.rig.process import Process, python, wait_until
 
 SYSTEM = "FastAPI + asyncpg + PostgreSQL (1 node)"
 READY_MESSAGE = "Application startup complete"  # printed by each uvicorn process

@@ -14,13 +14,13 @@ from bench.common import machine
 from bench.common.results import BenchError
 from bench.peers.postgres_server import PostgresServer
 from bench.peers.web import fastapi
+from bench.rig.process import Process, python
 from bench.sale.orders import STOCK
 from bench.sale.system import Setup
 from demo.sandbox.adapter import SandboxProvider
 from services.orders.providers.provider import Books, ProviderUnknown
 from services.shared.events.signatures import new_secret
 from services.shared.store.sealing import KEY_BYTES
-from tests.support.rig.process import Process, python
 
 SCHEMA = Path(__file__).with_name("sales.sql")
 _PROCESSES = 1  # service processes, as in our shop

@@ -12,13 +12,13 @@ from pathlib import Path
 from typing import Any
 
 import kvstore
+from bench.rig.cluster import run_command
 from kvstore import Client
 from kvstore.backup.format import read_backup
 from kvstore.protocol.digests import PagedHash
 from kvstore.protocol.errors import KvError, Refused
 from kvstore.protocol.model import RESTORED_AHEAD, key_after
 from tests.support.checkers.verdict import Inconsistent
-from tests.support.rig.cluster import run_command
 
 # Frequent enough that each kind of fault overlaps a backup within 20 minutes, without starving the workloads of CPU.
 INTERVAL_S = 15.0

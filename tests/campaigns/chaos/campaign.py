@@ -17,6 +17,8 @@ from typing import Annotated, Literal
 import msgspec
 
 from bench.common.results import percentile
+from bench.rig.cluster import CLI_MODULE, until
+from bench.rig.patience import PATIENCE_S
 from tests.campaigns.chaos.cluster import ProxiedCluster
 from tests.campaigns.chaos.faults import SCRUB_INTERVAL_S, Disaster, DiskFault, Fault, KillLeader
 from tests.campaigns.chaos.features.base import Feature, FeatureContext
@@ -40,8 +42,6 @@ from tests.campaigns.runner import (
     table,
 )
 from tests.cluster.programs import hanging_disk
-from tests.support.patience import PATIENCE_S
-from tests.support.rig.cluster import CLI_MODULE, until
 
 # Writes resume as soon as a majority is connected. The margin covers a client waiting on a half-open connection (2 s),
 # a node starting (1 s), and a busy machine.

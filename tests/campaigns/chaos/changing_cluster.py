@@ -10,8 +10,8 @@ from pathlib import Path
 from random import Random
 from typing import NamedTuple
 
+from bench.rig.cluster import Main, NodeProcess, free_ports
 from tests.campaigns.chaos.cluster import ProxiedCluster, ports_of
-from tests.support.rig.cluster import Main, NodeProcess, free_ports
 
 NODES_MAX = 5
 # One more than the largest cluster needs, so that a node can always move, and addresses are soon reused.

@@ -18,10 +18,10 @@ from collections.abc import Iterable, Mapping
 from pathlib import Path
 from types import TracebackType
 
+from bench.rig.cluster import CLI_MODULE, Cluster, Main, NodeProcess, free_ports, until
+from bench.rig.patience import PATIENCE_S
 from tests.campaigns.chaos.network import Network
 from tests.campaigns.chaos.proxy import Listener
-from tests.support.patience import PATIENCE_S
-from tests.support.rig.cluster import CLI_MODULE, Cluster, Main, NodeProcess, free_ports, until
 
 
 class ProxiedCluster(Cluster):

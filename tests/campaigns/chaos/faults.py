@@ -10,6 +10,8 @@ from collections.abc import Callable
 from random import Random
 from typing import ClassVar
 
+from bench.rig.cluster import run_command, until
+from bench.rig.patience import PATIENCE_S
 from kvstore import OutcomeUnknown
 from tests.campaigns.chaos.cluster import ProxiedCluster
 from tests.campaigns.chaos.features.observer import latest_revision
@@ -18,9 +20,7 @@ from tests.campaigns.chaos.load import Load
 from tests.campaigns.chaos.proxy import CLIENTS, DROP, HOLD, Rule
 from tests.campaigns.runner import checking
 from tests.cluster.programs.hanging_disk import IN_THREAD, ON_LOOP, Disk
-from tests.support.patience import PATIENCE_S
-from tests.support.rig.cluster import run_command, until
-from tests.support.rig.damage import TableDamage, clear_alarm, flip_flushed_entry
+from tests.support.damage import TableDamage, clear_alarm, flip_flushed_entry
 
 # With a few megabytes of data, a learner catches up in a second or two. The rest is margin for a busy machine.
 JOIN_TIMEOUT_S = 30.0

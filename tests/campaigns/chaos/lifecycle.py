@@ -10,6 +10,7 @@ import itertools
 from collections.abc import Iterator, Mapping
 from random import Random
 
+from bench.rig.cluster import CLI_MODULE
 from tests.campaigns.chaos import procedures
 from tests.campaigns.chaos.campaign import NODE_ARGUMENTS, Chaos
 from tests.campaigns.chaos.changing_cluster import NODES_MAX, ChangingCluster
@@ -20,7 +21,6 @@ from tests.campaigns.chaos.load import Load
 from tests.campaigns.chaos.procedures import Join, Leave, Procedure, Rebuild, Replace
 from tests.campaigns.chaos.schedule import COOLDOWN_S, PlannedFault
 from tests.campaigns.runner import format_duration
-from tests.support.rig.cluster import CLI_MODULE
 
 _WEIGHTS: dict[type[Procedure], float] = {
     Join: 1,

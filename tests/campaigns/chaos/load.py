@@ -23,6 +23,7 @@ from random import Random
 from typing import Any, cast
 
 import kvstore
+from bench.rig.patience import PATIENCE_S
 from kvstore import Client, Delete, OutcomeUnknown, Refused, Unavailable
 from tests.campaigns.chaos.backups import INTERVAL_S as BACKUP_INTERVAL_S
 from tests.campaigns.chaos.backups import Backups
@@ -31,7 +32,6 @@ from tests.campaigns.chaos.meter import Meter
 from tests.campaigns.runner import checking, run_concurrently
 from tests.cluster.histories import Ledger, random_write, read_all
 from tests.support.checkers.history import History
-from tests.support.patience import PATIENCE_S
 from tests.support.workloads import all_workloads
 
 # Longer than any injected outage, so that nearly every request eventually gets a response. Sessions last 60 s.

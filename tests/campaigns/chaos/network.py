@@ -20,8 +20,8 @@ from typing import Any, NoReturn
 import msgspec
 import uvloop
 
+from bench.rig.patience import PATIENCE_S
 from tests.campaigns.chaos.proxy import PASS, Listener, Proxy, Rule
-from tests.support.patience import PATIENCE_S
 
 _ROOT = Path(__file__).parents[3]
 # Allows for interpreter startup on a busy machine. A command takes about a millisecond.

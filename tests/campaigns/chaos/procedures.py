@@ -8,15 +8,15 @@ from abc import abstractmethod
 from collections.abc import Sequence
 from typing import ClassVar
 
+from bench.rig import patience
+from bench.rig.cluster import until
+from bench.rig.patience import PATIENCE_S
 from tests.campaigns.chaos.changing_cluster import NODES_MAX, ChangingCluster
 from tests.campaigns.chaos.faults import MembershipFault
 from tests.campaigns.chaos.features.own_addresses import OwnAddresses
 from tests.campaigns.chaos.load import FEATURE_STEP_INTERVAL_S
 from tests.campaigns.runner import checking, run_concurrently
 from tests.cluster.histories import Floor
-from tests.support import patience
-from tests.support.patience import PATIENCE_S
-from tests.support.rig.cluster import until
 
 NAME_REUSED = "a node joins under the name of a former sole voter"
 JOIN_RESUMED = "a join is interrupted and resumed"

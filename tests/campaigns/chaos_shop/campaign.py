@@ -19,6 +19,13 @@ import aiohttp
 import msgspec
 
 import kvstore
+from bench.rig.cluster import Cluster, run_command, until
+from bench.rig.shop import (
+    SANDBOX_AUDIT_OPTION,
+    Shop,
+    node_names,
+    sandbox_variables,
+)
 from demo.shoppers.accounts import open_accounts
 from demo.shoppers.client import Refused
 from demo.shoppers.command import ShoppersReport, build_report, create_staff_account
@@ -61,13 +68,6 @@ from tests.campaigns.runner import (
 )
 from tests.support.fakes.fake_stripe import API_KEY, WEBHOOK_SECRET
 from tests.support.fakes.mail_server import SMTP_OK, EmailServer
-from tests.support.rig.cluster import Cluster, run_command, until
-from tests.support.rig.shop import (
-    SANDBOX_AUDIT_OPTION,
-    Shop,
-    node_names,
-    sandbox_variables,
-)
 
 # A job that keeps failing backs off for five minutes, and may then enqueue further jobs.
 IDLE_TIMEOUT_S = 420.0

@@ -9,8 +9,8 @@ from contextlib import asynccontextmanager
 from enum import StrEnum
 
 import kvstore
+from bench.rig.shop import Shop
 from kvstore import unstable
-from tests.support.rig.shop import Shop
 
 _MACHINE = ("worker 2", "orders 2")  # workers take payments, and order services send emails
 

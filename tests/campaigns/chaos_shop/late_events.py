@@ -15,6 +15,7 @@ from typing import Final
 from msgspec.structs import replace
 
 import kvstore
+from bench.rig.cluster import until
 from demo.sandbox.adapter import CARD, PAGE, QR_CODE
 from demo.shoppers.ledger import Ledger
 from kvstore import unstable
@@ -40,7 +41,6 @@ from services.shared.work import jobs
 from tests.campaigns.chaos_shop.provider import ProviderControl
 from tests.campaigns.chaos_shop.stripe_server import FailingStripe
 from tests.campaigns.runner import run_concurrently
-from tests.support.rig.cluster import until
 
 REFUNDS: Final = b"orders/refund/"
 _LATE_PAYMENT_RATE: Final = 0.7  # of voided hosted-page and QR payments

@@ -19,6 +19,7 @@ import aiohttp
 import msgspec
 
 import kvstore
+from bench.rig.cluster import Cluster
 from demo.sandbox.adapter import QR_CODE
 from demo.shoppers.accounts import ADDRESS, Account
 from demo.shoppers.client import Refused, RetryTimeout, ServiceClient, UnexpectedResponse
@@ -27,7 +28,6 @@ from demo.shoppers.simulation import Simulation
 from services.contracts.limited_releases import PLACES_PATH
 from services.users.authentication.credentials import read_user, write_user
 from tests.campaigns.runner import run_concurrently
-from tests.support.rig.cluster import Cluster
 
 _FIRST_ACCOUNT_NUMBER: Final = 10_000  # the numbers determine the IP addresses, which the shoppers must not share
 _LIMIT: Final = 3

@@ -12,12 +12,12 @@ from typing import Final, NamedTuple
 
 from msgspec import Struct
 
+from bench.rig.shop import (
+    node_names,
+)
 from services.shared.store.owners import Service
 from tests.campaigns.chaos_shop.shop import PROCESSES
 from tests.campaigns.runner import shuffled_rounds
-from tests.support.rig.shop import (
-    node_names,
-)
 
 # Each of the four outages occurs once per round. Shorter campaigns scale the outages down.
 ROUND_DURATION_S: Final = 600.0

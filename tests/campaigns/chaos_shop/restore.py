@@ -16,17 +16,17 @@ from pathlib import Path
 from random import Random
 from typing import Any, Final
 
+from bench.rig.cluster import run_command, until
+from bench.rig.shop import (
+    Shop,
+    node_names,
+)
 from demo.shoppers.accounts import ADDRESS, Account, Guest
 from demo.shoppers.client import Refused
 from demo.shoppers.simulation import Simulation
 from services.shared.store.owners import Service
 from tests.campaigns.chaos_shop.provider import ProviderControl
 from tests.campaigns.runner import Violation, checking
-from tests.support.rig.cluster import run_command, until
-from tests.support.rig.shop import (
-    Shop,
-    node_names,
-)
 
 _LOST_ORDER_COUNT: Final = 3
 _TIMEOUT_S: Final = 120.0  # the workers must first notice that their leases are gone

@@ -6,12 +6,12 @@ from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path
 
+from bench.rig.cluster import CLI_MODULE, Cluster, Main, free_ports
+from bench.rig.shop import SandboxProcess, ServiceProcess, Shop, WorkerProcess
 from demo import sandbox
 from services.shared.emails.rendering import SHOP_URL
 from services.shared.store.owners import Service
 from tests.campaigns.runner import run_concurrently
-from tests.support.rig.cluster import CLI_MODULE, Cluster, Main, free_ports
-from tests.support.rig.shop import SandboxProcess, ServiceProcess, Shop, WorkerProcess
 
 PROCESSES = {Service.USERS: ("users",), Service.ORDERS: ("orders 1", "orders 2", "worker 1", "worker 2")}
 PROVIDERS = (*sandbox.PROVIDERS, "bank_transfer", "cash_on_delivery", "store_credit")

@@ -15,9 +15,9 @@ from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Final
 
+from bench.rig.environment import ROOT
+from bench.rig.patience import block_until
 from tests.campaigns.one_machine.machine import copy_checkout, copy_package_sources, shell
-from tests.support.imports import ROOT
-from tests.support.patience import block_until
 
 CACHE_DIR: Final = ROOT / "build/containers"
 RUN_DIR: Final = CACHE_DIR / "run"

@@ -6,12 +6,12 @@ import json
 from collections.abc import Callable
 from typing import Final
 
+from bench.rig.environment import ROOT
 from tests.campaigns.containers.hosts import RUN_DIR, Terminal, docker, kubernetes
 from tests.campaigns.containers.install import SERVICES, TRAEFIK_TO_HTTPS, log, start_on_kubernetes, start_with_compose
 from tests.campaigns.containers.visitors import Visitors
 from tests.campaigns.drill.servers import code_blocks
 from tests.campaigns.one_machine.machine import shell
-from tests.support.imports import ROOT
 
 _PREVIOUS_RELEASE: Final = "3737e4d6e"  # 3.6.0
 

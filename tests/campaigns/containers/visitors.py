@@ -18,12 +18,12 @@ from typing import Any, Final
 import pyotp
 from playwright.sync_api import expect, sync_playwright
 
+from bench.rig.patience import PATIENCE_S
 from services.contracts.credit import REQUESTS_PATH
 from services.contracts.events import INBOX_PATH
 from services.contracts.users import ERASED_CONTACTS_PATH
 from tests.services.pages.journeys import Person
 from tests.support.browser import find_chromium
-from tests.support.patience import PATIENCE_S
 
 OWNER_EMAIL: Final = "you@example.com"
 PASSWORD: Final = "copper-lantern-23"

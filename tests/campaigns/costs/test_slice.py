@@ -8,11 +8,11 @@ from typing import get_args
 
 import pytest
 
+from bench.rig.environment import ROOT
 from kvstore.protocol import model
 from kvstore.redis.internal.listings import LISTED
 from kvstore.redis.run import COMMANDS
 from tests.campaigns.costs import inputs
-from tests.support.imports import ROOT
 
 
 def test_every_command_and_request_type_has_inputs() -> None:

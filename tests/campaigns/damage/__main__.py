@@ -17,11 +17,12 @@ from collections import Counter
 from itertools import count, islice
 from pathlib import Path
 
+from bench.rig import forks
+from bench.rig.environment import working_directory
 from tests.campaigns.damage import template
 from tests.campaigns.damage.cases import COMBINATIONS, FAULTS, FILES, Case
 from tests.campaigns.damage.trial import Trial
-from tests.support.environment import working_directory
-from tests.support.rig import forks, read_errors
+from tests.support import read_errors
 
 _PROGRAM = "python -m tests.campaigns.damage"
 

@@ -6,9 +6,9 @@ import signal
 from pathlib import Path
 from typing import Self
 
-from tests.support.patience import until
-from tests.support.rig.cluster import Cluster, NodeProcess
-from tests.support.rig.read_errors import ReadErrors, preload_environment
+from bench.rig.cluster import Cluster, NodeProcess
+from bench.rig.patience import until
+from tests.support.read_errors import ReadErrors, preload_environment
 
 _PROGRAM = "tests.cluster.programs.short_log"
 

@@ -2,10 +2,10 @@ from __future__ import annotations
 
 import subprocess
 
+from bench.rig.environment import ROOT
+from bench.rig.patience import PATIENCE_S
+from bench.rig.process import python
 from tests.campaigns.damage.cases import Case
-from tests.support.imports import ROOT
-from tests.support.patience import PATIENCE_S
-from tests.support.rig.process import python
 
 CASES = {
     7: "deletion of log on 1 of 3",

@@ -25,14 +25,14 @@ from random import Random
 from msgspec import Raw
 
 import kvstore
+from bench.rig.cluster import until
 from kvstore.protocol import codec, model
 from kvstore.raft.log.wal import Wal
 from kvstore.system.env import SystemFiles
 from tests.campaigns.damage.cases import FILES, Case, damage
 from tests.campaigns.damage.nodes import ForkedCluster, ForkedNode
 from tests.campaigns.damage.template import GROUPS, Template
-from tests.support.rig.cluster import until
-from tests.support.rig.supervisor import FINAL_EXIT_CODES, supervised
+from tests.support.supervisor import FINAL_EXIT_CODES, supervised
 
 _POLL_INTERVAL_S = 0.2
 _WRITE_TIMEOUT_S = 2.5  # for a write that may fail; long enough for an election

@@ -16,13 +16,13 @@ from typing import Any, Final, NamedTuple
 import aiohttp
 import pyotp
 
+from bench.rig.cluster import until
+from bench.rig.patience import PATIENCE_S
 from demo.shoppers.accounts import Account
 from demo.shoppers.client import Refused, ServiceClient
 from demo.shoppers.ledger import Ledger
 from demo.shoppers.tally import Tally
 from tests.campaigns.drill.leaks import LeakScanner
-from tests.support.patience import PATIENCE_S
-from tests.support.rig.cluster import until
 
 SKU: Final = "drill-cup"
 _CUP: Final = {"name": "A cup", "price": 1250, "currency": "EUR"}

@@ -8,6 +8,8 @@ from typing import Annotated, Final
 
 import msgspec
 
+from bench.rig.cluster import until
+from bench.rig.patience import PATIENCE_S
 from demo.seed.people import generate_user
 from kvstore.backup.format import read_backup
 from kvstore.client.transport.pool import MEMBER_REFRESH_S
@@ -23,8 +25,6 @@ from tests.campaigns.drill.move import Move
 from tests.campaigns.drill.shop import STAFF_EMAIL, Deployment
 from tests.campaigns.drill.versions import install_new_version
 from tests.campaigns.runner import Campaign, option
-from tests.support.patience import PATIENCE_S
-from tests.support.rig.cluster import until
 
 # Without a leader, a service retries for 5 s and then responds with 503. A wait of more than twice that means that a
 # request was rejected after a new leader was elected.

@@ -17,7 +17,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Final
 
-from tests.support.rig.process import Process, python
+from bench.rig.process import Process, python
 
 BRIDGE: Final = "bridge0"
 # The environment variable that `run_isolated` sets, and one of its values.

@@ -18,6 +18,9 @@ from typing import Any, Final
 import aiohttp
 import pyrage
 
+from bench.rig.cluster import until
+from bench.rig.environment import ROOT
+from bench.rig.patience import PATIENCE_S
 from services.admin.own_shop.layout import read_settings
 from services.admin.own_shop.server import build_environments
 from services.shared.private_files import replace_file
@@ -26,9 +29,6 @@ from tests.campaigns.drill.buyers import Buyers, Customer
 from tests.campaigns.drill.leaks import LeakScanner
 from tests.campaigns.drill.machines import Machine, Program
 from tests.campaigns.drill.servers import DEPLOY_GUIDES, Server, code_blocks, shell
-from tests.support.imports import ROOT
-from tests.support.patience import PATIENCE_S
-from tests.support.rig.cluster import until
 
 PAGES_PORT, USERS_PORT, ORDERS_PORT = PORTS = 8000, 8001, 8002
 _OWNER_EMAIL: Final = "owner@shop.example"

@@ -16,12 +16,11 @@ from itertools import groupby
 from pathlib import Path
 from typing import Final
 
+from bench.rig.environment import ROOT, working_directory
+from bench.rig.patience import PATIENCE_S, until
+from bench.rig.process import Process
 from services.admin.own_shop.layout import read_settings
 from tests.campaigns.drill.machines import Machine, Program
-from tests.support.environment import working_directory
-from tests.support.imports import ROOT
-from tests.support.patience import PATIENCE_S, until
-from tests.support.rig.process import Process
 
 DEPLOY_GUIDES: Final = "\n".join(page.read_text() for page in sorted(ROOT.glob("docs/operate/deploy*.md")))
 _UNITS: Final = ROOT / "deploy/systemd"

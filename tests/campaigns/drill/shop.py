@@ -27,14 +27,14 @@ import msgspec
 from prometheus_client.parser import text_string_to_metric_families
 
 import kvstore
+from bench.rig.cluster import CLI_MODULE, run_command, until
+from bench.rig.environment import working_directory
+from bench.rig.patience import PATIENCE_S
+from bench.rig.shop import SANDBOX, SANDBOX_AUDIT_OPTION, sandbox_variables
 from services.shared.store.owners import Service
 from tests.campaigns.drill.leaks import LeakScanner
 from tests.campaigns.drill.machines import Machine, Program
 from tests.campaigns.drill.versions import VERSION_MARKER
-from tests.support.environment import working_directory
-from tests.support.patience import PATIENCE_S
-from tests.support.rig.cluster import CLI_MODULE, run_command, until
-from tests.support.rig.shop import SANDBOX, SANDBOX_AUDIT_OPTION, sandbox_variables
 
 PEER_PORT = 7411
 CLIENT_PORT = 7421

@@ -6,7 +6,7 @@ import shutil
 from pathlib import Path
 from typing import Final
 
-from tests.support.rig.cluster import ROOT
+from bench.rig.environment import ROOT
 
 # Appended to the newer version's OpenAPI titles, to identify which version a service is running.
 VERSION_MARKER: Final = "the next version"

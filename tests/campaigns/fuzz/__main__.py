@@ -14,10 +14,10 @@ from pathlib import Path
 
 import uvloop
 
+from bench.rig.environment import working_directory
 from services.admin.audit.command import print_report
 from tests.campaigns.fuzz.campaign import PHASES_BY_CALLER, Budget, Outcome, coverage_gaps, fuzz_all
 from tests.campaigns.fuzz.shops import CALLERS, SCOPES, SERVICES, FuzzedShop
-from tests.support.environment import working_directory
 
 
 def main() -> int:

@@ -11,8 +11,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
+from bench.rig.environment import working_directory
 from tests.campaigns.fuzz.shops import CALLERS, SCOPES, FuzzedShop
-from tests.support.environment import working_directory
 
 _HERE: Final = Path(__file__).parent
 _KNOWN_VALUE_PROBABILITY: Final = 0.7

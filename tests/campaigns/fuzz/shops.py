@@ -18,6 +18,8 @@ from aiohttp import web
 from aiohttp.test_utils import TestServer, get_unused_port_socket
 
 import kvstore
+from bench.rig.cluster import until
+from bench.rig.patience import PATIENCE_S
 from demo.sandbox.adapter import SandboxProvider
 from demo.sandbox.process import sandbox
 from demo.seed.drawings import image_for
@@ -39,8 +41,6 @@ from services.users.app import create_app as create_users
 from services.users.authentication.signing_keys import SigningKeys
 from services.users.records import Session, encode, session_key
 from services.users.service import Settings, create_staff
-from tests.support.patience import PATIENCE_S
-from tests.support.rig.cluster import until
 from tests.support.shop.programs import client_for, service_clients
 from tests.support.shop.psp import API_KEY, WEBHOOK_SECRET, psp_options
 from tests.support.stores import embedded_store

@@ -21,10 +21,10 @@ from msgspec import Struct
 
 from bench.common import markdown
 from bench.common.arguments import between
+from bench.rig.environment import SECRETS
 from tests.campaigns.growth import steps
 from tests.campaigns.growth.meter import Meter
 from tests.campaigns.growth.shop import TEMPLATE_COUNT, GrowingShop
-from tests.support.environment import SECRETS
 
 _SINGLE_SHOP_STEPS: Final = {
     "index": steps.rebuild_index,

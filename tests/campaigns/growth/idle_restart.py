@@ -16,6 +16,7 @@ from msgspec import Raw
 from msgspec.structs import replace
 
 from bench.common.machine import cpu_seconds
+from bench.rig.cluster import Cluster
 from kvstore.protocol import codec
 from kvstore.protocol.model import KeepLease
 from kvstore.raft.flush import LOG_TAIL_BYTES
@@ -26,7 +27,6 @@ from kvstore.state.machine import DATA, FLUSH_ENTRIES, NOOP
 from kvstore.state.storage.storage import RocksStorage
 from kvstore.system.env import SystemFiles
 from tests.campaigns.growth.meter import peak_memory_mb
-from tests.support.rig.cluster import Cluster
 
 _ENTRIES_PER_SYNC: Final = 1000  # few enough to fill the segments, because a batch never spans two
 _TIMEOUT_S: Final = 600.0  # only ends a restart that hangs

@@ -11,8 +11,8 @@ from pathlib import Path
 from typing import Final
 
 from bench.common.results import BenchError
+from bench.rig.process import Process, wait_until
 from tests.campaigns.growth.shop import TIMEOUT_S, GrowingShop
-from tests.support.rig.process import Process, wait_until
 
 MB: Final = 10**6
 _SETTLED_CORES: Final = 0.2  # an idle node uses a few hundredths of a core, and a compaction a whole one

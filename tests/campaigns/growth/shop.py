@@ -15,6 +15,10 @@ import msgspec
 import kvstore
 from bench.common import machine
 from bench.common.results import Measurement
+from bench.rig.cluster import Cluster, free_ports, until
+from bench.rig.patience import PATIENCE_S
+from bench.rig.process import Process, wait_until
+from bench.rig.shop import SandboxProcess, ServiceProcess
 from bench.sale import measure, orders
 from bench.sale.connections import ConnectionPool
 from bench.sale.shop import OurShop
@@ -28,10 +32,6 @@ from services.shared.store.personal_data import SHOP, personal_data
 from services.shared.store.records import encode
 from services.users.authentication.signing_keys import SIGNING_KEYS
 from services.users.records import NEWEST_USERS, user_id_from_index
-from tests.support.patience import PATIENCE_S
-from tests.support.rig.cluster import Cluster, free_ports, until
-from tests.support.rig.process import Process, wait_until
-from tests.support.rig.shop import SandboxProcess, ServiceProcess
 from tests.support.shop.cloning import PASSWORD
 
 NODE: Final = "n1"

@@ -19,6 +19,8 @@ import uvloop
 
 import kvstore
 from bench.common.results import Measurement
+from bench.rig.cluster import CLI_MODULE, TOKEN, until
+from bench.rig.process import python
 from bench.sale.connections import Connection
 from bench.visit.browser import Browser
 from services.admin.audit.orders.orders import ORDERS
@@ -27,8 +29,6 @@ from services.orders.records.orders import decode_order
 from services.orders.staff.index import BLOCKS, POSITION_KEY, decode_position
 from tests.campaigns.growth.meter import MB, Meter, wait_until_settled
 from tests.campaigns.growth.shop import NODE, TIMEOUT_S, GrowingShop
-from tests.support.rig.cluster import CLI_MODULE, TOKEN, until
-from tests.support.rig.process import python
 from tests.support.shop.cloning import PASSWORD, clone_orders, cloned_customer, tracking_number
 
 _T = TypeVar("_T")

@@ -19,13 +19,13 @@ from typing import Annotated
 
 import msgspec
 
+from bench.rig.cluster import Cluster, run_command, until
+from bench.rig.patience import PATIENCE_S
+from bench.rig.process import Process, python
 from tests.campaigns.chaos.meter import longest_gap
 from tests.campaigns.hardships.program import ORDERS, STOCK
 from tests.campaigns.hardships.resolver import write_names
 from tests.campaigns.runner import Campaign, checking, option
-from tests.support.patience import PATIENCE_S
-from tests.support.rig.cluster import Cluster, run_command, until
-from tests.support.rig.process import Process, python
 
 INITIAL_STOCK = 1_000_000_000
 # Enough to show sustained progress rather than a single success.

@@ -21,6 +21,9 @@ from babel import Locale, dates
 from bs4 import BeautifulSoup
 from playwright.sync_api import Page, expect, sync_playwright
 
+from bench.rig.cluster import free_base_port, free_ports
+from bench.rig.environment import ROOT
+from bench.rig.patience import PATIENCE_S, block_until
 from services.shared.translations import CATALOGUES
 from tests.services.admin.guide_reader import GuideReader, open_page, ship, sign_in
 from tests.services.admin.make_shop import own_shop
@@ -29,8 +32,6 @@ from tests.services.pages.journeys import Person
 from tests.services.pages.presentation.overlays import HOME_TEMPLATE, docs_example, po_entry, write_files
 from tests.support.browser import CHROMIUM_ARGS, NARROW, find_chromium
 from tests.support.fakes.mail_server import EmailServer
-from tests.support.patience import PATIENCE_S, block_until
-from tests.support.rig.cluster import ROOT, free_base_port, free_ports
 
 BUYER_EMAIL = "buyer@example.com"
 # Abbreviations, and the links to the other languages.

@@ -11,9 +11,9 @@ import subprocess
 import sys
 from pathlib import Path
 
+from bench.rig.environment import ROOT
+from bench.rig.process import Process, wait_until
 from tests.campaigns.one_machine.machine import copy_checkout
-from tests.support.imports import ROOT
-from tests.support.rig.process import Process, wait_until
 
 _NEWEST = ROOT / "build/newest/python/bin"
 _TESTED = Path(sys.base_prefix, "bin")

@@ -16,6 +16,8 @@ from pathlib import Path
 
 import pytest
 
+from bench.rig.environment import ROOT
+from bench.rig.patience import block_until, until
 from services.pages.serving.proxy_files import PERIOD_S
 from tests.campaigns.one_machine import break_in
 from tests.campaigns.one_machine.machine import HOST, Machine, base_system, private_network, shell
@@ -23,8 +25,6 @@ from tests.campaigns.one_machine.trading_day import TradingDay
 from tests.campaigns.one_machine.visitors import BANK_DETAILS, ORDERS, OWNER_EMAIL, USERS, Visitors
 from tests.campaigns.verify import NOT_RUN
 from tests.support.fakes.fake_stripe import API_KEY, fake_stripe
-from tests.support.imports import ROOT
-from tests.support.patience import block_until, until
 
 _GUIDE = (ROOT / "docs/shop/start.md").read_text()
 INSTALL, UPGRADE, RESTORE, CREATE_STAFF, AUDIT = (

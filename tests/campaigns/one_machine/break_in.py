@@ -14,6 +14,8 @@ from unittest.mock import patch
 import pytest
 
 import kvstore
+from bench.rig.environment import ROOT
+from bench.rig.patience import block_until
 from services.admin.own_shop.archive import Keys
 from services.orders.order.contacts import signed_token, token_version
 from services.orders.records.orders import decode_order, order_key
@@ -25,8 +27,6 @@ from services.users.authentication.signing_keys import SigningKey, SigningKeys
 from tests.campaigns.one_machine.machine import Machine
 from tests.campaigns.one_machine.visitors import ORDERS, USERS, Visitors
 from tests.support.fakes.mail_server import EmailServer
-from tests.support.imports import ROOT
-from tests.support.patience import block_until
 
 _GUIDE = (ROOT / "docs/operate/security.md").read_text().partition("### A shop on one machine")[2]
 _DISCARD_SECRETS, _REPLACE_SECRETS = map(textwrap.dedent, re.findall(r"```\n(.*?) *```", _GUIDE, re.S)[:2])

@@ -13,8 +13,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from tests.support.imports import ROOT
-from tests.support.patience import PATIENCE_S, block_until
+from bench.rig.environment import ROOT
+from bench.rig.patience import PATIENCE_S, block_until
 
 HOST = "lamps.localhost"  # Caddy uses its local CA for .localhost names
 _NEW_NETWORK_AND_MOUNTS = 0x40000000 | 0x20000

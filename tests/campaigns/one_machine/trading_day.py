@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import Any
 
+from bench.rig.patience import block_until
 from demo.seed.prices import INVOICING
 from tests.campaigns.one_machine.visitors import ORDERS, USERS, Visitors
-from tests.support.patience import block_until
 
 _CUSTOMER = {"email": "eve@example.com", "password": "marble-orchard-31"}
 

@@ -15,13 +15,13 @@ from typing import Any
 import pyotp
 from playwright.sync_api import expect, sync_playwright
 
+from bench.rig.patience import PATIENCE_S, block_until
 from services.contracts.credit import REQUESTS_PATH
 from services.contracts.events import INBOX_PATH
 from services.contracts.users import ERASED_CONTACTS_PATH
 from tests.campaigns.one_machine.machine import HOST, Machine
 from tests.services.pages.journeys import Person
 from tests.support.browser import find_chromium
-from tests.support.patience import PATIENCE_S, block_until
 
 OWNER_EMAIL = "owner@example.com"
 BANK_DETAILS = 'Zoë "Lamps" \\ $HOME 100%,\nIBAN DE00'  # it must survive systemd's quoting

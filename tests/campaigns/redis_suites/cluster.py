@@ -9,9 +9,9 @@ from pathlib import Path
 
 import redis
 
+from bench.rig.cluster import CLI_MODULE, Cluster, free_ports, until
+from bench.rig.patience import PATIENCE_S
 from tests.campaigns.redis_suites.service import run_module
-from tests.support.patience import PATIENCE_S
-from tests.support.rig.cluster import CLI_MODULE, Cluster, free_ports, until
 
 # How long a killed node stays down, as with `kvstore dev --restart-after 2`.
 _DOWNTIME_S = 2.0

@@ -30,14 +30,14 @@ from msgspec import Struct
 from rich.console import Console
 
 from bench.common.arguments import between
+from bench.rig.environment import ROOT
+from bench.rig.patience import PATIENCE_S
 from tests.campaigns.redis_suites.cluster import LeaderKiller, open_cluster
 from tests.campaigns.redis_suites.flows import FLOWS
 from tests.campaigns.redis_suites.load.queues import QUEUES
 from tests.campaigns.redis_suites.load.runs import LogFunction, compare_with_redis, run_load_test
 from tests.campaigns.redis_suites.monitoring import check_monitoring
 from tests.campaigns.redis_suites.packages import NotInstalled, python_with_libraries
-from tests.support.patience import PATIENCE_S
-from tests.support.rig.cluster import ROOT
 
 # Concurrent flows, each with its own database. More would starve the nodes on a small machine.
 _CONCURRENCY = 4

@@ -14,10 +14,10 @@ import aiohttp
 from prometheus_client.parser import text_string_to_metric_families
 from redis.asyncio import Redis
 
+from bench.rig.cluster import free_ports, until
+from bench.rig.patience import PATIENCE_S
 from tests.campaigns.redis_suites.cluster import open_cluster
 from tests.campaigns.redis_suites.packages import NotInstalled
-from tests.support.patience import PATIENCE_S
-from tests.support.rig.cluster import free_ports, until
 
 _KEY_COUNT = 3_001
 _EXPIRING_KEY_COUNT = 1_000

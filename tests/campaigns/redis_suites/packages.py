@@ -12,7 +12,7 @@ import sys
 from pathlib import Path
 from typing import Final
 
-from tests.support.rig.cluster import ROOT
+from bench.rig.environment import ROOT
 
 REQUIREMENTS: Final = Path(__file__).with_name("libraries.txt")
 VENV_DIR: Final = ROOT / "build" / "redis-libraries"

@@ -23,9 +23,10 @@ from pathlib import Path
 import redis
 from msgspec import Struct
 
-from tests.support.patience import PATIENCE_S
-from tests.support.rig.cluster import CLI_MODULE, ROOT, Cluster, free_ports, until
-from tests.support.rig.process import Process, python
+from bench.rig.cluster import CLI_MODULE, Cluster, free_ports, until
+from bench.rig.environment import ROOT
+from bench.rig.patience import PATIENCE_S
+from bench.rig.process import Process, python
 
 WRK = shutil.which("wrk")
 _RECORD_COUNT = 1_000  # of users and of orders

@@ -18,9 +18,9 @@ from typing import Final
 
 import pytest
 
+from bench.rig.environment import ROOT
 from tests.campaigns.security.attacks import Attack, load_attacks
 from tests.campaigns.security.run_options import RUN_OPTIONS, RunOptions
-from tests.support.imports import ROOT
 
 DEFAULT_NODE_COUNT: Final = 3
 # These tests share the time given by --minutes.

@@ -10,7 +10,7 @@ from typing import Final
 
 from msgspec import Struct
 
-from tests.support.imports import ROOT
+from bench.rig.environment import ROOT
 
 PAGE: Final = ROOT / "docs/operate/security.md"
 _ROW: Final = re.compile(r"^\| (.+?) \| (.+?) \| `([\w-]+)` \|$", re.MULTILINE)

@@ -20,8 +20,8 @@ from typing import Any, Final
 import msgspec
 from msgspec import Struct
 
+from bench.rig.environment import ROOT
 from tests.campaigns.verify import NOT_RUN
-from tests.support.imports import ROOT
 
 CACHE_PATH: Final = ROOT / "build" / "security" / "packages.json"
 # New vulnerabilities are published daily, so results go stale after a week.

@@ -4,10 +4,10 @@ import re
 from types import SimpleNamespace
 from typing import Any, cast
 
+from bench.rig.environment import ROOT
 from tests.campaigns.security.__main__ import Reporter
 from tests.campaigns.security.attacks import TESTS, Attack, load_attacks
 from tests.campaigns.security.run_options import RunOptions
-from tests.support.imports import ROOT
 
 
 def test_documented_attacks_match_the_list() -> None:

@@ -20,6 +20,8 @@ import msgspec
 import pytest
 from msgspec import Raw
 
+from bench.rig.cluster import HELLO_FRAME, Cluster
+from bench.rig.patience import PATIENCE_S
 from kvstore.cli.certs.commands import read_certificate
 from kvstore.client.transport.url import parse_cluster
 from kvstore.protocol import codec, model
@@ -35,8 +37,6 @@ from tests.campaigns.security.run_options import get_run_options
 from tests.kvstore.raft.wire.peers import PREFIX, RawClient, World, peer_frame
 from tests.kvstore.system.tls.endpoints import TlsWorld
 from tests.support.fakes.pki import Pki
-from tests.support.patience import PATIENCE_S
-from tests.support.rig.cluster import HELLO_FRAME, Cluster
 
 # A typical case takes a few milliseconds.
 CASE_CPU_MAX_S: Final = 2.0

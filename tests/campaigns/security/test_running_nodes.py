@@ -11,13 +11,13 @@ import msgspec
 import pytest
 from msgspec import Raw
 
+from bench.rig.cluster import HELLO_FRAME, Cluster, until
+from bench.rig.patience import PATIENCE_S
 from kvstore.protocol import codec, model
 from kvstore.raft.wire.connection import Hello, Identity, Purpose
 from kvstore.system.tls.certificates import client_context
 from tests.kvstore.raft.wire.peers import PREFIX, peer_frame
 from tests.support.fakes.pki import Pki
-from tests.support.patience import PATIENCE_S
-from tests.support.rig.cluster import HELLO_FRAME, Cluster, until
 
 SECRET = b"only for the client"
 READ_FRAME = codec.encode_frame(

@@ -9,8 +9,8 @@ from typing import Any
 
 import msgspec
 
+from bench.rig.environment import ROOT
 from tests.campaigns.simulation.report.outcome import Options
-from tests.support.imports import ROOT
 
 CAMPAIGN_SCRIPT = """
 import os, sys

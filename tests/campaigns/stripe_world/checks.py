@@ -13,14 +13,14 @@ from pathlib import Path
 import pytest
 from jsonschema import ValidationError
 
+from bench.rig.cluster import free_ports
+from bench.rig.process import Process
 from services.admin.check_stripe import AccountCheck
 from services.orders.providers.contract_tests import CHECKS, Check
 from services.orders.providers.provider import Lookup, Succeeded
 from services.orders.providers.stripe import API_VERSION, EVENTS
 from tests.campaigns.stripe_world.openapi import OpenApi
 from tests.support.fakes.fake_stripe import FakeStripe, StripeRig, complete_payment, fake_stripe, signed_webhook
-from tests.support.rig.cluster import free_ports
-from tests.support.rig.process import Process
 
 EMULATOR_VENV = Path(os.environ["STRIPE_WORLD"])
 NOT_APPLICABLE = {

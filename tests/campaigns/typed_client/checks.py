@@ -12,12 +12,12 @@ from aiohttp import web
 from aiohttp.test_utils import TestServer
 from playwright.async_api import Error, async_playwright
 
+from bench.rig.cluster import Cluster
+from bench.rig.shop import SandboxProcess, ServiceProcess, Shop, WorkerProcess, sandbox_variables
 from services.orders.catalogue.catalogue import Catalogue
 from services.orders.catalogue.inputs import ProductInput, VariantInput
 from services.shared.store.owners import Service
 from tests.support.browser import CHROMIUM_ARGS, find_chromium
-from tests.support.rig.cluster import Cluster
-from tests.support.rig.shop import SandboxProcess, ServiceProcess, Shop, WorkerProcess, sandbox_variables
 from tests.support.shop.shop import PASSWORD
 
 HERE = Path(__file__).parent

@@ -15,6 +15,9 @@ import aiohttp
 import msgspec
 
 import kvstore
+from bench.rig.patience import until
+from bench.rig.process import Process, python
+from bench.rig.shop import SANDBOX_AUDIT_OPTION, WorkerProcess, sandbox_variables
 from demo.seed.prices import INVOICING, TABLES
 from demo.shoppers.accounts import open_accounts
 from demo.shoppers.simulation import Options as ShoppersOptions
@@ -45,9 +48,6 @@ from tests.campaigns.upgrade.progress import (
     wait_for_unlocked_accounts,
 )
 from tests.campaigns.upgrade.visitors import SKU, Visitors
-from tests.support.patience import until
-from tests.support.rig.process import Process, python
-from tests.support.rig.shop import SANDBOX_AUDIT_OPTION, WorkerProcess, sandbox_variables
 
 _STAFF: Final = StaffCredentials("staff@example.com", "upgrades need no secret")
 _CUSTOMERS: Final = 2

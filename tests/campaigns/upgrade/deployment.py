@@ -19,12 +19,13 @@ from typing import Final, NamedTuple
 from aiohttp.abc import AbstractResolver, ResolveResult
 
 from bench.common.nginx import run_nginx
+from bench.rig.cluster import Cluster, free_ports
+from bench.rig.environment import ROOT
+from bench.rig.process import Process, python
+from bench.rig.shop import SandboxProcess, ServiceProcess, Shop, ShopProcess, WorkerProcess, sandbox_variables
 from services.shared.emails.rendering import SHOP_URL
 from services.shared.store.owners import Service
 from tests.campaigns.drill.proxy import Host, Route
-from tests.support.rig.cluster import ROOT, Cluster, free_ports
-from tests.support.rig.process import Process, python
-from tests.support.rig.shop import SandboxProcess, ServiceProcess, Shop, ShopProcess, WorkerProcess, sandbox_variables
 
 UPGRADE_ORDER: Final = ("orders", "worker", "users", "pages")
 DECLINED_CARDS_OPTION: Final = "--declined-cards=1000"  # a few accounts make all payments

@@ -5,10 +5,10 @@ from __future__ import annotations
 import re
 from typing import Final
 
+from bench.rig.patience import until
 from services.shared.emails.mailers import FileMailer
 from tests.campaigns.upgrade.deployment import Deployment
 from tests.campaigns.upgrade.visitors import Visitors
-from tests.support.patience import until
 
 _LINK: Final = re.compile(r"(/orders/\d+)\?token=\S+")
 _LINK_COUNT: Final = 4  # each is opened after every replaced process, through random replicas

@@ -8,13 +8,13 @@ from typing import Any, Final
 
 import pytest
 
+from bench.rig.cluster import until
+from bench.rig.patience import PATIENCE_S
 from demo.shoppers.accounts import ADDRESS, Account
 from demo.shoppers.client import Refused
 from demo.shoppers.simulation import Simulation
 from services.contracts.limited_releases import PLACE_UNITS_MAX, PLACES_PATH
 from tests.campaigns.chaos_shop.limited_release import send_command
-from tests.support.patience import PATIENCE_S
-from tests.support.rig.cluster import until
 
 BUYERS: Final = 3  # enough to buy one unit for each replaced process without exceeding their limits
 _SKU: Final = "sneaker"

@@ -9,14 +9,14 @@ from typing import NamedTuple
 import msgspec
 
 import kvstore
+from bench.rig.cluster import until
+from bench.rig.patience import PATIENCE_S
+from bench.rig.process import Process
 from services.admin.audit.orders.orders import ORDERS
 from services.orders.migrations import MIGRATIONS
 from services.shared.store.migrations import Position
 from services.shared.store.owners import Service
 from services.shared.store.personal_data import shop_keys_key
-from tests.support.patience import PATIENCE_S
-from tests.support.rig.cluster import until
-from tests.support.rig.process import Process
 from tests.support.shop.next_release import FIELD
 
 

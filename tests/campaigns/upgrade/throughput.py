@@ -23,16 +23,16 @@ import uvloop
 
 import kvstore
 from bench.common.arguments import between
+from bench.rig.cluster import until
+from bench.rig.environment import SECRETS
+from bench.rig.process import Process, python
+from bench.rig.shop import ShopProcess
 from bench.sale import measure, orders
 from bench.sale.shop import ADMIN, OurShop
 from services.orders.staff.index import OrderIndex
 from tests.campaigns.runner import run_concurrently
 from tests.campaigns.upgrade.deployment import NEXT
 from tests.campaigns.upgrade.progress import count_orders, read_position, wait_for_exit, wait_for_position
-from tests.support.environment import SECRETS
-from tests.support.rig.cluster import until
-from tests.support.rig.process import Process, python
-from tests.support.rig.shop import ShopProcess
 from tests.support.shop.cloning import clone_orders
 
 _RUN: Final = measure.Run(is_priced=True, has_documents=True, sales=sys.maxsize)

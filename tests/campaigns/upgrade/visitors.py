@@ -12,6 +12,7 @@ from contextlib import asynccontextmanager, closing
 from typing import Final
 
 import kvstore
+from bench.rig.patience import PATIENCE_S
 from bench.sale.connections import Connection, client_address
 from bench.visit.browser import Browser
 from demo.shoppers.accounts import ADDRESS
@@ -20,7 +21,6 @@ from services.orders.records.orders import decode_order
 from services.shared.emails.rendering import SHOP_URL
 from tests.campaigns.runner import run_concurrently
 from tests.campaigns.upgrade.deployment import Deployment
-from tests.support.patience import PATIENCE_S
 
 SKU: Final = "teapot"  # only these visitors buy it, which identifies their orders
 _PUBLIC_PORT: Final = int(SHOP_URL.rpartition(":")[2])  # appears only in headers

@@ -11,12 +11,12 @@ import math
 import signal
 import sys
 
+from bench.rig.environment import ROOT
 from tests.campaigns.verify import page
 from tests.campaigns.verify.campaigns import CAMPAIGNS, GROUPS, select
 from tests.campaigns.verify.failures import FAILURES
 from tests.campaigns.verify.history import RECORDED
 from tests.campaigns.verify.runner import Overrides, verify
-from tests.support.imports import ROOT
 
 
 def _overview() -> str:

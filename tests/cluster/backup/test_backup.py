@@ -10,14 +10,14 @@ from typing import Any
 import pytest
 
 import kvstore
+from bench.rig import patience
+from bench.rig.cluster import Cluster, run_command
 from kvstore import Client, Put, Refused
 from kvstore.protocol.model import RESTORED_AHEAD
 from kvstore.raft.snapshot.state_directory import StateDirectory
 from kvstore.state.storage.layout import CURRENT
 from kvstore.state.storage.storage import RocksStorage
 from kvstore.system.env import SystemFiles
-from tests.support import patience
-from tests.support.rig.cluster import Cluster, run_command
 
 RECORD_COUNT = 3000
 

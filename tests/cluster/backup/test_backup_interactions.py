@@ -9,10 +9,10 @@ from unittest.mock import Mock
 import pytest
 
 import kvstore
+from bench.rig.cluster import Cluster, run_command, until
+from bench.rig.patience import PATIENCE_S
 from kvstore.backup.directory import DirectoryReader, DirectoryWriter
 from kvstore.backup.follow import Follower
-from tests.support.patience import PATIENCE_S
-from tests.support.rig.cluster import Cluster, run_command, until
 
 
 async def test_backup_survives_compaction_and_preserves_lease_ownership(tmp_path: Path) -> None:

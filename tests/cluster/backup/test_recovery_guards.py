@@ -7,11 +7,11 @@ from pathlib import Path
 
 import pytest
 
+from bench.rig.cluster import Cluster, free_ports, run_command, until
+from bench.rig.patience import PATIENCE_S
 from kvstore.protocol.model import RESTORED_AHEAD
 from tests.cluster.operations import startup_error
 from tests.support.fakes.pki import Pki
-from tests.support.patience import PATIENCE_S
-from tests.support.rig.cluster import Cluster, free_ports, run_command, until
 
 pytestmark = pytest.mark.slow
 

@@ -9,16 +9,16 @@ from pathlib import Path
 import aiohttp
 import pytest
 
+from bench.rig.cluster import run_command, until
+from bench.rig.patience import PATIENCE_S
+from bench.rig.shop import (
+    Shop,
+    command,
+)
 from services.shared.auth.ended_sessions import ended_prefix
 from services.shared.store.owners import Service
 from services.shared.store.personal_data import shop_keys_key
 from tests.campaigns.chaos_shop.shop import open_shop
-from tests.support.patience import PATIENCE_S
-from tests.support.rig.cluster import run_command, until
-from tests.support.rig.shop import (
-    Shop,
-    command,
-)
 
 pytestmark = pytest.mark.slow
 

@@ -9,13 +9,13 @@ from pathlib import Path
 import pytest
 
 import kvstore
+from bench.rig.cluster import Cluster
 from kvstore import Client
 from kvstore.client.transport.connection import ConnectionEvents, TcpConnector
 from tests.kvstore.suites.client_suite import KvFactory
 from tests.kvstore.suites.lease_suite import LeaseSuite
 from tests.kvstore.suites.lock_suite import LockSuite
 from tests.kvstore.suites.watch_suite import WatchSuite
-from tests.support.rig.cluster import Cluster
 
 
 @pytest.fixture(scope="module")

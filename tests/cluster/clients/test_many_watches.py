@@ -18,9 +18,9 @@ from random import Random
 
 import pytest
 
+from bench.rig.cluster import Cluster
+from bench.rig.patience import until
 from kvstore import Client
-from tests.support.patience import until
-from tests.support.rig.cluster import Cluster
 
 pytestmark = pytest.mark.slow
 

@@ -7,10 +7,10 @@ from pathlib import Path
 import pytest
 
 import kvstore
+from bench.rig.cluster import Cluster
+from bench.rig.patience import until
 from kvstore.client.transport.pool import Route
 from kvstore.unstable import max_staleness
-from tests.support.patience import until
-from tests.support.rig.cluster import Cluster
 from tests.support.staleness import stop_staleness_clock
 
 pytestmark = pytest.mark.slow

@@ -13,11 +13,11 @@ from pathlib import Path
 import pytest
 
 import kvstore
+from bench.rig.cluster import Cluster
+from bench.rig.environment import ROOT
+from bench.rig.patience import PATIENCE_S
 from kvstore import KvError, Put, Refused, SyncClient, Unavailable
 from kvstore.client.sync import SyncTransaction
-from tests.support.imports import ROOT
-from tests.support.patience import PATIENCE_S
-from tests.support.rig.cluster import Cluster
 
 
 @pytest.fixture(scope="module")

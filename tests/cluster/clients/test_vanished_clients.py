@@ -9,9 +9,9 @@ from contextlib import contextmanager
 
 import pytest
 
+from bench.rig.patience import PATIENCE_S
 from kvstore.system import sockets
 from kvstore.system.env import TcpNetwork
-from tests.support.patience import PATIENCE_S
 
 pytestmark = pytest.mark.may_skip
 

@@ -5,9 +5,10 @@ import os
 import sys
 from pathlib import Path
 
+from bench.rig.cluster import CLI_MODULE, Cluster, until
+from bench.rig.environment import ROOT
+from bench.rig.patience import PATIENCE_S
 from kvstore.client.coordination.lock import lock_prefix
-from tests.support.patience import PATIENCE_S
-from tests.support.rig.cluster import CLI_MODULE, ROOT, Cluster, until
 
 # The outage lasts several times as long as the request timeout.
 TIMEOUT_S = 1.0

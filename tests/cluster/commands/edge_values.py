@@ -33,15 +33,15 @@ import click
 import demo
 import kvstore
 import services
+from bench.rig.cluster import Cluster, free_ports
+from bench.rig.environment import ROOT, SECRETS
+from bench.rig.patience import PATIENCE_S
 from demo.command import main as demo_command
 from demo.sandbox import PROVIDERS
 from kvstore.cli import main as kvstore_command
 from kvstore.client.transport.url import _PARAMETERS
 from services.__main__ import main as services_command
 from services.shared.store.master_keys import KEY_SERVICE, MASTER_KEY
-from tests.support.environment import SECRETS
-from tests.support.patience import PATIENCE_S
-from tests.support.rig.cluster import ROOT, Cluster, free_ports
 
 # "\udcff" stands for the byte 0xff, which is invalid UTF-8. Arguments cannot contain NUL, but a URL can contain "%00".
 STRINGS = ("", " ", "-", "0", "\udcff", "é\n", "%00", "x" * 70_000)

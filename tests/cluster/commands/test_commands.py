@@ -11,9 +11,10 @@ from pathlib import Path
 import pytest
 import pytest_asyncio
 
+from bench.rig.cluster import CLI_MODULE, Cluster, run_command, until
+from bench.rig.environment import ROOT
+from bench.rig.patience import PATIENCE_S
 from kvstore.client.coordination.lock import lock_prefix
-from tests.support.patience import PATIENCE_S
-from tests.support.rig.cluster import CLI_MODULE, ROOT, Cluster, run_command, until
 
 Run = Callable[..., Awaitable[tuple[int, str, str]]]
 

@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 
 import kvstore
+from bench.rig.environment import ROOT
 from tests.support.fakes.server import FakeCluster
-from tests.support.rig.cluster import ROOT
 
 # Cases that once caused a traceback.
 REGRESSIONS = r"--election-ms '60000'|import source 'a\.\.b|psp --data-dir '~|redis .*&key=0'"

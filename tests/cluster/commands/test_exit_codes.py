@@ -13,9 +13,10 @@ import pyrage
 import pytest
 
 import kvstore
+from bench.rig.cluster import Cluster
+from bench.rig.environment import ROOT
+from bench.rig.patience import PATIENCE_S
 from kvstore.cli.main import run
-from tests.support.patience import PATIENCE_S
-from tests.support.rig.cluster import ROOT, Cluster
 
 
 @pytest.fixture(scope="module")

@@ -5,8 +5,8 @@ from __future__ import annotations
 import asyncio
 
 import kvstore
-from tests.support import patience
-from tests.support.rig.cluster import Cluster
+from bench.rig import patience
+from bench.rig.cluster import Cluster
 
 SMALL_LIMITS_MAIN = "tests.cluster.programs.small_limits"
 KEY, VALUE = b"record 0 5", b"value of record 0 5."  # stored in a block that is not read at startup

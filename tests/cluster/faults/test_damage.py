@@ -11,13 +11,13 @@ from pathlib import Path
 import pytest
 
 import kvstore
+from bench.rig.cluster import Cluster, run_command, until
+from bench.rig.patience import PATIENCE_S
 from kvstore.cli.certs.authority import issue
 from kvstore.state.storage import layout
 from kvstore.state.storage.storage import RocksStorage
 from tests.cluster.faults.flushed_records import KEY, SMALL_LIMITS_MAIN, VALUE, fill, value_for
 from tests.support.fakes.pki import Pki
-from tests.support.patience import PATIENCE_S
-from tests.support.rig.cluster import Cluster, run_command, until
 
 EXIT_STARTUP_ERROR = 5
 

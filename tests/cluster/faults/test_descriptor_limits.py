@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
+from bench.rig.cluster import Cluster, until
+from bench.rig.patience import PATIENCE_S
 from tests.support.idle_connections import idle_connections
-from tests.support.patience import PATIENCE_S
-from tests.support.rig.cluster import Cluster, until
 
 
 @pytest.mark.slow

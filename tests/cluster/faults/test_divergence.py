@@ -11,13 +11,13 @@ from pathlib import Path
 
 import pytest
 
+from bench.rig.cluster import Cluster, run_command, until
+from bench.rig.patience import PATIENCE_S
 from kvstore.protocol import versions
 from kvstore.protocol.model import GrantLease
 from kvstore.raft.snapshot.repair import REPAIRS_MAX
 from tests.cluster.load import Load
 from tests.cluster.operations import wait_for_version
-from tests.support.patience import PATIENCE_S
-from tests.support.rig.cluster import Cluster, run_command, until
 
 EXIT_STARTUP_ERROR = 5
 

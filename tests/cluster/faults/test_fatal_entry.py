@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
+from bench.rig.cluster import Cluster, run_command, until
+from bench.rig.patience import PATIENCE_S
 from kvstore import KvError
-from tests.support.patience import PATIENCE_S
-from tests.support.rig.cluster import Cluster, run_command, until
 
 BUGGY_MAIN = "tests.cluster.programs.fatal_main"
 

@@ -3,11 +3,11 @@ from __future__ import annotations
 import asyncio
 from pathlib import Path
 
+from bench.rig.cluster import Cluster, until
+from bench.rig.patience import PATIENCE_S
 from kvstore.protocol import codec
 from tests.campaigns.chaos.cluster import ProxiedCluster
 from tests.cluster.frames import decode_value, read_frame, write_frame
-from tests.support.patience import PATIENCE_S
-from tests.support.rig.cluster import Cluster, until
 
 
 class FaultyCluster(Cluster):

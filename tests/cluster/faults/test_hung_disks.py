@@ -9,10 +9,10 @@ from pathlib import Path
 
 import pytest
 
+from bench.rig.cluster import Cluster, run_command, until
+from bench.rig.patience import PATIENCE_S
 from kvstore import Client, KvError
 from tests.cluster.programs.hanging_disk import IN_THREAD, MAIN, Disk
-from tests.support.patience import PATIENCE_S
-from tests.support.rig.cluster import Cluster, run_command, until
 
 EXIT_UNAVAILABLE = 3
 

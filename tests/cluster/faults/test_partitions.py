@@ -6,6 +6,8 @@ from pathlib import Path
 import pytest
 
 import kvstore
+from bench.rig.cluster import until
+from bench.rig.patience import PATIENCE_S
 from kvstore.protocol import codec
 from tests.campaigns.chaos.campaign import Chaos, Options
 from tests.campaigns.chaos.cluster import ProxiedCluster
@@ -13,8 +15,6 @@ from tests.campaigns.chaos.faults import BlockLeaderInbound, BlockLeaderOutbound
 from tests.campaigns.chaos.proxy import HOLD
 from tests.campaigns.chaos.schedule import plan
 from tests.cluster.frames import decode_value, read_frame, write_frame
-from tests.support.patience import PATIENCE_S
-from tests.support.rig.cluster import until
 
 
 async def test_isolated_leader_acknowledges_nothing_and_majority_continues(tmp_path: Path) -> None:

@@ -23,16 +23,16 @@ from random import Random
 import pytest
 
 import kvstore
+from bench.rig import patience
+from bench.rig.cluster import free_ports
+from bench.rig.forks import Fork
+from bench.rig.patience import PATIENCE_S
 from kvstore.protocol.model import Member
 from kvstore.raft.membership.bootstrap import bootstrap_hash
 from kvstore.server.node import ServerOptions
 from tests.cluster.histories import Ledger, random_write, read_all
 from tests.cluster.programs.power_loss_node import Disk, Report, StartEmbedded, StartNode, kill_together, start_process
-from tests.support import patience
 from tests.support.length import length
-from tests.support.patience import PATIENCE_S
-from tests.support.rig.cluster import free_ports
-from tests.support.rig.forks import Fork
 
 ROUNDS = length(short=5, long=20)
 CONTROL_ROUNDS = 3

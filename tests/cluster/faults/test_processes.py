@@ -13,13 +13,13 @@ from pathlib import Path
 import pytest
 
 import kvstore
+from bench.rig import patience
+from bench.rig.cluster import Cluster, free_base_port, free_ports, run_command, until
+from bench.rig.patience import PATIENCE_S
+from bench.rig.process import Process, python
 from kvstore import KvError, OutcomeUnknown
 from kvstore.server.identity import DATA_FORMAT
 from tests.cluster.operations import startup_error
-from tests.support import patience
-from tests.support.patience import PATIENCE_S
-from tests.support.rig.cluster import Cluster, free_base_port, free_ports, run_command, until
-from tests.support.rig.process import Process, python
 
 
 async def test_killed_leader_is_replaced_and_catches_up_after_restart(tmp_path: Path) -> None:

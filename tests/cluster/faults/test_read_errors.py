@@ -9,12 +9,12 @@ from pathlib import Path
 import pytest
 
 import kvstore
+from bench.rig import patience
+from bench.rig.cluster import Cluster, until
 from tests.cluster.faults.flushed_records import KEY, SMALL_LIMITS_MAIN, VALUE, fill
-from tests.support import patience
-from tests.support.rig import read_errors
-from tests.support.rig.cluster import Cluster, until
-from tests.support.rig.read_errors import ReadErrors
-from tests.support.rig.supervisor import FINAL_EXIT_CODES, supervised
+from tests.support import read_errors
+from tests.support.read_errors import ReadErrors
+from tests.support.supervisor import FINAL_EXIT_CODES, supervised
 
 pytestmark = pytest.mark.skipif(not read_errors.IS_SUPPORTED, reason="needs Linux and a C compiler")
 OUTAGE_DURATION_S = 3.0

@@ -17,6 +17,8 @@ import aiohttp
 import pytest
 
 import kvstore
+from bench.rig.cluster import free_ports, until
+from bench.rig.shop import SANDBOX_AUDIT_OPTION, Shop, command, sandbox_variables
 from demo.shoppers.accounts import ADDRESS, Account
 from demo.shoppers.command import create_staff_account
 from demo.shoppers.simulation import Options, Simulation
@@ -31,8 +33,6 @@ from tests.campaigns.chaos_shop.shop import open_shop
 from tests.campaigns.runner import run_concurrently
 from tests.support.fakes.mail_server import EmailServer
 from tests.support.fakes.pki import Pki
-from tests.support.rig.cluster import free_ports, until
-from tests.support.rig.shop import SANDBOX_AUDIT_OPTION, Shop, command, sandbox_variables
 
 pytestmark = pytest.mark.slow
 

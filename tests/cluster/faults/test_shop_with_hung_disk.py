@@ -8,6 +8,10 @@ from pathlib import Path
 
 import pytest
 
+from bench.rig import patience
+from bench.rig.cluster import Cluster, until
+from bench.rig.patience import PATIENCE_S
+from bench.rig.shop import SANDBOX_AUDIT_OPTION, command, sandbox_variables
 from demo.shoppers.command import create_staff_account
 from demo.shoppers.simulation import Options, Simulation
 from kvstore import Client, Put
@@ -16,10 +20,6 @@ from services.shared.store.owners import Service
 from tests.campaigns.chaos_shop.shop import open_shop
 from tests.campaigns.runner import run_concurrently
 from tests.cluster.programs import hanging_disk
-from tests.support import patience
-from tests.support.patience import PATIENCE_S
-from tests.support.rig.cluster import Cluster, until
-from tests.support.rig.shop import SANDBOX_AUDIT_OPTION, command, sandbox_variables
 
 pytestmark = pytest.mark.slow
 

@@ -20,12 +20,12 @@ from random import Random
 from msgspec import Raw
 
 import kvstore
+from bench.rig.cluster import Cluster
 from kvstore import Client, OutcomeUnknown, Range, RangeResult, Unavailable
 from kvstore.protocol import codec
 from kvstore.unstable import NodeStatus
 from tests.cluster.histories import Ledger, random_write, read_all
 from tests.support.length import length
-from tests.support.rig.cluster import Cluster
 
 SEED = 20_261_122
 DURATION_S = length(short=10, long=90)

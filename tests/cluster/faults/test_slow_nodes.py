@@ -18,6 +18,11 @@ import pytest
 from redis.asyncio import Redis
 
 import kvstore
+from bench.rig import patience
+from bench.rig.cluster import CLI_MODULE, Cluster, free_ports, run_command, until
+from bench.rig.patience import PATIENCE_S
+from bench.rig.process import Process, python
+from bench.rig.shop import SANDBOX_AUDIT_OPTION, command, sandbox_variables
 from demo.shoppers.accounts import ADDRESS
 from demo.shoppers.command import create_staff_account
 from demo.shoppers.simulation import Options, Simulation, StaffCredentials
@@ -29,11 +34,6 @@ from tests.campaigns.chaos_shop.shop import open_shop
 from tests.campaigns.chaos_shop.slow_links import slow_links_to
 from tests.campaigns.runner import run_concurrently
 from tests.cluster.programs import medium_log
-from tests.support import patience
-from tests.support.patience import PATIENCE_S
-from tests.support.rig.cluster import CLI_MODULE, Cluster, free_ports, run_command, until
-from tests.support.rig.process import Process, python
-from tests.support.rig.shop import SANDBOX_AUDIT_OPTION, command, sandbox_variables
 
 pytestmark = pytest.mark.slow
 

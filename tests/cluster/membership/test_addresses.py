@@ -9,10 +9,10 @@ from pathlib import Path
 import pytest
 
 import kvstore
+from bench.rig.cluster import free_base_port, free_ports, run_command, until
+from bench.rig.patience import PATIENCE_S
+from bench.rig.process import Process, python
 from tests.cluster.operations import startup_error
-from tests.support.patience import PATIENCE_S
-from tests.support.rig.cluster import free_base_port, free_ports, run_command, until
-from tests.support.rig.process import Process, python
 
 
 @asynccontextmanager

@@ -13,13 +13,13 @@ from pathlib import Path
 
 import pytest
 
+from bench.rig.cluster import CLI_MODULE, free_base_port, run_command
+from bench.rig.environment import ROOT
+from bench.rig.patience import until
+from bench.rig.process import Process, python
 from kvstore.cli.shared.dev_cluster import DevNode, read_dev_cluster
 from kvstore.protocol.secret import new_secret
 from services.shared.private_files import ADMIN, access_key
-from tests.support.imports import ROOT
-from tests.support.patience import until
-from tests.support.rig.cluster import CLI_MODULE, free_base_port, run_command
-from tests.support.rig.process import Process, python
 
 
 class Dev:

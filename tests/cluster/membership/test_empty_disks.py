@@ -9,12 +9,12 @@ from pathlib import Path
 import pytest
 
 import kvstore
+from bench.rig.cluster import Cluster, run_command, until
+from bench.rig.patience import PATIENCE_S
 from kvstore.protocol import codec
 from kvstore.protocol.errors import Refused
 from tests.cluster.operations import startup_error
 from tests.support.fakes.pki import Pki
-from tests.support.patience import PATIENCE_S
-from tests.support.rig.cluster import Cluster, run_command, until
 
 
 def wipe(cluster: Cluster, *names: str) -> None:

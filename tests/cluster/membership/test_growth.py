@@ -6,12 +6,12 @@ from pathlib import Path
 
 import pytest
 
+from bench.rig import patience
+from bench.rig.cluster import Cluster, run_command, until
+from bench.rig.patience import PATIENCE_S
 from kvstore import Client
 from tests.cluster.operations import join_as_voter, run_cli, wait_for_exit
-from tests.support import patience
 from tests.support.length import length
-from tests.support.patience import PATIENCE_S
-from tests.support.rig.cluster import Cluster, run_command, until
 
 WRITER_COUNT = 8
 STALL_MAX_S = 3.0

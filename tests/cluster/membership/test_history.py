@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
+from bench.rig import patience
+from bench.rig.cluster import Cluster
 from tests.cluster.operations import MEGABYTES_WHILE_ALONE, join_as_voter, replace_first_node, run_cli
-from tests.support import patience
-from tests.support.rig.cluster import Cluster
 
 
 async def test_first_node_is_replaced_under_its_own_name(tmp_path: Path) -> None:

@@ -9,11 +9,11 @@ from typing import Any
 import pytest
 import pytest_asyncio
 
+from bench.rig.cluster import Cluster, free_ports, run_command, until
+from bench.rig.patience import PATIENCE_S
 from kvstore import Refused
 from kvstore.server.identity import DataDirectory, Meta
 from kvstore.system.env import SystemFiles
-from tests.support.patience import PATIENCE_S
-from tests.support.rig.cluster import Cluster, free_ports, run_command, until
 
 
 @pytest_asyncio.fixture

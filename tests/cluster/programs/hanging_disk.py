@@ -20,8 +20,8 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import ParamSpec
 
+from bench.rig.patience import until
 from kvstore.state.storage.storage import RocksStorage
-from tests.support.patience import until
 
 MAIN = "tests.cluster.programs.hanging_disk"
 ON_LOOP = "on the loop"

@@ -21,6 +21,9 @@ import msgspec
 import uvloop
 from msgspec import Struct
 
+from bench.rig.forks import Fork
+from bench.rig.patience import PATIENCE_S
+from bench.rig.process import python
 from kvstore.cli.nodes.serve import SWITCH_INTERVAL_S, run_node
 from kvstore.cli.shared import GC_THRESHOLDS
 from kvstore.cli.shared.logs import server_log
@@ -30,9 +33,6 @@ from kvstore.system.env import Environment, File, Files, LoopScheduler, SystemCl
 from tests.cluster.histories import random_write, read_all
 from tests.cluster.programs.small_limits import use_small_limits
 from tests.support.fakes.power_loss import PowerLossFile, PowerLossFiles
-from tests.support.patience import PATIENCE_S
-from tests.support.rig.forks import Fork
-from tests.support.rig.process import python
 
 ROOT = Path(__file__).parents[3]
 EMBEDDED_WRITERS = 8

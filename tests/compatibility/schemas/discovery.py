@@ -24,6 +24,7 @@ from typing import Any, Final, get_type_hints
 
 from msgspec import Struct
 
+from bench.rig.environment import ROOT
 from kvstore import unstable
 from services.contracts import events
 from services.shared.api.endpoints import Endpoint
@@ -31,7 +32,7 @@ from services.shared.api.openapi import _body_types
 from services.shared.http.bodies import RequestBody
 from services.shared.work import jobs
 from tests.compatibility.schemas.listing import Describer, Role, Schema, is_record, name_of
-from tests.support.imports import ROOT, sources
+from tests.support.imports import sources
 
 # Packages, modules and types that match the rules above, but define no stored or exchanged format.
 # They are still listed if a record or an endpoint uses them.

@@ -8,11 +8,11 @@ from pathlib import Path
 import pytest
 
 import kvstore
+from bench.rig.patience import PATIENCE_S
 from kvstore.backup import follow as backup_follower
 from kvstore.server.reads import backup_followers
 from kvstore.system.files import disk
 from tests.kvstore.backup.sites import Site
-from tests.support.patience import PATIENCE_S
 
 
 @pytest.fixture

@@ -11,6 +11,8 @@ from unittest.mock import Mock
 
 import pytest
 
+from bench.rig.cluster import until
+from bench.rig.patience import PATIENCE_S
 from kvstore import Client, Refused
 from kvstore.backup.authentication import WriteKey
 from kvstore.backup.changes import Replay
@@ -24,8 +26,6 @@ from kvstore.protocol.model import BackupResult, Member
 from kvstore.server import offline
 from kvstore.state.storage.storage import RocksStorage
 from kvstore.system.env import SystemFiles, SystemRandomSource
-from tests.support.patience import PATIENCE_S
-from tests.support.rig.cluster import until
 
 
 class Site:

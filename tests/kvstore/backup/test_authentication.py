@@ -15,6 +15,7 @@ from typing import Any
 import pytest
 
 import kvstore
+from bench.rig.patience import PATIENCE_S
 from kvstore.backup import directory, take
 from kvstore.backup.authentication import WriteKey
 from kvstore.backup.changes import Step
@@ -24,7 +25,6 @@ from kvstore.cli.main import run
 from tests.kvstore.backup.encryption_keys import generate_key
 from tests.kvstore.backup.sites import Site
 from tests.support.forgery import Forger, split_frames
-from tests.support.patience import PATIENCE_S
 
 pytestmark = pytest.mark.integration
 

@@ -14,6 +14,8 @@ from msgspec import msgpack
 from msgspec.structs import replace
 
 import kvstore
+from bench.rig.cluster import until
+from bench.rig.patience import PATIENCE_S
 from kvstore import Client, Put, Refused
 from kvstore.backup import directory as backup_directory
 from kvstore.backup import follow as backup_follower
@@ -33,8 +35,6 @@ from kvstore.state.mvcc import Records
 from kvstore.state.storage.storage import RocksStorage
 from kvstore.system.env import SystemClock, SystemFiles
 from tests.kvstore.backup.sites import Site, restore_file
-from tests.support.patience import PATIENCE_S
-from tests.support.rig.cluster import until
 
 pytestmark = pytest.mark.integration
 

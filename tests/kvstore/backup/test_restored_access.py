@@ -12,6 +12,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 import kvstore
+from bench.rig.patience import PATIENCE_S
 from kvstore.backup import directory as backup_directory
 from kvstore.backup import follow as backup_follower
 from kvstore.backup.access import RestoredAccess, SavedAccess
@@ -19,7 +20,6 @@ from kvstore.cli.main import run
 from kvstore.protocol.model import AccessKey, AccessSecret
 from kvstore.state.access.rights import Rights
 from tests.kvstore.backup.sites import Site
-from tests.support.patience import PATIENCE_S
 
 
 async def break_in(site: Site, *, is_followed: bool) -> int:

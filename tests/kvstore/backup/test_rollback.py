@@ -12,12 +12,12 @@ from pathlib import Path
 import pytest
 
 import kvstore
+from bench.rig.patience import PATIENCE_S
 from kvstore import Add, Client, RevisionCompacted
 from kvstore.backup import follow as backup_follower
 from kvstore.backup.directory import DirectoryWriter
 from kvstore.cli.main import run
 from tests.kvstore.backup.sites import Site
-from tests.support.patience import PATIENCE_S
 
 pytestmark = pytest.mark.usefixtures("quick_followers")
 

@@ -8,12 +8,12 @@ from typing import Any
 
 import pytest
 
+from bench.rig.patience import PATIENCE_S
 from kvstore import Client, OutcomeUnknown
 from kvstore.cli.main import run
 from kvstore.system.tls.certificates import POLL_INTERVAL_S
 from tests.kvstore.cli.commands import Shell
 from tests.kvstore.server.single_node import running_cluster
-from tests.support.patience import PATIENCE_S
 
 
 async def test_access_key_lifecycle(

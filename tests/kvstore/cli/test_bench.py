@@ -12,11 +12,11 @@ from typing import Any
 
 import pytest
 
+from bench.rig.patience import PATIENCE_S
 from kvstore import Client, OutcomeUnknown
 from kvstore.cli import bench
 from tests.kvstore.cli.commands import Shell
 from tests.kvstore.server.single_node import SECRET, SingleNodeCluster, running_cluster
-from tests.support.patience import PATIENCE_S
 
 BRIEF_RUN = ("bench", "--seconds", "0.01", "--timeout", str(PATIENCE_S))
 

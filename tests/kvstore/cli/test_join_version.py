@@ -9,6 +9,7 @@ from typing import Any, cast
 
 import pytest
 
+from bench.rig.patience import PATIENCE_S
 from kvstore.cli.nodes import join
 from kvstore.client.client import Client
 from kvstore.protocol import versions
@@ -16,7 +17,6 @@ from kvstore.protocol.errors import StartupError
 from kvstore.protocol.model import Member
 from kvstore.server.node import ServerNode, ServerOptions
 from tests.kvstore.server.fakes import RecordingLog
-from tests.support.patience import PATIENCE_S
 
 LEARNER = Member("n2", "n2:1", "n2:2", "id", False)
 OPTIONS = ServerOptions(name="n2", data_dir="n2", peer_listen="n2:1", client_listen="n2:2")

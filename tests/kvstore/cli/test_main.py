@@ -14,6 +14,7 @@ import click
 import msgspec
 import pytest
 
+from bench.rig.patience import PATIENCE_S
 from kvstore.cli import cluster, main
 from kvstore.cli.data import locks, txn_text
 from kvstore.cli.data.records import put
@@ -34,7 +35,6 @@ from kvstore.protocol.errors import (
     error_for,
 )
 from kvstore.server.node import ServerOptions
-from tests.support.patience import PATIENCE_S
 
 
 def test_peers_parse_with_optional_client_address() -> None:

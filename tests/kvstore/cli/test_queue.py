@@ -10,11 +10,11 @@ import msgspec
 import pytest
 
 import kvstore
+from bench.rig.patience import PATIENCE_S
 from kvstore import Key, SyncClient
 from kvstore.cli.main import run
 from kvstore.cli.shared.options import Connection
 from kvstore.unstable import Job, ParkedJob
-from tests.support.patience import PATIENCE_S
 
 VALUE = b'{"price": 1.10, "huge": 1e999}'  # would not survive decoding and encoding
 Capture = pytest.CaptureFixture[str]

@@ -11,11 +11,11 @@ from pathlib import Path
 
 import pytest
 
+from bench.rig.cluster import CLI_MODULE
+from bench.rig.patience import PATIENCE_S, until
+from bench.rig.process import Process, python
 from tests.kvstore.server.single_node import ADMIN_KEY, SECRET, running_cluster
 from tests.support.fakes.pki import Pki
-from tests.support.patience import PATIENCE_S, until
-from tests.support.rig.cluster import CLI_MODULE
-from tests.support.rig.process import Process, python
 
 pytestmark = pytest.mark.integration
 

@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 import kvstore
+from bench.rig.patience import PATIENCE_S
 from tests.support.fakes.server import FakeCluster
-from tests.support.patience import PATIENCE_S
 
 
 @pytest.fixture

@@ -8,8 +8,8 @@ import threading
 from collections.abc import Callable
 from pathlib import Path
 
+from bench.rig.patience import PATIENCE_S
 from kvstore.system.env import SystemFiles
-from tests.support.patience import PATIENCE_S
 
 
 def is_unlocked(path: Path) -> bool:

@@ -12,8 +12,8 @@ from typing import Any
 import pytest
 
 import kvstore
+from bench.rig.patience import PATIENCE_S
 from tests.kvstore.client.queue.workers import run_typed_worker, wait_for_key_count
-from tests.support.patience import PATIENCE_S
 
 
 def generator(*_: object) -> Iterator[None]:

@@ -13,12 +13,12 @@ import anyio
 import pytest
 
 import kvstore
+from bench.rig.patience import PATIENCE_S, until
 from kvstore import Client, Transaction, TypedJob
 from kvstore.client.transactions import intents
 from tests.kvstore.client.processes import is_unlocked
 from tests.kvstore.client.queue.workers import count_keys
 from tests.support.fakes.server import FakeCluster
-from tests.support.patience import PATIENCE_S, until
 
 Work = Callable[[], Awaitable[object]]
 Cancel = Callable[[Work, Work], Awaitable[None]]

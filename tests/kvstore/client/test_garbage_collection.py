@@ -21,12 +21,12 @@ from typing import Any
 import pytest
 
 import kvstore
+from bench.rig.environment import ROOT
+from bench.rig.patience import PATIENCE_S, block_until
 from kvstore import SyncClient
 from kvstore.client import loop_thread
 from tests.kvstore.client.processes import is_unlocked, run_in_child
 from tests.support.fakes.server import FakeCluster
-from tests.support.imports import ROOT
-from tests.support.patience import PATIENCE_S, block_until
 
 
 def client_threads() -> list[threading.Thread]:

@@ -10,9 +10,9 @@ from typing import Any
 import pytest
 
 import kvstore
+from bench.rig.patience import PATIENCE_S, block_until
 from kvstore import Add, Client, ConditionFailed, Put, SyncClient, Transaction
 from tests.kvstore.client.slips import contents, elsewhere
-from tests.support.patience import PATIENCE_S, block_until
 
 
 async def lose(kv: Client, lock: Any) -> None:

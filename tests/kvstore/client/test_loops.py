@@ -13,12 +13,12 @@ import pytest
 import uvloop
 
 import kvstore
+from bench.rig.patience import PATIENCE_S, block_until
 from kvstore import Client, SyncClient, Unavailable
 from kvstore.protocol import codec
 from kvstore.system import env
 from tests.kvstore.client.processes import run_in_child
 from tests.support.fakes.server import FakeCluster, FakeStore
-from tests.support.patience import PATIENCE_S, block_until
 
 
 @pytest.mark.parametrize("run", [asyncio.run, uvloop.run])

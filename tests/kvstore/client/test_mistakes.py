@@ -11,9 +11,9 @@ from pathlib import Path
 import pytest
 
 import kvstore
+from bench.rig.patience import PATIENCE_S
 from kvstore import Add, Client, Put, Refused, SyncTransaction, Txn
 from kvstore.protocol import model
-from tests.support.patience import PATIENCE_S
 
 
 async def test_empty_or_failed_results_are_falsy(kv: Client) -> None:

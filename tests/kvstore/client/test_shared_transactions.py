@@ -10,9 +10,9 @@ from typing import Any
 
 import pytest
 
+from bench.rig.patience import PATIENCE_S, block_until
 from kvstore import Client, Put, SyncClient, SyncTransaction, Transaction
 from tests.kvstore.client.slips import contents
-from tests.support.patience import PATIENCE_S, block_until
 
 START = {"ada": "100", "bob": "100"}
 

@@ -8,11 +8,11 @@ from collections.abc import AsyncIterator
 import pytest
 
 import kvstore
+from bench.rig.patience import PATIENCE_S, until
 from kvstore.client.transport.pool import Route
 from kvstore.protocol.codec import ReadLevel
 from kvstore.unstable import max_staleness
 from tests.support.fakes.server import DelayedReplies, FakeCluster, fail, swallow
-from tests.support.patience import PATIENCE_S, until
 from tests.support.staleness import stop_staleness_clock
 
 pytestmark = pytest.mark.idle_clock

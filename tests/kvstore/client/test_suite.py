@@ -8,6 +8,7 @@ import pytest
 from msgspec import Raw
 
 import kvstore
+from bench.rig.patience import PATIENCE_S
 from kvstore import Client
 from kvstore.protocol import codec, model, versions
 from kvstore.protocol.codec import RawBatchItem
@@ -16,7 +17,6 @@ from kvstore.state.machine import DATA
 from tests.kvstore.suites.client_suite import ClientSuite, KvFactory
 from tests.support.fakes.server import FakeCluster, FakeStore, Store
 from tests.support.fakes.storage import MemoryDisk
-from tests.support.patience import PATIENCE_S
 
 
 class MachineStore:

@@ -24,12 +24,12 @@ from typing import Any, NoReturn
 import pytest
 
 import kvstore
+from bench.rig.patience import PATIENCE_S, block_until
 from kvstore import Client, Put, StartupError, SyncClient, Unavailable
 from kvstore.client.coordination.lock import Election, lock_prefix
 from kvstore.client.coordination.watch import Watch
 from kvstore.client.sync import SyncContext, SyncElection, SyncTransaction, SyncWatch
 from kvstore.client.transactions.transaction import Transaction
-from tests.support.patience import PATIENCE_S, block_until
 
 DEAD_ENDPOINTS = ("127.0.0.1:1",)
 

@@ -16,9 +16,9 @@ from unittest import mock
 import pytest
 
 import kvstore
+from bench.rig.patience import PATIENCE_S, block_until
 from kvstore import Client, Collection, Put, SyncClient, SyncCollection, Unavailable
 from kvstore.client.coordination.watch import WINDOW_BYTES
-from tests.support.patience import PATIENCE_S, block_until
 
 COUNT = 50
 ITERATORS: dict[str, Callable[[SyncClient], Iterator[object]]] = {

@@ -13,9 +13,9 @@ import pytest
 from opentelemetry.trace import SpanKind, StatusCode
 
 import kvstore
+from bench.rig.patience import PATIENCE_S
 from tests.kvstore.client.queue.workers import run_typed_worker, wait_until
 from tests.kvstore.client.traces import Traces
-from tests.support.patience import PATIENCE_S
 
 JOB_SPAN = "process _queue/emails/"
 

@@ -12,10 +12,10 @@ from typing import Any
 import pytest
 
 import kvstore
+from bench.rig.patience import PATIENCE_S, block_until
 from kvstore import Client, Put, Range, RangeResult, SyncClient, SyncTransaction, Transaction
 from kvstore.client import sync
 from tests.kvstore.suites.client_suite import assert_rejected
-from tests.support.patience import PATIENCE_S, block_until
 
 
 async def contents(kv: Client) -> dict[bytes, bytes]:

@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from bench.rig.patience import PATIENCE_S
 from kvstore import Put, StartupError
 from kvstore.cli.main import run
 from kvstore.client.transport.url import parse_cluster
@@ -17,7 +18,6 @@ from kvstore.console.sessions import Sessions
 from tests.kvstore.console.visitor import ADMIN, console, one_node, open_visitor
 from tests.kvstore.server.single_node import ADMIN_KEY
 from tests.support.fakes.pki import Pki
-from tests.support.patience import PATIENCE_S
 
 
 async def test_session_has_the_key_permissions_until_key_is_removed(tmp_path: Path) -> None:

@@ -8,12 +8,12 @@ import pytest
 from axe_playwright_python.async_playwright import Axe
 from playwright.async_api import async_playwright, expect
 
+from bench.rig.patience import PATIENCE_S
 from kvstore import Put
 from kvstore.console import monitor
 from tests.kvstore.console.visitor import console, one_node
 from tests.kvstore.server.single_node import ADMIN_KEY
 from tests.support.browser import CHROMIUM_ARGS, NARROW, NO_CHROMIUM, WIDE, find_chromium
-from tests.support.patience import PATIENCE_S
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(find_chromium() is None, reason=NO_CHROMIUM)]
 

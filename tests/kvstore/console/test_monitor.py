@@ -10,13 +10,13 @@ from pathlib import Path
 import pytest
 
 import kvstore
+from bench.rig.cluster import Cluster
+from bench.rig.patience import PATIENCE_S, until
 from kvstore.console import monitor as monitoring
 from kvstore.console.monitor import ClusterView, Monitor
 from kvstore.console.pages import PAGES
 from tests.kvstore.console.visitor import console, one_node, open_visitor
 from tests.kvstore.server.single_node import ADMIN_KEY, SECRET
-from tests.support.patience import PATIENCE_S, until
-from tests.support.rig.cluster import Cluster
 
 
 @pytest.fixture

@@ -12,13 +12,13 @@ from typing import Any
 import aiohttp
 from bs4 import BeautifulSoup
 
+from bench.rig.cluster import free_ports
+from bench.rig.patience import PATIENCE_S
 from kvstore.client.transport.url import parse_cluster
 from kvstore.console.app import serve_console
 from kvstore.console.sessions import Sessions
 from kvstore.protocol.model import Member
 from tests.kvstore.server.single_node import ADMIN_KEY, SECRET, SingleNodeCluster, running_cluster
-from tests.support.patience import PATIENCE_S
-from tests.support.rig.cluster import free_ports
 
 ADMIN = f"{ADMIN_KEY.name}:{SECRET}"
 

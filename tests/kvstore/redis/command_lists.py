@@ -8,8 +8,8 @@ from pathlib import Path
 from random import Random
 from typing import Final
 
+from bench.rig.environment import ROOT
 from tests.support.fakes.gateway import InProcessGateway, RedisClient
-from tests.support.rig.cluster import ROOT
 from tests.support.stores import embedded_store
 
 PAGE: Final = ROOT / "docs/store/redis.md"

@@ -9,12 +9,12 @@ from typing import cast
 import pytest
 import pytest_asyncio
 
+from bench.rig.patience import PATIENCE_S
 from kvstore.server.telemetry import http as http_module
 from kvstore.server.telemetry.http import HttpListener
 from kvstore.server.telemetry.metrics import MetricsSource
 from kvstore.system.env import system_environment
 from tests.kvstore.server.fakes import RecordingLog
-from tests.support.patience import PATIENCE_S
 
 LIVEZ_REQUEST = b"GET /livez HTTP/1.1\r\nHost: here\r\n\r\n"
 OK_BODY = b"ok\n"

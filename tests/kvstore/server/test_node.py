@@ -15,6 +15,7 @@ import pytest_asyncio
 from msgspec import Raw
 
 import kvstore
+from bench.rig.patience import PATIENCE_S, until
 from kvstore.protocol import codec, model
 from kvstore.protocol.addresses import is_loopback_address
 from kvstore.protocol.errors import KvError, Refused, StartupError, Unavailable
@@ -28,7 +29,6 @@ from kvstore.server.writes.maintenance import Maintenance
 from kvstore.system.env import Environment, SystemFiles
 from tests.kvstore.server.fakes import FakeRaft, RecordingLog, RecordingReply, World, time_shares, virtual_environment
 from tests.kvstore.server.single_node import CLUSTER_ID, create_node
-from tests.support.patience import PATIENCE_S, until
 
 
 @pytest_asyncio.fixture

@@ -9,6 +9,7 @@ from unittest.mock import Mock, patch
 import pytest
 
 import kvstore
+from bench.rig.patience import PATIENCE_S
 from kvstore.raft.log.wal import Wal
 from kvstore.raft.model.fsm import EntryKind
 from kvstore.server.identity import DataDirectory
@@ -16,7 +17,6 @@ from kvstore.server.upgrade import upgrade
 from kvstore.state.storage.storage import RocksStorage
 from kvstore.system.env import SystemFiles
 from tests.compatibility.archive import RELEASES, unpack
-from tests.support.patience import PATIENCE_S
 
 pytestmark = pytest.mark.integration
 

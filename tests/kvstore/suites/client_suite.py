@@ -16,6 +16,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 import pytest
 
 import kvstore
+from bench.rig.patience import PATIENCE_S
 from kvstore import Add, Client, Compare, Delete, Put, Range, Refused, Relation, SortBy, Target, Transaction, Txn
 from kvstore.protocol import model
 from kvstore.protocol.keys import KEY_BYTES_MAX
@@ -26,7 +27,6 @@ from kvstore.protocol.model import (
     TXN_OPERATIONS_MAX,
     VALUE_BYTES_MAX,
 )
-from tests.support.patience import PATIENCE_S
 
 KvFactory = Callable[[], Awaitable[Client]]
 

@@ -6,10 +6,10 @@ import asyncio
 
 import pytest
 
+from bench.rig.cluster import until
+from bench.rig.patience import PATIENCE_S
 from kvstore import Add, Client, Put
 from tests.kvstore.suites.client_suite import ClientSuite, KvFactory, assert_rejected
-from tests.support.patience import PATIENCE_S
-from tests.support.rig.cluster import until
 
 # Short enough to wait for, yet a lease that is being renewed survives a stall of almost two seconds.
 TTL_S = 3.0

@@ -7,13 +7,13 @@ from itertools import pairwise
 
 import pytest
 
+from bench.rig.patience import PATIENCE_S
 from kvstore import Client, Delete, KvError, OutcomeUnknown, Put, Record, Refused, Unavailable, Watch
 from kvstore.client.coordination.lock import lock_prefix
 from kvstore.protocol.model import LEASE_KEYS_MAX, TXN_OPERATIONS_MAX
 from kvstore.unstable import DoneResult
 from tests.kvstore.suites.client_suite import ClientSuite, KvFactory, assert_rejected, drop_connections, value_of
 from tests.kvstore.suites.lease_suite import TTL_S
-from tests.support.patience import PATIENCE_S
 
 
 class LockSuite(ClientSuite):

@@ -7,10 +7,10 @@ from collections.abc import AsyncIterator
 
 import pytest
 
+from bench.rig.patience import PATIENCE_S
 from kvstore import Add, Client, Delete, Event, Put, Unavailable, Watch
 from kvstore.client.coordination.watch import WINDOW_BYTES
 from tests.kvstore.suites.client_suite import ClientSuite, KvFactory, assert_rejected, drop_connections
-from tests.support.patience import PATIENCE_S
 
 
 async def take(events: AsyncIterator[Event], count: int) -> list[Event]:

@@ -5,9 +5,9 @@ import sys
 
 import pytest
 
+from bench.rig.environment import ROOT
+from bench.rig.process import with_file_limit
 from kvstore.system.descriptors import DEFAULT_SHARES, OPEN_FILES_MAX, allocate_shares
-from tests.support.rig.cluster import ROOT
-from tests.support.rig.process import with_file_limit
 
 
 @pytest.mark.parametrize("limit", [160, 256, 1024, 4096, OPEN_FILES_MAX])

@@ -17,10 +17,10 @@ from typing import cast
 import pytest
 import uvloop
 
+from bench.rig.patience import PATIENCE_S
 from kvstore.system import dialling
 from kvstore.system.dialling import AddressInfo, Dialler
 from kvstore.system.env import TcpNetwork
-from tests.support.patience import PATIENCE_S
 
 
 class Greeter(asyncio.Protocol):

@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 import uvloop
 
+from bench.rig.patience import PATIENCE_S
 from kvstore.client.transport.connection import TcpConnector
 from kvstore.client.transport.frames import ClientProtocol
 from kvstore.system.env import TcpNetwork
@@ -16,7 +17,6 @@ from kvstore.system.sockets import (
     enable_keepalive,
 )
 from tests.support.keepalive import has_keepalive
-from tests.support.patience import PATIENCE_S
 
 
 class Endpoint(asyncio.Protocol):

@@ -4,11 +4,11 @@ from pathlib import Path
 
 import pytest
 
+from bench.rig.patience import until
 from tests.campaigns.chaos.campaign import KINDS, SCRUB_EVENT, Chaos, Options, evaluate_availability
 from tests.campaigns.chaos.faults import Fault, KillLeader, LeaderBitFlip, LeaderDiskHangs, ResetClients
 from tests.campaigns.chaos.meter import FaultSpan
 from tests.campaigns.chaos.schedule import plan
-from tests.support.patience import until
 
 pytestmark = pytest.mark.slow
 

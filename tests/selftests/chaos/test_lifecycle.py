@@ -7,6 +7,7 @@ from typing import cast
 
 import pytest
 
+from bench.rig.cluster import CLI_MODULE, Cluster
 from tests.campaigns.chaos.campaign import SCRUB_EVENT, Options
 from tests.campaigns.chaos.features.base import FeatureContext
 from tests.campaigns.chaos.features.own_addresses import OwnAddresses
@@ -26,7 +27,6 @@ from tests.campaigns.chaos.procedures import (
 )
 from tests.campaigns.chaos.schedule import plan
 from tests.campaigns.runner import Violation
-from tests.support.rig.cluster import CLI_MODULE, Cluster
 
 _STEP_COUNT = 200  # fewer than a run of 30 minutes takes
 _EVERY_PROCEDURE = (Join, Replace, Join, Move, MoveSeveral, Restart, Leave, Restore, Recover)

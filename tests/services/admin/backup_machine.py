@@ -13,6 +13,9 @@ import pytest
 from click.testing import CliRunner
 
 import kvstore
+from bench.rig.cluster import free_base_port
+from bench.rig.patience import until
+from bench.rig.process import Process, python
 from kvstore.backup.directory import Base, DirectoryWriter
 from services.admin.own_shop import backup, restore
 from services.admin.own_shop.archive import (
@@ -28,9 +31,6 @@ from services.admin.own_shop.layout import (
     SETTINGS,
 )
 from services.shared.store.ids import now_ms
-from tests.support.patience import until
-from tests.support.rig.cluster import free_base_port
-from tests.support.rig.process import Process, python
 
 FIRST_KEY = "first" * 7
 ROTATED_KEY = "rotated" * 5

@@ -7,11 +7,11 @@ import re
 import pyotp
 from playwright.sync_api import Browser, Locator, Page
 
+from bench.rig.environment import ROOT
+from bench.rig.patience import PATIENCE_S
 from tests.services.admin.make_shop import OWNER
 from tests.services.pages.journeys import Person
 from tests.support.browser import WIDE
-from tests.support.patience import PATIENCE_S
-from tests.support.rig.cluster import ROOT
 
 GUIDE = (ROOT / "docs/shop/start.md").read_text(encoding="utf-8")
 GUIDE_LABELS = {" ".join(label.split()) for label in re.findall(r"\*\*(.+?)\*\*", GUIDE, re.DOTALL)}

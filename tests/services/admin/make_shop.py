@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from tests.support.rig.process import Process, python
+from bench.rig.process import Process, python
 
 OWNER = "owner@example.com"
 

@@ -12,6 +12,7 @@ import pytest
 from click.testing import CliRunner
 
 import kvstore
+from bench.rig.environment import ROOT
 from demo.command import seed
 from demo.scenario.flash_sale_command import flash_sale
 from services.admin.access_keys import provision_access_keys
@@ -20,7 +21,6 @@ from services.shared.local_shop import EXAMPLES_KEY, MAIN_STORE, SEPARATE_USERS_
 from services.shared.private_files import ADMIN, access_key
 from services.users.command import rotate_master_key
 from tests.kvstore.server.single_node import ADMIN_KEY, SECRET, rejection_code, running_cluster
-from tests.support.imports import ROOT
 
 
 def test_commands_dial_only_the_nodes_of_their_own_store(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

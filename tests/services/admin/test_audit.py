@@ -11,6 +11,8 @@ import pytest
 from click.testing import CliRunner
 
 import kvstore
+from bench.rig.cluster import until
+from bench.rig.patience import PATIENCE_S
 from services.__main__ import main
 from services.admin.audit import run
 from services.admin.audit.command import EXIT_ERROR, print_report, require_both_services
@@ -21,8 +23,6 @@ from services.shared.auth.tokens import Role
 from services.users import orders_service
 from tests.services.auditing import format_violations
 from tests.services.users.erasure import erase
-from tests.support.patience import PATIENCE_S
-from tests.support.rig.cluster import until
 from tests.support.shop.busy_shop import FixedBooks, Snapshot, take_snapshot
 from tests.support.shop.damages import DAMAGES, Damage, DamagedShop
 from tests.support.shop.paid_shop import PaidShop

@@ -7,10 +7,10 @@ from pathlib import Path
 import pytest
 
 import kvstore
+from bench.rig.cluster import Cluster
 from kvstore.protocol.keys import KEY_BYTES_MAX
 from services.admin.audit.findings import Findings
 from services.admin.audit.view import SparseRecords, View
-from tests.support.rig.cluster import Cluster
 
 KEYS = [b"item/%d" % number for number in range(7)]
 

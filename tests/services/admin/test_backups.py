@@ -21,6 +21,8 @@ import pytest
 from click.testing import CliRunner
 
 import kvstore
+from bench.rig.environment import ROOT
+from bench.rig.patience import PATIENCE_S, until
 from kvstore.backup.directory import DirectoryWriter
 from kvstore.backup.encryption import Identity
 from services.admin.own_shop import backup, restore, server
@@ -61,8 +63,6 @@ from tests.services.admin.backup_machine import (
 )
 from tests.services.clocks import DAY_S, YEAR_S, clock_ahead
 from tests.services.full_store import QUOTA_BYTES, fill_store
-from tests.support.imports import ROOT
-from tests.support.patience import PATIENCE_S, until
 from tests.support.shop import programs
 from tests.support.stores import embedded_store
 

@@ -13,6 +13,7 @@ from unittest.mock import Mock, patch
 import pytest
 
 import kvstore
+from bench.rig.process import python
 from kvstore.unstable import format_time
 from services.admin.own_shop import restore, welcome
 from services.admin.own_shop.archive import ERASURES, MASTER_KEYS, files_to_save
@@ -21,7 +22,6 @@ from services.shared.store.ids import now_ms
 from tests.services.admin.backup_machine import FIRST_KEY, ROTATED_KEY, Machine, machine, write_manifest
 from tests.services.restoring import restore_backup
 from tests.services.users.erasure import erase
-from tests.support.rig.process import python
 from tests.support.shop.shop import Shop, sync_erased_list
 from tests.support.stores import embedded_store
 

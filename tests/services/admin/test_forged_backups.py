@@ -12,6 +12,7 @@ import pyrage
 import pytest
 
 import kvstore
+from bench.rig.patience import PATIENCE_S
 from kvstore.backup.take import back_up_to_file
 from kvstore.cli.main import run
 from services.admin.own_shop import backup
@@ -20,7 +21,6 @@ from services.admin.own_shop.layout import KEYS_FILE, SETTINGS, replaced_directo
 from services.shared.store.ids import now_ms
 from tests.services.admin.backup_machine import Machine, machine, write_manifest
 from tests.support.forgery import Forger
-from tests.support.patience import PATIENCE_S
 
 __all__ = ["machine"]
 

@@ -13,13 +13,13 @@ from unittest.mock import Mock, patch
 import pytest
 from click.testing import CliRunner, Result
 
+from bench.rig.environment import ROOT
 from services.admin.own_shop import __main__ as make_shop
 from services.admin.own_shop import layout, restore, rollback, server
 from services.admin.own_shop.archive import MASTER_KEYS, Keys
 from services.admin.own_shop.backup import Backup
 from tests.services.admin.backup_machine import FIRST_KEY, write_manifest
 from tests.services.pages.presentation.overlays import write_files
-from tests.support.imports import ROOT
 
 
 class Clone:

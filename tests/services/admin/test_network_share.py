@@ -14,12 +14,12 @@ from unittest.mock import Mock
 import pytest
 from click.testing import CliRunner
 
+from bench.rig.environment import ROOT
+from bench.rig.patience import block_until
+from bench.rig.process import Process, python
 from services.admin.own_shop import backup, server
 from services.admin.own_shop.layout import KEYS_FILE, as_user
 from tests.services.admin.backup_machine import Machine, machine
-from tests.support.imports import ROOT
-from tests.support.patience import block_until
-from tests.support.rig.process import Process, python
 
 __all__ = ["machine"]
 pytestmark = [

@@ -16,6 +16,10 @@ from axe_playwright_python.sync_playwright import Axe
 from playwright.sync_api import Page, expect, sync_playwright
 
 import kvstore
+from bench.rig.cluster import free_base_port, free_ports, until
+from bench.rig.environment import ROOT
+from bench.rig.patience import PATIENCE_S, block_until
+from bench.rig.process import Process, python
 from demo.sandbox import PROVIDERS
 from services.admin.own_shop.__main__ import _build_commands, check_payments
 from services.admin.own_shop.layout import CLIENT_PORT_OFFSET, read_settings
@@ -32,9 +36,6 @@ from tests.services.admin.make_shop import OWNER, own_shop
 from tests.services.full_store import fill_store
 from tests.support.browser import CHROMIUM_ARGS, NO_CHROMIUM, RUN_AXE, find_chromium
 from tests.support.fakes.mail_server import EmailServer
-from tests.support.patience import PATIENCE_S, block_until
-from tests.support.rig.cluster import ROOT, free_base_port, free_ports, until
-from tests.support.rig.process import Process, python
 
 
 def code_blocks(language: str) -> str:

@@ -15,13 +15,13 @@ from unittest.mock import Mock
 import pytest
 from click.testing import CliRunner
 
+from bench.rig.environment import ROOT
 from kvstore.unstable import format_time
 from services.admin.own_shop import restore, rollback, server
 from services.admin.own_shop.archive import ERASURES, MASTER_KEYS
 from services.admin.own_shop.layout import SETTINGS, read_settings, replaced_directories
 from services.shared.store.ids import now_ms
 from tests.services.admin.backup_machine import FIRST_KEY, ROTATED_KEY, Machine, machine, write_manifest
-from tests.support.imports import ROOT
 
 __all__ = ["machine"]
 

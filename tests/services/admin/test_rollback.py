@@ -23,6 +23,10 @@ import pytest
 from click.testing import CliRunner, Result
 
 import kvstore
+from bench.rig import cluster
+from bench.rig.cluster import free_base_port
+from bench.rig.patience import PATIENCE_S, block_until, until
+from bench.rig.process import Process, python
 from services.admin.own_shop import backup, comparison, restore, rollback
 from services.admin.own_shop.archive import ERASURES, MASTER_KEYS, Generation, ensure_keys
 from services.admin.own_shop.layout import ARMED_MARKER, CLIENT_PORT_OFFSET, CLOSED_MARKER, KEYS_FILE
@@ -35,10 +39,6 @@ from tests.campaigns.one_machine.trading_day import TradingDay
 from tests.campaigns.one_machine.visitors import BANK_DETAILS, ORDERS, USERS, Visitors
 from tests.services.admin.backup_machine import FIRST_KEY, ROTATED_KEY, Machine, machine
 from tests.services.admin.make_shop import own_shop
-from tests.support.patience import PATIENCE_S, block_until, until
-from tests.support.rig import cluster
-from tests.support.rig.cluster import free_base_port
-from tests.support.rig.process import Process, python
 
 __all__ = ["machine"]
 

@@ -16,10 +16,10 @@ from unittest.mock import Mock, patch
 import pytest
 from click.testing import CliRunner
 
+from bench.rig.environment import ROOT
 from services.admin.own_shop import layout, server
 from services.admin.own_shop.backup import require_disk
 from tests.services.pages.presentation.overlays import write_files
-from tests.support.imports import ROOT
 
 needs_root = pytest.mark.skipif(
     os.geteuid() != 0 or sys.platform != "linux", reason="needs root on Linux to switch users"

@@ -17,13 +17,13 @@ import pytest
 from click.testing import CliRunner
 
 import kvstore
+from bench.rig.environment import ROOT
 from demo import run as demo
 from services.admin.own_shop import server
 from services.admin.own_shop.layout import exit_if_installed, lock_shop
 from services.admin.own_shop.server import _prompt_for_settings, build_environments, move_shop
 from services.shared.local_shop import LocalStore
 from tests.repository.deployment import SECRETS
-from tests.support.imports import ROOT
 
 
 @pytest.fixture(autouse=True)

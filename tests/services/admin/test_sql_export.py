@@ -25,6 +25,7 @@ from msgspec.structs import replace
 import kvstore
 from bench.common.results import BenchError
 from bench.peers import postgres_server
+from bench.rig.environment import ROOT
 from demo.seed.prices import INVOICING
 from services.admin.audit.findings import Findings
 from services.admin.audit.view import View
@@ -43,7 +44,6 @@ from tests.services.orders.ordering import CUP, place_guest_order, ship_and_deli
 from tests.services.orders.payments.transactions import buy, refund
 from tests.services.restoring import restore_backup
 from tests.services.users.erasure import create_full_user, erase
-from tests.support.imports import ROOT
 from tests.support.shop.paid_shop import ADDRESS, PaidShop
 from tests.support.shop.programs import client_for
 from tests.support.shop.shop import Shop, sync_erased_list

@@ -8,12 +8,12 @@ import time
 import pytest
 
 import kvstore
+from bench.rig.cluster import until
+from bench.rig.patience import PATIENCE_S
 from services.admin.own_shop.archive import Generation
 from services.admin.own_shop.layout import replaced_directories
 from services.orders.records.backups import read_backup
 from tests.services.admin.backup_machine import Machine, machine
-from tests.support.patience import PATIENCE_S
-from tests.support.rig.cluster import until
 
 __all__ = ["machine"]
 

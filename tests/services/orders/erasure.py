@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from typing import Any
 
+from bench.rig.cluster import until
+from bench.rig.patience import PATIENCE_S
 from kvstore.unstable import Job
 from services.orders.privacy.erasure import FORGET_CUSTOMER_JOB
 from services.orders.records.orders import address_key
 from services.shared.store.ids import now_ms
 from services.shared.store.owners import Service
 from services.shared.work import jobs
-from tests.support.patience import PATIENCE_S
-from tests.support.rig.cluster import until
 from tests.support.shop.paid_shop import PaidShop
 
 HOUR_MS = 3_600_000

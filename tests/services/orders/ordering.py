@@ -5,8 +5,8 @@ from __future__ import annotations
 import uuid
 from typing import Any
 
-from tests.support.patience import PATIENCE_S
-from tests.support.rig.cluster import until
+from bench.rig.cluster import until
+from bench.rig.patience import PATIENCE_S
 from tests.support.shop.paid_shop import ADDRESS, PaidShop
 from tests.support.shop.shop import Person
 

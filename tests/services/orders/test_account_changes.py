@@ -8,6 +8,8 @@ from typing import Any
 import pytest
 
 import kvstore
+from bench.rig.cluster import until
+from bench.rig.patience import PATIENCE_S
 from services.contracts import events
 from services.orders.order import account_email
 from services.orders.order.contacts import signed_token
@@ -17,8 +19,6 @@ from services.users.public_events import unsealed
 from services.users.records import EVENTS
 from tests.services.event_delivery import event_id, post_event
 from tests.services.users.accounts import confirm_email, request_email_change
-from tests.support.patience import PATIENCE_S
-from tests.support.rig.cluster import until
 from tests.support.shop.paid_shop import ADDRESS, PaidShop
 from tests.support.shop.shop import PASSWORD, Shop
 

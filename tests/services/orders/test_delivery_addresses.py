@@ -10,6 +10,8 @@ import pytest
 from msgspec.structs import replace
 
 import kvstore
+from bench.rig.cluster import until
+from bench.rig.patience import PATIENCE_S
 from services.orders.privacy import erasure
 from services.orders.privacy.erasure import FORGET_CUSTOMER_JOB
 from services.orders.records.orders import Attention, Order, address_key, decode_order, order_key
@@ -20,8 +22,6 @@ from services.shared.store.records import encode
 from services.shared.work import jobs
 from tests.services.orders.erasure import HOUR_MS, erasure_jobs, has_address, run_erasure
 from tests.services.orders.ordering import order_path, parcel
-from tests.support.patience import PATIENCE_S
-from tests.support.rig.cluster import until
 from tests.support.shop.job_runs import job_put
 from tests.support.shop.paid_shop import ADDRESS, PaidShop
 from tests.support.shop.shop import PASSWORD, problem

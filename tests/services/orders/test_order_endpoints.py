@@ -9,13 +9,13 @@ from urllib.parse import parse_qsl
 
 import pytest
 
+from bench.rig.cluster import until
+from bench.rig.patience import PATIENCE_S
 from services.orders.privacy.erasure import FORGET_CUSTOMER_JOB
 from services.shared.events.signatures import new_secret, sign
 from services.shared.store.owners import Service
 from services.shared.work import jobs
 from tests.services.orders.staff.searching import Search
-from tests.support.patience import PATIENCE_S
-from tests.support.rig.cluster import until
 from tests.support.shop.paid_shop import ADDRESS, PaidShop
 from tests.support.shop.shop import problem
 

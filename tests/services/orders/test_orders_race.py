@@ -15,13 +15,13 @@ from typing import Any, Final
 import pytest
 
 import kvstore
+from bench.rig.cluster import until
+from bench.rig.patience import PATIENCE_S
 from services.admin.audit.run import audit
 from services.orders.rules import payment_rules
 from services.shared.store.owners import Service
 from services.shared.work import jobs as work_jobs
 from tests.services.auditing import format_violations
-from tests.support.patience import PATIENCE_S
-from tests.support.rig.cluster import until
 from tests.support.shop.paid_shop import ADDRESS, PaidShop
 
 SEED: Final = 1

@@ -10,6 +10,8 @@ from typing import Any
 
 import pytest
 
+from bench.rig.cluster import until
+from bench.rig.patience import PATIENCE_S
 from services.admin.audit.run import audit
 from services.orders.emails import sending
 from services.orders.payments.inbox import Inbox
@@ -26,8 +28,6 @@ from tests.services.orders.fulfilment.packing import assert_held, ids_to_pack
 from tests.services.orders.ordering import SALE, guest_order, place_paid_order
 from tests.services.orders.staff.searching import write_orders
 from tests.services.restoring import confirm_restore, restore_backup, restored_shop
-from tests.support.patience import PATIENCE_S
-from tests.support.rig.cluster import until
 from tests.support.shop.paid_shop import PaidShop, revoke_worker_leases
 from tests.support.shop.psp import API_KEY
 from tests.support.shop.shop import Outbox, Person, problem, sync_erased_list

@@ -14,6 +14,8 @@ from aiohttp import web
 from aiohttp.test_utils import make_mocked_request
 
 import kvstore
+from bench.rig.cluster import until
+from bench.rig.patience import PATIENCE_S
 from services.contracts.states import OrderState
 from services.orders.api.event_stream import EventFeed
 from services.orders.records.orders import Order
@@ -24,8 +26,6 @@ from services.shared.http.in_flight import STATE, State
 from services.shared.http.responses import CONTEXT, RequestContext
 from services.shared.http.streams import HEARTBEAT_INTERVAL_S, STREAMS_PER_CLIENT_MAX, Streams
 from services.users.authentication.signing_keys import SigningKeys
-from tests.support.patience import PATIENCE_S
-from tests.support.rig.cluster import until
 from tests.support.shop.paid_shop import PaidShop
 from tests.support.shop.shop import problem
 

@@ -9,6 +9,8 @@ import pytest
 from structlog.testing import capture_logs
 
 import kvstore
+from bench.rig.cluster import until
+from bench.rig.patience import PATIENCE_S
 from services.orders import worker
 from services.orders.staff import index
 from services.shared.store.master_keys import MASTER_KEY
@@ -16,8 +18,6 @@ from services.shared.store.owners import Service
 from services.shared.store.personal_data import PersonalData, shop_keys_key
 from services.shared.work.jobs import queue_of
 from services.shared.work.worker import Worker
-from tests.support.patience import PATIENCE_S
-from tests.support.rig.cluster import until
 from tests.support.shop.paid_shop import PaidShop
 
 

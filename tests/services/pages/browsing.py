@@ -11,8 +11,8 @@ import aiohttp
 from bs4 import BeautifulSoup, Tag
 from yarl import URL
 
-from tests.support.patience import PATIENCE_S
-from tests.support.rig.cluster import until
+from bench.rig.cluster import until
+from bench.rig.patience import PATIENCE_S
 from tests.support.shop.shop import PASSWORD
 
 ADDRESS = {"name": "Zoë O'Neil", "line1": "12 Bell Yard", "city": "London", "postal_code": "WC2A 2JR", "country": "GB"}

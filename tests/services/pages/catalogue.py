@@ -15,6 +15,7 @@ from pathlib import Path
 from babel.messages import Catalog, pofile
 from babel.messages.extract import extract_from_dir
 
+from bench.rig.environment import ROOT
 from demo.sandbox.adapter import CARD, PAGE, QR_CODE
 from services.contracts.catalogue.imports import REASONS
 from services.contracts.catalogue.obstacles import OBSTACLES
@@ -22,7 +23,6 @@ from services.orders.emails.seller import _ATTACHED_TEXTS
 from services.pages.presentation import wording
 from services.shared.incidents.kinds import INCIDENT_ADVICE
 from services.shared.translations import CATALOGUES
-from tests.support.imports import ROOT
 
 STAFF, DEMO = CATALOGUES / "staff", ROOT / "demo/page/locale"
 TEMPLATE = CATALOGUES / "customers.pot"

@@ -15,6 +15,7 @@ from aiohttp.test_utils import TestServer
 from playwright.async_api import Browser, async_playwright
 
 import kvstore
+from bench.rig.patience import PATIENCE_S
 from demo.page.page import TEST_CARDS
 from services.pages.app import create_app
 from services.pages.visitor import visit
@@ -27,7 +28,6 @@ from services.users.service import create_staff
 from tests.services.conftest import cheap_hashes, store, target_cluster
 from tests.services.pages.browsing import ADDRESS, Visitor
 from tests.support.browser import find_chromium
-from tests.support.patience import PATIENCE_S
 from tests.support.shop.paid_shop import PaidShop
 from tests.support.shop.programs import client_for
 from tests.support.shop.shop import PASSWORD

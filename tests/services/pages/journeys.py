@@ -8,8 +8,8 @@ from dataclasses import dataclass
 
 from playwright.sync_api import Locator, Page, expect
 
+from bench.rig.patience import block_until
 from tests.services.pages.running import RunningShop
-from tests.support.patience import block_until
 
 _TABS_MAX = 200  # more than the number of controls on any page
 _PASSWORD = "seven quiet herons"

@@ -17,12 +17,13 @@ from typing import Any
 from honcho.environ import parse_procfile
 from playwright.sync_api import Browser, Page, expect, sync_playwright
 
+from bench.rig.cluster import free_base_port, free_ports
+from bench.rig.environment import ROOT
+from bench.rig.patience import PATIENCE_S
+from bench.rig.process import Process, python
 from demo.sandbox import PROVIDERS
 from services.shared.private_files import access_key
 from tests.support.browser import CHROMIUM_ARGS, WIDE, find_chromium
-from tests.support.patience import PATIENCE_S
-from tests.support.rig.cluster import ROOT, free_base_port, free_ports
-from tests.support.rig.process import Process, python
 
 
 @dataclass(frozen=True)

@@ -15,11 +15,11 @@ from pathlib import Path
 from PIL import Image
 from playwright.sync_api import Page, expect
 
+from bench.rig.environment import ROOT
 from tests.services.pages import journeys
 from tests.services.pages.journeys import Person
 from tests.services.pages.running import RunningShop, run_shop
 from tests.support.browser import NARROW, NO_CHROMIUM, WIDE, find_chromium
-from tests.support.rig.cluster import ROOT
 
 PICTURES = ROOT / "docs" / "pictures"
 _README_PAGES = ("shop", "order", "staff-order")  # the demo page is captured separately, during a sale

@@ -11,14 +11,14 @@ import pytest
 from yarl import URL
 
 import kvstore
+from bench.rig.cluster import until
+from bench.rig.patience import PATIENCE_S
 from services.pages.visitor import visit
 from services.shared.auth.tokens import Role
 from services.shared.emails.mailers import EmailMessage
 from services.shared.http import retries
 from tests.services.pages.browsing import ADDRESS, Visitor
 from tests.services.pages.conftest import Pages
-from tests.support.patience import PATIENCE_S
-from tests.support.rig.cluster import until
 from tests.support.shop.paid_shop import PaidShop
 from tests.support.shop.shop import PASSWORD, Outbox
 

@@ -12,11 +12,11 @@ from axe_playwright_python.sync_playwright import Axe
 from PIL import Image
 from playwright.sync_api import Page, Response, expect
 
+from bench.rig.patience import block_until
 from tests.services.pages import journeys
 from tests.services.pages.journeys import Person
 from tests.services.pages.running import RunningShop, run_shop
 from tests.support.browser import NARROW, NO_CHROMIUM, RUN_AXE, WIDE, find_chromium
-from tests.support.patience import block_until
 
 pytestmark = pytest.mark.skipif(find_chromium() is None, reason=NO_CHROMIUM)
 

@@ -13,13 +13,13 @@ from pathlib import Path
 import pytest
 
 import kvstore
+from bench.rig.patience import PATIENCE_S
 from services.orders.records.public_events import EVENT_LOG
 from services.shared.events.sending import ALL_NETWORKS, send, webhook_session
 from services.shared.events.signatures import new_secret
 from services.shared.telemetry import tracing
 from tests.services.pages.conftest import Pages
 from tests.services.trace_collector import ENDPOINT_VARIABLE, Collector, StartRecording
-from tests.support.patience import PATIENCE_S
 from tests.support.shop.paid_shop import PaidShop
 from tests.support.shop.shop import PASSWORD
 

@@ -6,9 +6,9 @@ import asyncio
 from typing import Any
 
 import kvstore
+from bench.rig.patience import PATIENCE_S
 from services.shared.store.owners import Service
 from services.shared.work import jobs
-from tests.support.patience import PATIENCE_S
 from tests.support.shop.shop import PASSWORD, Person, Shop
 
 NEW_PASSWORD = "a quite different phrase"

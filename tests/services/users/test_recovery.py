@@ -9,6 +9,8 @@ from typing import Any
 
 import pytest
 
+from bench.rig.cluster import until
+from bench.rig.patience import PATIENCE_S
 from services.shared.emails.mailers import EmailMessage, FileMailer
 from services.shared.emails.smtp import SmtpMailer
 from services.shared.store.audit_log import decode_entry, entries_prefix
@@ -32,8 +34,6 @@ from tests.services.users.accounts import (
     wait_for_empty_queue,
 )
 from tests.support.fakes.mail_server import EmailServer
-from tests.support.patience import PATIENCE_S
-from tests.support.rig.cluster import until
 from tests.support.shop.shop import PASSWORD, Person, Shop, problem, stable_headers
 
 pytestmark = pytest.mark.integration

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
+from bench.rig.cluster import until
+from bench.rig.patience import PATIENCE_S
 from services.shared.auth.tokens import Role
 from services.users.email_jobs import split_token
 from services.users.records import emailed_token_key
@@ -21,8 +23,6 @@ from tests.services.users.accounts import (
     sign_in_status,
     wait_for_empty_queue,
 )
-from tests.support.patience import PATIENCE_S
-from tests.support.rig.cluster import until
 from tests.support.shop.shop import PASSWORD, Person, Shop, problem
 
 

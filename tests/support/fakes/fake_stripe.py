@@ -22,10 +22,10 @@ import aiohttp
 from aiohttp import web
 from aiohttp.test_utils import TestServer
 
+from bench.rig.patience import PATIENCE_S
 from services.orders.providers.contract_tests import Rig
 from services.orders.providers.provider import Authorise, Lookup, Operation, RequiresAction, request_key
 from services.orders.providers.stripe import API_VERSION, EVENTS, KEY_FIELD, StripeProvider
-from tests.support.patience import PATIENCE_S
 
 API_KEY = "sk_test_fake"
 WEBHOOK_SECRET = "whsec_fake"

@@ -8,12 +8,12 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import kvstore
+from bench.rig.cluster import until
+from bench.rig.patience import PATIENCE_S
 from demo.sandbox.adapter import CARD
 from demo.seed.prices import INVOICING
 from services.orders.invoices.issuing import issue_all
 from services.orders.providers.provider import Capture, ChargeEntry, RefundEntry
-from tests.support.patience import PATIENCE_S
-from tests.support.rig.cluster import until
 from tests.support.shop.paid_shop import PaidShop
 from tests.support.shop.programs import service_clients
 from tests.support.shop.shop import UNLIMITED_BUDGET

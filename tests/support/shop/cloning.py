@@ -20,6 +20,7 @@ import msgspec
 from msgspec.structs import asdict, replace
 
 import kvstore
+from bench.rig.environment import SECRETS
 from demo.seed.people import SeedUser, generate_user
 from services.admin.audit.orders.orders import ORDERS
 from services.contracts.invoices import Reference
@@ -42,7 +43,6 @@ from services.users.accounts.accounts import account_puts
 from services.users.accounts.address_list import new_address
 from services.users.authentication.passwords import Passwords
 from services.users.email_index import email_key
-from tests.support.environment import SECRETS
 
 PASSWORD: Final = SECRETS["SEED_PASSWORD"]  # of every account
 _SEED: Final = 84  # differs from the demo's, so that no email address is taken

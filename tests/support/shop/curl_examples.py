@@ -22,8 +22,8 @@ from typing import Any, Final
 import msgspec
 from msgspec import Struct
 
-from tests.support.patience import PATIENCE_S
-from tests.support.rig.cluster import until
+from bench.rig.cluster import until
+from bench.rig.patience import PATIENCE_S
 
 _BLOCK: Final = re.compile(r"^```sh\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 _FUNCTION: Final = re.compile(r"^\w+\(\) \{.*$", re.MULTILINE)

@@ -17,6 +17,8 @@ from aiohttp import ClientResponse
 from aiohttp.test_utils import TestServer, get_unused_port_socket
 
 import kvstore
+from bench.rig.cluster import until
+from bench.rig.patience import PATIENCE_S
 from demo.sandbox import failures
 from demo.sandbox.adapter import CARD, PAGE, QR_CODE, SandboxProvider
 from demo.sandbox.process import sandbox
@@ -36,8 +38,6 @@ from services.shared.store.records import encode, write
 from services.shared.work import jobs
 from services.shared.work.jobs import queue_of
 from services.shared.work.worker import Worker
-from tests.support.patience import PATIENCE_S
-from tests.support.rig.cluster import until
 from tests.support.shop.programs import client_for
 from tests.support.shop.psp import API_KEY, WEBHOOK_SECRET, psp_options
 from tests.support.shop.shop import CREDIT_SECRETS, Person, Shop

@@ -14,15 +14,15 @@ from aiohttp import web
 from aiohttp.test_utils import TestServer
 from multidict import CIMultiDictProxy
 
+from bench.rig import patience
+from bench.rig.cluster import until
+from bench.rig.environment import SECRETS
+from bench.rig.patience import PATIENCE_S
 from demo.sandbox.adapter import SandboxProvider
 from demo.sandbox.failures import Settings
 from demo.sandbox.process import Options, sandbox
 from services.orders.providers.provider import Authorise, Charge, Lookup, Operation, Result, Succeeded, request_key
 from services.shared.events.signatures import encode_secret
-from tests.support import patience
-from tests.support.environment import SECRETS
-from tests.support.patience import PATIENCE_S
-from tests.support.rig.cluster import until
 
 API_KEY, WEBHOOK_SECRET = SECRETS["SANDBOX_PSP_API_KEY"], encode_secret(SECRETS["SANDBOX_PSP_WEBHOOK_SECRETS"].encode())
 # For requests that are expected to time out. Real responses take a few milliseconds.

@@ -13,6 +13,7 @@ from aiohttp import web
 from msgspec import Meta, Struct
 
 import kvstore
+from bench.rig.patience import PATIENCE_S
 from services.shared.api.endpoints import Api, Call, get, post
 from services.shared.auth.tokens import Tokens
 from services.shared.http.bodies import RequestBody
@@ -23,7 +24,6 @@ from services.shared.serving.runner import ServiceRunner
 from services.shared.store import owners
 from services.shared.store.idempotency import Idempotency
 from services.users.authentication.signing_keys import SigningKeys
-from tests.support.patience import PATIENCE_S
 
 
 class Thing(RequestBody, frozen=True):

@@ -22,6 +22,7 @@ from aiohttp.test_utils import TestClient, TestServer, get_unused_port_socket
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 import kvstore
+from bench.rig.patience import PATIENCE_S
 from demo.sandbox.adapter import open_sandbox
 from services.orders.app import Settings as OrdersSettings
 from services.orders.app import create_app as create_orders
@@ -50,7 +51,6 @@ from services.users.erasure.erased_list import ErasedList
 from services.users.orders_service import ORDERS, orders_subscriber
 from services.users.records import EVENTS, Session, session_key
 from services.users.service import Settings, UserService
-from tests.support.patience import PATIENCE_S
 from tests.support.shop.programs import client_for
 
 PASSWORD = "correct horse battery staple"

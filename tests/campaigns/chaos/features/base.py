@@ -7,9 +7,9 @@ from pathlib import Path
 from random import Random
 from typing import ClassVar
 
+from bench.rig.cluster import Main, NodeProcess
 from kvstore import Client
 from tests.campaigns.runner import Violation
-from tests.support.rig.cluster import Main, NodeProcess
 
 
 @dataclass

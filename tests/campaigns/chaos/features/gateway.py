@@ -10,10 +10,10 @@ from typing import Any, Self, cast
 
 import hiredis
 
+from bench.rig.cluster import free_ports
+from bench.rig.patience import PATIENCE_S
 from tests.campaigns.chaos.features.base import Feature
 from tests.support.checkers.history import History
-from tests.support.patience import PATIENCE_S
-from tests.support.rig.cluster import free_ports
 from tests.support.workloads.base import gather_all
 from tests.support.workloads.redis.raffle import RaffleWorkload
 from tests.support.workloads.redis.redis_calls import Gateways, find_failure

@@ -16,12 +16,12 @@ import time
 from collections import Counter
 from typing import NamedTuple
 
+from bench.rig.cluster import until
+from bench.rig.patience import PATIENCE_S
 from kvstore import Client, Put
 from tests.campaigns.chaos.features.base import Feature, Program
 from tests.campaigns.chaos.features.worker import LEASE_TTL_S, QUEUE_NAME, STYLES, Payment
 from tests.campaigns.runner import Violation, checking
-from tests.support.patience import PATIENCE_S
-from tests.support.rig.cluster import until
 
 _JOB_COUNT_KEY = "jobs put"
 _STARTED_PREFIX = f"_queue/{QUEUE_NAME}/begun/".encode()

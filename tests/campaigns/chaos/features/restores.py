@@ -20,6 +20,8 @@ from pathlib import Path
 from typing import NamedTuple
 
 import kvstore
+from bench.rig.cluster import free_ports, run_command, until
+from bench.rig.patience import PATIENCE_S
 from kvstore import Put
 from kvstore.backup.authentication import WriteKey
 from kvstore.backup.directory import DirectoryReader, Span
@@ -29,8 +31,6 @@ from tests.campaigns.chaos.features.base import Feature, FeatureContext, Program
 from tests.campaigns.chaos.features.observer import Observer, fingerprint, latest_revision
 from tests.campaigns.chaos.features.rights import SECRET, RestoreTimes, Rights, check_grants, check_leases, read_grants
 from tests.campaigns.runner import Violation, checking
-from tests.support.patience import PATIENCE_S
-from tests.support.rig.cluster import free_ports, run_command, until
 
 # The follower tolerates drift in log time of up to 1 s, plus 1% of its downtime (docs/operate/backups.md).
 _TIME_SLACK_S = 1.2

@@ -14,12 +14,12 @@ from contextlib import suppress
 from typing import NamedTuple
 
 import kvstore
+from bench.rig.patience import PATIENCE_S
 from kvstore import Client, Refused
 from kvstore.protocol.model import ANYBODY, AccessKey
 from tests.campaigns.chaos.features.base import Feature, FeatureContext
 from tests.campaigns.chaos.features.observer import latest_revision
 from tests.campaigns.runner import Violation, checking
-from tests.support.patience import PATIENCE_S
 
 SECRET = "the-secret-of-each-lasting-key-of-a-campaign"
 _CERTIFICATES = [f"laptop-{number}" for number in range(200)]  # more than a 20-minute campaign revokes

@@ -17,13 +17,13 @@ from typing import Final
 from msgspec import Struct
 from redis import Redis, RedisError
 
+from bench.rig.cluster import free_ports
+from bench.rig.patience import PATIENCE_S
+from bench.rig.process import Process
 from tests.campaigns.redis_suites.cluster import open_cluster, wait_for_redis
 from tests.campaigns.redis_suites.load.journal import Journal
 from tests.campaigns.redis_suites.load.queues import QUEUES, Command, Queue
 from tests.campaigns.redis_suites.packages import NotInstalled
-from tests.support.patience import PATIENCE_S
-from tests.support.rig.cluster import free_ports
-from tests.support.rig.process import Process
 
 GATEWAY_COUNT: Final = 3
 # Sidekiq's pool has five connections.

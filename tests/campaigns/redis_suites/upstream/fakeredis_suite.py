@@ -27,10 +27,10 @@ from xml.etree import ElementTree
 from msgspec import Struct
 from rich.console import Console
 
+from bench.rig.environment import ROOT
 from tests.campaigns.redis_suites.packages import ensure_venv
 from tests.campaigns.redis_suites.server import server
 from tests.campaigns.redis_suites.upstream.known_failures import unexpected_results
-from tests.support.rig.cluster import ROOT
 
 REQUIREMENTS: Final = Path(__file__).with_name("fakeredis.txt")
 EXPECTATIONS: Final = Path(__file__).with_name("fakeredis.toml")

@@ -29,9 +29,10 @@ from typing import Any, Final
 from msgspec import Struct
 from rich.console import Console
 
+from bench.rig.cluster import free_ports
+from bench.rig.environment import ROOT
 from tests.campaigns.redis_suites.server import server
 from tests.campaigns.redis_suites.upstream.known_failures import unexpected_results
-from tests.support.rig.cluster import ROOT, free_ports
 
 EXPECTATIONS: Final = Path(__file__).with_name("tcl.toml")
 BUILD_DIR: Final = ROOT / "build" / "redis-suite" / "tcl"

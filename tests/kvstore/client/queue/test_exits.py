@@ -12,6 +12,7 @@ from typing import Any, NoReturn
 import pytest
 
 import kvstore
+from bench.rig.patience import PATIENCE_S
 from kvstore import Park
 from kvstore.unstable import JobRun, Worker
 from tests.kvstore.client.queue.workers import (
@@ -25,7 +26,6 @@ from tests.kvstore.client.queue.workers import (
     wait_until_drained,
     worker_pool,
 )
-from tests.support.patience import PATIENCE_S
 
 each_error = pytest.mark.parametrize(
     "error_factory",

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.patience import PATIENCE_S
+from bench.rig.patience import PATIENCE_S
 
 pytestmark = pytest.mark.slow
 

@@ -11,9 +11,9 @@ from typing import Any
 import pytest
 
 import kvstore
+from bench.rig.patience import PATIENCE_S
 from kvstore import Transaction, TypedJob
 from tests.kvstore.client.queue.workers import run_typed_worker, wait_for_counts, wait_for_key_count, wait_until
-from tests.support.patience import PATIENCE_S
 
 
 async def record_value(txn: Transaction, job: TypedJob[str]) -> None:

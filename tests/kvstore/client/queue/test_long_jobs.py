@@ -18,6 +18,7 @@ from typing import Any
 import pytest
 
 import kvstore
+from bench.rig.patience import PATIENCE_S
 from kvstore import SyncTransaction, Transaction, TypedJob, unstable
 from kvstore.client.transactions.intents import RetryState
 from kvstore.unstable import JobRun, Worker
@@ -40,7 +41,6 @@ from tests.kvstore.client.queue.workers import (
     wait_until_drained,
     worker_pool,
 )
-from tests.support.patience import PATIENCE_S
 
 pytestmark = pytest.mark.integration
 

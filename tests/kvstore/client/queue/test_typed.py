@@ -13,10 +13,10 @@ from typing import Any, cast
 import pytest
 
 import kvstore
+from bench.rig.patience import PATIENCE_S
 from kvstore import SyncTransaction, Transaction, TypedJob, TypedQueue, unstable
 from kvstore.protocol.model import VALUE_BYTES_MAX
 from tests.kvstore.client.queue.workers import run_typed_worker, wait_for_counts
-from tests.support.patience import PATIENCE_S
 
 
 @dataclass

@@ -12,6 +12,7 @@ from unittest.mock import Mock
 import pytest
 
 import kvstore
+from bench.rig.patience import PATIENCE_S
 from kvstore import unstable
 from kvstore.unstable import Job, JobRun, Worker
 from tests.kvstore.client.queue.workers import (
@@ -30,7 +31,6 @@ from tests.kvstore.client.queue.workers import (
     wait_until_drained,
     worker_pool,
 )
-from tests.support.patience import PATIENCE_S
 
 
 def job_reads(requests: list[Any]) -> list[kvstore.Range]:

@@ -12,10 +12,10 @@ from typing import Any
 import pytest
 
 import kvstore
+from bench.rig.cluster import until
+from bench.rig.patience import PATIENCE_S
 from kvstore import TypedQueue, unstable
 from kvstore.unstable import Job, JobRun, ParkedJob
-from tests.support.patience import PATIENCE_S
-from tests.support.rig.cluster import until
 
 QUEUE = unstable.Queue(b"queue/")
 DONE_PREFIX = b"done/"

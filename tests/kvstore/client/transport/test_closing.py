@@ -8,6 +8,7 @@ import socket
 import pytest
 
 import kvstore
+from bench.rig.patience import PATIENCE_S, until
 from kvstore.client.transport.connection import TcpConnector
 from kvstore.client.transport.pool import LinkState
 from kvstore.client.transport.tls import ClientTls
@@ -15,7 +16,6 @@ from kvstore.system.dialling import AddressInfo, Dialler
 from kvstore.system.tls.transport import TlsStream
 from tests.support.fakes.pki import Pki
 from tests.support.fakes.server import FakeCluster
-from tests.support.patience import PATIENCE_S, until
 
 # Enough loop iterations to connect to a follower on loopback, and then to the leader that it names.
 ITERATIONS_MAX = 40

@@ -15,11 +15,11 @@ from typing import Any
 import pytest
 
 import kvstore
+from bench.rig.patience import PATIENCE_S, until
 from kvstore import SyncClient, Unavailable
 from kvstore.client.transport.connection import TcpConnector
 from kvstore.client.transport.pool import LinkState
 from tests.support.fakes.server import FakeCluster
-from tests.support.patience import PATIENCE_S, until
 
 pytestmark = pytest.mark.idle_clock
 

@@ -10,13 +10,13 @@ from urllib.parse import quote
 import pytest
 
 import kvstore
+from bench.rig.patience import PATIENCE_S, until
 from kvstore import OutcomeUnknown, Refused
 from kvstore.client.transport.pool import Link, LinkState
 from kvstore.client.transport.url import Cluster
 from kvstore.console.sessions import Sessions
 from kvstore.redis.gateway.gateway import connect_to
 from tests.support.fakes.server import FakeCluster, FakeStore, apply_without_reply
-from tests.support.patience import PATIENCE_S, until
 
 pytestmark = pytest.mark.idle_clock
 

@@ -8,11 +8,11 @@ from collections.abc import AsyncIterator
 import pytest
 
 import kvstore
+from bench.rig.patience import until
 from kvstore import Client
 from kvstore.client.transport.pool import PROBE_BACKOFF_MAX_S, PROBE_INTERVAL_MAX_S
 from kvstore.protocol.codec import StatusRequest
 from tests.support.fakes.server import FakeCluster, FakeNode
-from tests.support.patience import until
 
 pytestmark = [pytest.mark.idle_clock, pytest.mark.integration]
 

@@ -9,6 +9,7 @@ import pytest
 from msgspec import Raw
 
 import kvstore
+from bench.rig.patience import until
 from kvstore import Client, DeleteResult, InternalError, OutcomeUnknown, Refused, Unavailable
 from kvstore.client.transport import call as client_call
 from kvstore.protocol import codec
@@ -26,7 +27,6 @@ from tests.support.fakes.server import (
     fail,
     swallow,
 )
-from tests.support.patience import until
 
 pytestmark = pytest.mark.idle_clock
 

@@ -10,6 +10,8 @@ import msgspec
 import pytest
 
 import kvstore
+from bench.rig.cluster import free_ports
+from bench.rig.patience import PATIENCE_S, until
 from kvstore import Client, Refused, Unavailable
 from kvstore.client.transport import call as call_module
 from kvstore.client.transport import frames as protocol
@@ -18,8 +20,6 @@ from kvstore.client.transport.pool import LinkState, Route
 from kvstore.client.transport.url import parse_cluster
 from kvstore.protocol import codec
 from tests.support.fakes.server import DelayedReplies, FakeCluster, FakeNode, fail
-from tests.support.patience import PATIENCE_S, until
-from tests.support.rig.cluster import free_ports
 
 pytestmark = pytest.mark.idle_clock
 

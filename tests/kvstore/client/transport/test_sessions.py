@@ -10,6 +10,7 @@ import pytest
 from msgspec import Raw
 
 import kvstore
+from bench.rig.patience import PATIENCE_S, until
 from kvstore import Client, OutcomeUnknown, Refused, Unavailable
 from kvstore.client.transport import call as client_call
 from kvstore.client.transport import session as client_session
@@ -28,7 +29,6 @@ from tests.support.fakes.server import (
     respond,
     swallow,
 )
-from tests.support.patience import PATIENCE_S, until
 
 pytestmark = pytest.mark.idle_clock
 

@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from bench.rig.patience import until
 from kvstore.embedded import LibraryLog
 from kvstore.protocol.errors import KvError
 from kvstore.raft.model.fsm import Checkpoint
@@ -17,7 +18,6 @@ from kvstore.raft.wire.transport import Identity, Transport
 from kvstore.system.env import Environment, LoopScheduler, SystemClock, SystemFiles, TcpNetwork
 from tests.kvstore.raft.fixtures import NullPeerHandler
 from tests.kvstore.raft.snapshot.world import MIB, FileMachine, sample_files
-from tests.support.patience import until
 
 
 class Node(NullPeerHandler):

@@ -11,13 +11,13 @@ from collections.abc import AsyncIterator, Sequence
 
 import pytest
 
+from bench.rig.patience import PATIENCE_S, until
 from kvstore.embedded import LibraryLog
 from kvstore.protocol.errors import StartupError
 from kvstore.raft.wire.transport import HANDSHAKE_GRACE_S, Identity, Transport
 from kvstore.system.dialling import AddressInfo, Dialler
 from kvstore.system.env import Environment, LoopScheduler, SystemClock, SystemFiles, TcpNetwork
 from tests.kvstore.raft.fixtures import NullPeerHandler
-from tests.support.patience import PATIENCE_S, until
 
 
 class Node(NullPeerHandler):

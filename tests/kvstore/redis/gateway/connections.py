@@ -13,6 +13,7 @@ import hiredis
 from redis.asyncio import Redis
 
 import kvstore
+from bench.rig.patience import PATIENCE_S, until
 from kvstore import Client
 from kvstore.client.transport.url import Credentials
 from kvstore.protocol.model import CommandsResult, RunCommands
@@ -21,7 +22,6 @@ from kvstore.redis.gateway.gateway import Gateway
 from kvstore.redis.gateway.scripts.sandbox import Sandboxes
 from tests.kvstore.server.single_node import ADMIN_KEY, SECRET, running_cluster
 from tests.support.fakes.gateway import InProcessSandbox, _encode
-from tests.support.patience import PATIENCE_S, until
 
 CHUNK_BYTES = 256 * 1024
 

@@ -7,8 +7,8 @@ from typing import Any
 import pytest
 from redis.exceptions import ResponseError
 
+from bench.rig.patience import PATIENCE_S, until
 from tests.kvstore.redis.gateway.connections import client, gateway
-from tests.support.patience import PATIENCE_S, until
 from tests.support.stores import embedded_store
 
 READ_GROUP = "XREADGROUP GROUP g me BLOCK 0 STREAMS s >"

@@ -16,6 +16,7 @@ from typing import Any
 
 import pytest
 
+from bench.rig.patience import PATIENCE_S, until
 from kvstore.protocol.addresses import split_address
 from kvstore.redis.gateway.gateway import Gateway
 from kvstore.unstable import accept_tls
@@ -23,7 +24,6 @@ from tests.kvstore.redis.gateway.connections import FakeConnection, client, gate
 from tests.kvstore.server.single_node import SECRET
 from tests.support.fakes.gateway import InProcessGateway
 from tests.support.fakes.pki import Pki
-from tests.support.patience import PATIENCE_S, until
 from tests.support.stores import embedded_store
 
 pytestmark = pytest.mark.integration

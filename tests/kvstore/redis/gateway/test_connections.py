@@ -12,6 +12,7 @@ from random import Random
 import pytest
 from redis import Redis
 
+from bench.rig.patience import PATIENCE_S
 from kvstore.protocol.addresses import split_address
 from kvstore.system.descriptors import allocate_shares
 from tests.kvstore.redis.gateway.connections import client, gateway
@@ -19,7 +20,6 @@ from tests.support.fakes.gateway import InProcessGateway
 from tests.support.fakes.pki import Pki
 from tests.support.idle_connections import idle_connections
 from tests.support.keepalive import has_keepalive
-from tests.support.patience import PATIENCE_S
 from tests.support.stores import embedded_store
 
 pytestmark = pytest.mark.integration

@@ -12,14 +12,14 @@ from typing import Any
 import pytest
 from redis.exceptions import ResponseError, WatchError
 
+from bench.rig.cluster import until
+from bench.rig.patience import PATIENCE_S
 from kvstore.protocol.addresses import split_address
 from kvstore.protocol.errors import OutcomeUnknown, Refused, Unavailable
 from kvstore.redis.gateway.cluster.store import error_reply
 from kvstore.redis.gateway.gateway import Gateway
 from tests.kvstore.redis.gateway.connections import client, gateway
 from tests.support.fakes.gateway import Command, InProcessGateway
-from tests.support.patience import PATIENCE_S
-from tests.support.rig.cluster import until
 from tests.support.stores import embedded_store
 
 

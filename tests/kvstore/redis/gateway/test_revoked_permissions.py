@@ -9,13 +9,13 @@ from pathlib import Path
 
 import pytest
 
+from bench.rig.patience import PATIENCE_S, until
 from kvstore import Client
 from kvstore.client.transport.url import Cluster, Credentials
 from kvstore.protocol.addresses import split_address
 from kvstore.redis.gateway.gateway import Gateway, connect_to
 from tests.kvstore.redis.gateway.connections import log_in, secured_gateway
 from tests.kvstore.server.single_node import ADMIN_KEY, SECRET, running_cluster
-from tests.support.patience import PATIENCE_S, until
 
 
 @asynccontextmanager

@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from bench.rig.patience import until
 from kvstore.protocol.model import BLOCK_BYTES_MAX
 from kvstore.redis.gateway.cluster.cursors import Cursors
 from kvstore.redis.gateway.resp.requests import RequestParser
@@ -15,7 +16,6 @@ from kvstore.system.descriptors import allocate_shares
 from tests.kvstore.redis.gateway.connections import CHUNK_BYTES, FakeConnection, log_in, secured_gateway
 from tests.kvstore.server.single_node import SECRET
 from tests.support.fakes.gateway import _encode
-from tests.support.patience import until
 
 pytestmark = pytest.mark.integration
 

@@ -12,6 +12,7 @@ import hiredis
 import pytest
 from msgspec.structs import replace
 
+from bench.rig.patience import until
 from kvstore.protocol.errors import Unavailable
 from kvstore.protocol.model import Block, Delete, Put
 from kvstore.redis.gateway.cluster.store import Store
@@ -23,7 +24,6 @@ from kvstore.state.storage import layout
 from tests.kvstore.redis.fakes import ROOT
 from tests.kvstore.redis.gateway.connections import client, gateway
 from tests.kvstore.redis.node import Node, block
-from tests.support.patience import until
 from tests.support.stores import embedded_store
 
 _COMMANDS = (

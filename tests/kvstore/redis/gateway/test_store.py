@@ -10,6 +10,7 @@ from unittest import mock
 
 import pytest
 
+from bench.rig.patience import until
 from kvstore.client.client import Client
 from kvstore.client.transport.call import Call, Dispatcher
 from kvstore.client.transport.session import LateResultCall
@@ -19,7 +20,6 @@ from kvstore.redis.gateway.cluster.store import IN_FLIGHT_MAX, NO_REVISION, NOT_
 from kvstore.redis.gateway.commands import blocking
 from tests.kvstore.redis.gateway.connections import ManualClient
 from tests.support.fakes.gateway import InProcessGateway
-from tests.support.patience import until
 from tests.support.stores import embedded_store
 
 

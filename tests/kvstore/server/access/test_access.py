@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 
 import kvstore
+from bench.rig.patience import PATIENCE_S, until
 from kvstore import OutcomeUnknown, Refused
 from kvstore.protocol import codec
 from kvstore.protocol.secret import hash_secret
@@ -15,7 +16,6 @@ from kvstore.server.access import admin_keys
 from kvstore.system.env import SystemClock, SystemFiles
 from tests.kvstore.server.single_node import ADMIN_KEY, SECRET, rejection_code, running_cluster
 from tests.support.fakes.server import CLUSTER_ID, FakeCluster, FakeNode
-from tests.support.patience import PATIENCE_S, until
 
 
 async def test_first_key_makes_authentication_mandatory(tmp_path: Path) -> None:

@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 
 import kvstore
+from bench.rig.patience import PATIENCE_S, until
 from kvstore.cli.certs.authority import issue
 from kvstore.protocol import model
 from kvstore.protocol.errors import Refused, StartupError
@@ -22,7 +23,6 @@ from kvstore.system.tls.certificates import CertificateFiles
 from tests.kvstore.server.fakes import FakeRaft, RecordingLog, World, virtual_environment
 from tests.kvstore.server.single_node import client, create_node
 from tests.support.fakes.pki import Pki
-from tests.support.patience import PATIENCE_S, until
 
 Serve = Callable[..., AbstractAsyncContextManager[ServerNode]]
 

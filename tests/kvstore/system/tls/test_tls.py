@@ -9,6 +9,7 @@ from typing import Any, cast
 
 import pytest
 
+from bench.rig.patience import until
 from kvstore.cli.certs.authority import issue, new_authority
 from kvstore.protocol.errors import KvError
 from kvstore.system.env import Environment, SystemFiles, TcpNetwork, connect, listen
@@ -17,7 +18,6 @@ from kvstore.system.tls.transport import HANDSHAKE_TIMEOUT_S, Acceptor, Tls
 from tests.kvstore.system.tls.endpoints import PLAIN_RESPONSE, Endpoint, TlsWorld
 from tests.support.fakes.network import FakeNetwork, VirtualTime, run
 from tests.support.fakes.pki import Pki
-from tests.support.patience import until
 
 
 def connect_pair(pki: Pki) -> tuple[TlsWorld, Endpoint, Endpoint]:

@@ -19,6 +19,8 @@ from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric import ec
 
 import kvstore
+from bench.rig.cluster import HELLO_FRAME
+from bench.rig.patience import PATIENCE_S, until
 from kvstore import unstable
 from kvstore.cli.certs import authority
 from kvstore.cli.certs.authority import CertificatePair, issue, new_authority
@@ -32,8 +34,6 @@ from kvstore.system.tls.x509 import verified_certificate
 from tests.kvstore.raft.wire.tls_peers import Cluster
 from tests.kvstore.server.single_node import SingleNodeCluster, client, rejection_code, running_cluster
 from tests.support.fakes.pki import Pki
-from tests.support.patience import PATIENCE_S, until
-from tests.support.rig.cluster import HELLO_FRAME
 
 pytestmark = pytest.mark.integration
 

@@ -12,6 +12,8 @@ import pytest
 from aiohttp import ClientResponse, web
 
 import kvstore
+from bench.rig.cluster import until
+from bench.rig.patience import PATIENCE_S
 from services.admin.audit.run import audit
 from services.orders.order import contacts
 from services.orders.payments.declines import CardLimit
@@ -21,8 +23,6 @@ from services.shared.store.owners import Service
 from services.shared.store.personal_data import personal_data
 from tests.services.orders.checkout.shopping import CONTACT, CUPS, HOME_IP, order_as_guest, submit_order
 from tests.services.orders.ordering import ship_and_deliver
-from tests.support.patience import PATIENCE_S
-from tests.support.rig.cluster import until
 from tests.support.shop.paid_shop import ADDRESS, PaidShop
 from tests.support.shop.shop import Person, problem
 

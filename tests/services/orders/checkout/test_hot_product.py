@@ -17,9 +17,9 @@ from typing import Any
 import aiohttp
 import pytest
 
+from bench.rig.cluster import Cluster
+from bench.rig.shop import ServiceProcess
 from services.shared.auth.tokens import Role
-from tests.support.rig.cluster import Cluster
-from tests.support.rig.shop import ServiceProcess
 from tests.support.shop.shop import UNLIMITED_BUDGET, trusted_key
 
 BUYER_COUNT = 64

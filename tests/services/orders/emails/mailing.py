@@ -7,6 +7,8 @@ import secrets
 from typing import Any
 
 import kvstore
+from bench.rig.cluster import until
+from bench.rig.patience import PATIENCE_S
 from services.orders.emails import follower
 from services.orders.emails.follower import NotificationFollower
 from services.orders.records.public_events import EVENT_LOG
@@ -14,8 +16,6 @@ from services.orders.records.settings import UNSENT_KEY
 from services.shared.events.records import prefix_range
 from services.shared.store.owners import Service
 from services.shared.work.jobs import EMAIL_JOB, queue_of
-from tests.support.patience import PATIENCE_S
-from tests.support.rig.cluster import until
 from tests.support.shop.job_runs import decode_job
 from tests.support.shop.paid_shop import ADDRESS, PaidShop
 from tests.support.shop.shop import Outbox, Person

@@ -14,6 +14,8 @@ import pytest
 from msgspec.structs import replace
 
 import kvstore
+from bench.rig.cluster import until
+from bench.rig.patience import PATIENCE_S
 from kvstore import unstable
 from services.contracts.shop import AlertKind, ShopCache
 from services.orders.emails import follower
@@ -31,8 +33,6 @@ from services.shared.store.ids import now_ms
 from services.shared.work.jobs import EMAIL_BATCH_JOB
 from tests.services.orders.emails.mailing import QUEUE, drain_emails, place_guest_order
 from tests.services.orders.ordering import CARD
-from tests.support.patience import PATIENCE_S
-from tests.support.rig.cluster import until
 from tests.support.shop.job_runs import decode_job, decode_parked
 from tests.support.shop.paid_shop import PaidShop
 from tests.support.shop.shop import Outbox

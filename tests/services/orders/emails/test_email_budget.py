@@ -9,6 +9,8 @@ from pathlib import Path
 import pytest
 
 import kvstore
+from bench.rig.cluster import until
+from bench.rig.patience import PATIENCE_S
 from services.contracts.shop import AlertKind
 from services.orders.emails import budget, sending
 from services.orders.records.alerts import recent_alerts
@@ -19,8 +21,6 @@ from services.shared.work import jobs
 from tests.services.orders.checkout.unpaid_orders import set_budget, submit_order
 from tests.services.orders.emails.mailing import drain_emails, place_guest_order, verify_guest_email, wait_for_count
 from tests.services.orders.ordering import CARD, CASH, PAGE, TRANSFER, Body
-from tests.support.patience import PATIENCE_S
-from tests.support.rig.cluster import until
 from tests.support.shop.job_runs import decode_job
 from tests.support.shop.limited_releases import release_shoe
 from tests.support.shop.paid_shop import PaidShop

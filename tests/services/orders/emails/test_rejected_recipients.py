@@ -9,6 +9,8 @@ from typing import Any
 import pytest
 
 import kvstore
+from bench.rig.cluster import until
+from bench.rig.patience import PATIENCE_S
 from kvstore import unstable
 from services.orders.migrations import MIGRATIONS
 from services.orders.records.software_releases import RELEASE_3_2
@@ -19,8 +21,6 @@ from services.shared.store.records import encode
 from tests.services.orders.emails.mailing import QUEUE, drain_emails, place_guest_order
 from tests.services.orders.ordering import CARD
 from tests.support.fakes.mail_server import SMTP_OK, EmailServer
-from tests.support.patience import PATIENCE_S
-from tests.support.rig.cluster import until
 from tests.support.shop.paid_shop import PaidShop
 from tests.support.shop.shop import problem
 

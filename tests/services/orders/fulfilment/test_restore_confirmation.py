@@ -9,6 +9,8 @@ import pytest
 from msgspec.structs import replace
 
 import kvstore
+from bench.rig.cluster import until
+from bench.rig.patience import PATIENCE_S
 from services.orders.fulfilment import restore_confirmation
 from services.orders.fulfilment.restore_confirmation import CONFIRMATION_KEY, Confirmation, advance_confirmation
 from services.orders.records.orders import STATE_INDEX, decode_order, order_key
@@ -16,8 +18,6 @@ from services.orders.records.restores import RESTORE_KEY, LostInterval, Restore,
 from services.shared.store.ids import now_ms, timestamp
 from services.shared.store.records import encode, read_values
 from tests.services.orders.staff.searching import write_orders
-from tests.support.patience import PATIENCE_S
-from tests.support.rig.cluster import until
 from tests.support.shop.paid_shop import PaidShop
 
 IDS = range(1, 21)

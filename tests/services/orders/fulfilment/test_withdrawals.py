@@ -12,6 +12,8 @@ from aiohttp import ClientResponse
 from msgspec.structs import replace
 
 import kvstore
+from bench.rig.cluster import until
+from bench.rig.patience import PATIENCE_S
 from services.admin.audit.run import audit
 from services.contracts.orders import LineItem
 from services.contracts.prices import ShippingMethod
@@ -32,8 +34,6 @@ from services.shared.store.records import encode
 from tests.services.orders.emails.mailing import drain_emails, place_guest_order, wait_for_count
 from tests.services.orders.ordering import CARD, configure_eu_shop
 from tests.services.orders.rules.sale import Sale
-from tests.support.patience import PATIENCE_S
-from tests.support.rig.cluster import until
 from tests.support.shop.paid_shop import PaidShop
 from tests.support.shop.shop import Outbox, Person, problem
 

@@ -15,6 +15,8 @@ import pytest
 from python_calamine import CalamineWorkbook
 
 import kvstore
+from bench.rig.cluster import until
+from bench.rig.patience import PATIENCE_S
 from demo.sandbox.adapter import CARD
 from demo.seed.prices import INVOICING, TABLES
 from services.admin.audit.run import audit
@@ -50,8 +52,6 @@ from tests.services.orders.invoices.invoicing import (
 )
 from tests.services.orders.invoices.random_sales import random_sale
 from tests.services.restoring import restore_backup
-from tests.support.patience import PATIENCE_S
-from tests.support.rig.cluster import until
 from tests.support.shop.paid_shop import PaidShop
 from tests.support.shop.retired_currency import store_rose_in_leva
 from tests.support.shop.shop import problem

@@ -14,6 +14,8 @@ import pytest
 from aiohttp import ClientResponse
 
 import kvstore
+from bench.rig.cluster import until
+from bench.rig.patience import PATIENCE_S
 from services.contracts.limited_releases import PLACE_UNITS_MAX, PlaceStatus
 from services.orders.catalogue.import_export.export import export
 from services.orders.limited_releases import mailbox_limits, waitlist_rules, waitlists
@@ -22,8 +24,6 @@ from services.shared.auth.tokens import Role
 from services.shared.store.migrations import Release
 from tests.services.orders.catalogue.import_export.files import read_products, remark_codes, run_import
 from tests.services.restoring import restored_shop
-from tests.support.patience import PATIENCE_S
-from tests.support.rig.cluster import until
 from tests.support.shop.limited_releases import lapse_oldest_place, read_places, release_shoe, shoe
 from tests.support.shop.paid_shop import ADDRESS, PaidShop
 from tests.support.shop.shop import PASSWORD, Outbox, Person, bearer_header, problem

@@ -8,10 +8,10 @@ from typing import Any
 import aiohttp
 import pytest
 
+from bench.rig.cluster import until
+from bench.rig.patience import PATIENCE_S
 from demo.sandbox.adapter import SandboxProvider
 from services.orders.providers.provider import ProviderRefused, Result, Void
-from tests.support.patience import PATIENCE_S
-from tests.support.rig.cluster import until
 from tests.support.shop.paid_shop import PaidShop
 from tests.support.shop.psp import API_KEY, WEBHOOK_SECRET
 from tests.support.shop.shop import problem

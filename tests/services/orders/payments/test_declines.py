@@ -6,14 +6,14 @@ from pathlib import Path
 from msgspec.structs import replace
 
 import kvstore
+from bench.rig.cluster import until
+from bench.rig.patience import PATIENCE_S
 from services.contracts.orders import CaptureMode
 from services.contracts.states import PaymentState
 from services.orders.payments.declines import DeclineCounter
 from services.orders.records.alerts import AlertKind, recent_alerts
 from services.orders.records.declined_cards import record_decline
 from services.orders.records.orders import Payment
-from tests.support.patience import PATIENCE_S
-from tests.support.rig.cluster import until
 from tests.support.shop.paid_shop import PaidShop
 
 PENDING_PAYMENT = Payment(

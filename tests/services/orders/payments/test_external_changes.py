@@ -8,6 +8,8 @@ from typing import Any
 import pytest
 
 import kvstore
+from bench.rig.cluster import until
+from bench.rig.patience import PATIENCE_S
 from demo.sandbox.adapter import SandboxProvider
 from demo.sandbox.webhooks import Webhooks
 from kvstore import unstable
@@ -16,8 +18,6 @@ from services.orders.providers.provider import DeclineCode, Declined, Lookup, Re
 from services.shared.store.owners import Service
 from services.shared.work import jobs
 from tests.services.orders.payments.transactions import QUEUE, act_at_provider
-from tests.support.patience import PATIENCE_S
-from tests.support.rig.cluster import until
 from tests.support.shop.job_runs import create_job_run, decode_job, job_put
 from tests.support.shop.paid_shop import PaidShop
 from tests.support.shop.psp import API_KEY, WEBHOOK_SECRET

@@ -10,6 +10,7 @@ from unittest.mock import patch
 import msgspec
 
 import kvstore
+from bench.rig.patience import until
 from demo.sandbox.adapter import CARD, SandboxProvider
 from services.orders.order.order_store import OrderStore
 from services.orders.payments import long_polling
@@ -20,7 +21,6 @@ from services.orders.records.public_events import EVENT_LOG
 from services.shared.events.signatures import sign
 from services.shared.http.in_flight import STATE
 from services.shared.store.ids import now_ms
-from tests.support.patience import until
 from tests.support.shop.event_history import check_changes_emit_events
 from tests.support.shop.paid_shop import ADDRESS, PaidShop
 from tests.support.shop.psp import WEBHOOK_SECRET

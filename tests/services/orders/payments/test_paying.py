@@ -11,6 +11,8 @@ from aiohttp import web
 from aiohttp.test_utils import TestServer
 
 import kvstore
+from bench.rig.cluster import until
+from bench.rig.patience import PATIENCE_S
 from demo.sandbox import rules as sandbox_rules
 from demo.sandbox.adapter import SandboxProvider
 from demo.sandbox.records import ChargeStatus
@@ -23,8 +25,6 @@ from services.shared.store.ids import timestamp
 from services.shared.store.owners import Service
 from services.shared.work import jobs
 from tests.services.orders.payments.transactions import QUEUE, act_at_provider
-from tests.support.patience import PATIENCE_S
-from tests.support.rig.cluster import until
 from tests.support.shop.job_runs import decode_job
 from tests.support.shop.paid_shop import PaidShop
 from tests.support.shop.psp import WEBHOOK_SECRET

@@ -7,6 +7,8 @@ from pathlib import Path
 import aiohttp
 import pytest
 
+from bench.rig.cluster import until
+from bench.rig.patience import PATIENCE_S
 from demo.sandbox.adapter import CARD, PAGE, QR_CODE, SandboxProvider
 from services.orders.providers.contract_tests import (
     CHECKS,
@@ -31,8 +33,6 @@ from services.orders.providers.provider import (
     request_key,
 )
 from services.shared.store.ids import ID_MAX
-from tests.support.patience import PATIENCE_S
-from tests.support.rig.cluster import until
 from tests.support.shop.psp import API_KEY, WEBHOOK_SECRET, Psp
 
 

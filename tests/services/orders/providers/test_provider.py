@@ -14,6 +14,7 @@ from aiohttp import web
 from aiohttp.test_utils import TestServer
 from multidict import CIMultiDict
 
+from bench.rig.cluster import free_ports
 from demo.sandbox import adapter
 from demo.sandbox.adapter import SandboxProvider
 from services.orders.providers.provider import (
@@ -37,7 +38,6 @@ from services.orders.providers.provider import (
     request_key,
 )
 from services.shared.events.signatures import TOLERANCE_S, new_secret, sign
-from tests.support.rig.cluster import free_ports
 from tests.support.shop.psp import Psp, operation_key, payment_request
 
 NOW_S = 1_800_000_000.5

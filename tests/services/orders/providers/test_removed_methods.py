@@ -7,11 +7,11 @@ from pathlib import Path
 import pytest
 
 import kvstore
+from bench.rig.cluster import until
+from bench.rig.patience import PATIENCE_S
 from services.admin.audit.run import audit
 from services.orders.payments import payment_jobs
 from tests.services.orders.ordering import CUP, TOTAL, order_path, start_payment, wait_for_attention
-from tests.support.patience import PATIENCE_S
-from tests.support.rig.cluster import until
 from tests.support.shop.paid_shop import PaidShop
 from tests.support.shop.shop import problem
 

@@ -17,6 +17,8 @@ from msgspec.structs import replace
 from stripe.params.checkout import SessionCreateParams
 
 import kvstore
+from bench.rig.cluster import until
+from bench.rig.patience import PATIENCE_S
 from services.admin.audit.run import audit
 from services.orders.payments import lost_webhooks
 from services.orders.providers.contract_tests import CHECKS
@@ -47,8 +49,6 @@ from tests.support.fakes.fake_stripe import (
     payment_request,
     signed_webhook,
 )
-from tests.support.patience import PATIENCE_S
-from tests.support.rig.cluster import until
 from tests.support.shop.paid_shop import ADDRESS, PaidShop
 from tests.support.shop.shop import problem
 

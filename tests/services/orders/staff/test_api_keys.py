@@ -10,6 +10,8 @@ from unittest.mock import patch
 
 import pytest
 
+from bench.rig.environment import ROOT
+from bench.rig.patience import PATIENCE_S
 from services.admin.audit.run import audit
 from services.contracts import events
 from services.orders.records.alerts import AlertKind, recent_alerts
@@ -24,8 +26,6 @@ from tests.services.orders.ordering import place_paid_order
 from tests.services.orders.staff.api_keys import DELIVERY, KEY_REQUEST, new_key
 from tests.services.restoring import confirm_restore, restored_shop
 from tests.services.users.accounts import set_role
-from tests.support.imports import ROOT
-from tests.support.patience import PATIENCE_S
 from tests.support.shop.paid_shop import PaidShop
 from tests.support.shop.shop import Person, Shop, problem
 from tests.support.stores import embedded_store

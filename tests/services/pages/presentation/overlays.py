@@ -6,7 +6,7 @@ import re
 from collections.abc import Mapping
 from pathlib import Path
 
-from tests.support.imports import ROOT
+from bench.rig.environment import ROOT
 
 HOME_TEMPLATE = "templates/shop/products.html"
 

@@ -11,6 +11,7 @@ from structlog.testing import capture_logs
 from yarl import URL
 
 import kvstore
+from bench.rig.patience import until
 from services.admin.check_overlay import validate_overlay
 from services.orders.emails.template_values import EXAMPLES
 from services.pages.serving.rendering import TEMPLATES, check_templates
@@ -23,7 +24,6 @@ from services.shared.time_zone import shop_zone
 from tests.services.pages.catalogue import TEMPLATE
 from tests.services.pages.conftest import SECRET, Pages
 from tests.services.pages.presentation.overlays import HOME_TEMPLATE, docs_example, po_entry, write_files
-from tests.support.patience import until
 
 pytestmark = pytest.mark.integration
 

@@ -30,14 +30,14 @@ import pytest
 from yarl import URL
 
 from bench.common import nginx, proxy
+from bench.rig.cluster import free_ports
+from bench.rig.environment import ROOT
+from bench.rig.process import Process
 from services.pages.visitor import cookie
 from services.shared.http.connections import BoundedRunner, raise_descriptor_limit
 from services.shared.http.limits import Limit
 from tests.services.pages.browsing import ADDRESS, Visitor
 from tests.services.pages.conftest import Pages
-from tests.support.imports import ROOT
-from tests.support.rig.cluster import free_ports
-from tests.support.rig.process import Process
 
 SCALE = int(os.environ.get("FLOOD_SCALE", "1"))
 ATTACKER = "127.66.0.1"

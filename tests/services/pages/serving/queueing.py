@@ -12,6 +12,7 @@ from unittest.mock import patch
 import pytest
 from aiohttp import web
 
+from bench.rig.patience import until
 from services.pages.serving import waiting_room
 from services.pages.visitor import cookie
 from services.shared.http import time_shares
@@ -22,7 +23,6 @@ from services.shared.queue.member import QUEUE, QueueMember
 from services.shared.queue.messages import REPORTS_PATH
 from tests.services.pages.browsing import Visitor
 from tests.services.pages.conftest import Pages
-from tests.support.patience import until
 
 
 class ManualQueue:

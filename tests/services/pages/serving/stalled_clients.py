@@ -13,8 +13,8 @@ from contextlib import ExitStack, suppress
 
 import pytest
 
+from bench.rig.patience import PATIENCE_S
 from tests.services.pages.serving.front_door import ATTACKER, SCALE, FrontDoor, door, limit_connections
-from tests.support.patience import PATIENCE_S
 
 __all__ = ["door"]
 

@@ -13,6 +13,7 @@ import aiohttp
 import pytest
 from yarl import URL
 
+from bench.rig.patience import PATIENCE_S, until
 from demo.seed.prices import TABLES
 from services.contracts.shop import logo_hash
 from services.pages import app
@@ -29,7 +30,6 @@ from tests.services.orders.catalogue.products import RED, add_image, encode, set
 from tests.services.pages.browsing import ADDRESS, Visitor
 from tests.services.pages.conftest import Pages
 from tests.services.pages.serving.queueing import overloaded
-from tests.support.patience import PATIENCE_S, until
 from tests.support.shop.shop import PASSWORD
 
 pytestmark = pytest.mark.integration

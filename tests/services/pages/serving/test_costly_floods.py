@@ -21,12 +21,12 @@ import pytest
 from yarl import URL
 
 from bench.crowd.shop import PROXIES, ShopBehindProxy
+from bench.rig.patience import until
+from bench.rig.shop import ServiceProcess
 from bench.sale import measure as sale
 from services.contracts.orders import LINES_MAX
 from tests.services.pages.browsing import ADDRESS, Visitor
 from tests.services.pages.serving.front_door import Door, cookie_header
-from tests.support.patience import until
-from tests.support.rig.shop import ServiceProcess
 from tests.support.shop.shop import PASSWORD
 
 pytestmark = pytest.mark.slow

@@ -10,6 +10,7 @@ from uuid import uuid4
 import pytest
 from aiohttp import web
 
+from bench.rig.patience import until
 from services.orders.api.queue import COUNTERS_KEY
 from services.pages.serving import waiting_room
 from services.pages.visitor.backend import Reply, Service
@@ -19,7 +20,6 @@ from tests.services.pages.browsing import ADDRESS, Visitor
 from tests.services.pages.conftest import SECRET
 from tests.services.pages.serving.front_door import ATTACKER, SCALE, FrontDoor, cookie_header, door
 from tests.services.pages.serving.queueing import buy_now, place_of
-from tests.support.patience import until
 
 __all__ = ["door"]
 pytestmark = pytest.mark.slow

@@ -21,6 +21,8 @@ from urllib.parse import quote_from_bytes
 import pytest
 from aiohttp.test_utils import TestServer
 
+from bench.rig.environment import ROOT
+from bench.rig.patience import PATIENCE_S
 from kvstore.server.telemetry import http as node_http
 from kvstore.system.env import system_environment
 from services.shared.auth.tokens import Role
@@ -30,8 +32,6 @@ from tests.campaigns.security.run_options import get_run_options
 from tests.kvstore.server.fakes import RecordingLog
 from tests.services.pages.browsing import Visitor
 from tests.services.pages.conftest import Pages
-from tests.support.patience import PATIENCE_S
-from tests.support.rig.cluster import ROOT
 from tests.support.shop.psp import API_KEY, WEBHOOK_SECRET
 
 pytestmark = pytest.mark.integration

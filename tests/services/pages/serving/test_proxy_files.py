@@ -22,15 +22,15 @@ import pytest
 from yarl import URL
 
 from bench.common import proxy
+from bench.rig.cluster import free_ports
+from bench.rig.environment import ROOT
+from bench.rig.patience import PATIENCE_S
+from bench.rig.process import Process, python
 from services.pages.serving import page_cache, proxy_files
 from services.pages.serving.proxy_files import PERIOD_S
 from tests.services.orders.catalogue.products import RED, add_image
 from tests.services.pages.conftest import Pages
 from tests.services.pages.presentation.overlays import write_files
-from tests.support.imports import ROOT
-from tests.support.patience import PATIENCE_S
-from tests.support.rig.cluster import free_ports
-from tests.support.rig.process import Process, python
 
 pytestmark = pytest.mark.integration
 

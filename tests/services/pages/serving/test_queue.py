@@ -9,6 +9,7 @@ from unittest.mock import Mock
 
 import pytest
 
+from bench.rig.patience import PATIENCE_S, until
 from services.orders.api.queue import COUNTERS_KEY, StoredQueue
 from services.pages.serving import proxy_files
 from services.pages.serving.queue_reports import QueueReports
@@ -23,7 +24,6 @@ from services.shared.queue.member import QUEUE
 from tests.services.pages.browsing import ADDRESS, Visitor
 from tests.services.pages.conftest import Pages
 from tests.services.pages.serving.queueing import ManualQueue, buy_now, overloaded, place_of, queue, resubmit
-from tests.support.patience import PATIENCE_S, until
 
 __all__ = ["queue"]
 

@@ -10,12 +10,12 @@ import pytest
 from playwright.async_api import Browser, expect
 
 from bench.crowd import queue_script
+from bench.rig.patience import until
 from services.pages.serving.queue_page import STATUS_PATH, QueuePage
 from services.shared.queue.messages import QueueStatus
 from tests.services.pages.conftest import Pages
 from tests.services.pages.serving.queueing import ManualQueue, queue, throttled
 from tests.support.browser import NO_CHROMIUM, TIMEOUT_MS, find_chromium
-from tests.support.patience import until
 
 __all__ = ["queue"]
 

@@ -12,6 +12,8 @@ from aiohttp import web
 from aiohttp.test_utils import TestServer, make_mocked_request
 from yarl import URL
 
+from bench.rig.patience import PATIENCE_S
+from bench.rig.shop import command
 from demo.page.page import open_demo
 from services.pages.app import load_site
 from services.pages.visitor import visit
@@ -21,8 +23,6 @@ from services.shared.serving.serve import CannotServe
 from services.users.service import rotate_keys
 from tests.services.pages.browsing import ADDRESS, Visitor
 from tests.services.pages.conftest import Pages
-from tests.support.patience import PATIENCE_S
-from tests.support.rig.shop import command
 from tests.support.shop.shop import PASSWORD
 
 pytestmark = pytest.mark.integration

@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.imports import ROOT
-from tests.support.rig.namespaces import isolated_shell, run
+from bench.rig.environment import ROOT
+from tests.support.namespaces import isolated_shell, run
 
 
 @pytest.mark.slow

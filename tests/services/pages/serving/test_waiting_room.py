@@ -5,6 +5,7 @@ from typing import Any
 
 import pytest
 
+from bench.rig.patience import until
 from services.pages.serving import waiting_room
 from services.pages.visitor import cookie
 from services.pages.visitor.backend import Reply, Service
@@ -15,7 +16,6 @@ from services.shared.http.limits import Limit
 from tests.services.pages.browsing import ADDRESS, Visitor
 from tests.services.pages.conftest import Pages
 from tests.services.pages.serving.queueing import overloaded, resubmit
-from tests.support.patience import until
 from tests.support.shop.shop import PASSWORD
 
 pytestmark = pytest.mark.integration

@@ -6,14 +6,14 @@ from email.message import EmailMessage
 from pathlib import Path
 
 import kvstore
+from bench.rig.cluster import until
+from bench.rig.patience import PATIENCE_S
 from demo.seed.prices import INVOICING
 from services.shared.emails.smtp import SmtpMailer
 from tests.services.orders.emails.mailing import place_guest_order
 from tests.services.orders.ordering import CARD
 from tests.services.pages.conftest import Pages
 from tests.support.fakes.mail_server import EmailServer
-from tests.support.patience import PATIENCE_S
-from tests.support.rig.cluster import until
 from tests.support.shop.paid_shop import PaidShop
 
 

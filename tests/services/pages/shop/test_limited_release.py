@@ -9,6 +9,8 @@ from unittest.mock import AsyncMock
 import pytest
 from playwright.async_api import Browser, expect
 
+from bench.rig import cluster
+from bench.rig.patience import PATIENCE_S
 from services.contracts import credit
 from services.contracts.orders import PaymentFlow, PaymentMethodBody
 from services.orders.limited_releases import waitlist_rules, waitlists
@@ -25,8 +27,6 @@ from tests.services.pages.conftest import Pages
 from tests.services.pages.purchases import buy_now
 from tests.services.pages.serving.queueing import ManualQueue, place_of, queue
 from tests.support.browser import NO_CHROMIUM, TIMEOUT_MS, find_chromium
-from tests.support.patience import PATIENCE_S
-from tests.support.rig import cluster
 from tests.support.shop.limited_releases import lapse_oldest_place, read_places, release_shoe
 from tests.support.shop.shop import PASSWORD, problem
 

@@ -8,6 +8,8 @@ from typing import Any
 import msgspec
 import pytest
 
+from bench.rig.cluster import until
+from bench.rig.patience import PATIENCE_S
 from services.contracts.addresses import AddressInput
 from services.orders.privacy.erasure import FORGET_CUSTOMER_JOB
 from services.orders.records.orders import address_key
@@ -23,8 +25,6 @@ from services.users.records import ERASED_ORDERS, User, user_key
 from tests.services.orders.ordering import CUP
 from tests.services.pages.browsing import ADDRESS as TYPED_ADDRESS
 from tests.services.pages.conftest import Pages
-from tests.support.patience import PATIENCE_S
-from tests.support.rig.cluster import until
 from tests.support.shop.paid_shop import ADDRESS
 from tests.support.shop.shop import PASSWORD
 

@@ -10,6 +10,7 @@ import pytest
 import time_machine
 from aiohttp import ClientResponse
 
+from bench.rig.patience import until
 from services.orders.app import Settings
 from services.orders.records.software_releases import RELEASE_3_4
 from services.shared.http.client_addresses import PROXIES, Proxies
@@ -21,7 +22,6 @@ from tests.services.orders.catalogue.import_export.files import run_import
 from tests.services.pages.browsing import ADDRESS, Visitor
 from tests.services.pages.conftest import Pages
 from tests.services.pages.serving.queueing import ManualQueue, place_of, queue
-from tests.support.patience import until
 from tests.support.shop.limited_releases import read_places, release_shoe, shoe
 from tests.support.shop.shop import Shop, problem
 

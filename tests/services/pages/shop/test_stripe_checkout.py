@@ -10,12 +10,12 @@ import pytest
 from playwright.async_api import Browser, expect
 
 import kvstore
+from bench.rig.patience import PATIENCE_S
 from services.admin.audit.run import audit
 from tests.services.pages.browsing import ADDRESS
 from tests.services.pages.conftest import Pages
 from tests.support.browser import NO_CHROMIUM, find_chromium
 from tests.support.fakes.fake_stripe import DECLINED_CARD, GOOD_CARD, fake_stripe
-from tests.support.patience import PATIENCE_S
 from tests.support.shop.paid_shop import PaidShop
 
 pytestmark = [pytest.mark.integration, pytest.mark.skipif(find_chromium() is None, reason=NO_CHROMIUM)]

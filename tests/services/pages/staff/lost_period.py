@@ -8,11 +8,11 @@ from pathlib import Path
 from typing import Any
 
 import kvstore
+from bench.rig.cluster import until
+from bench.rig.patience import PATIENCE_S
 from services.shared.auth.tokens import Role
 from tests.services.pages.browsing import Visitor
 from tests.services.pages.conftest import Pages
-from tests.support.patience import PATIENCE_S
-from tests.support.rig.cluster import until
 from tests.support.shop.paid_shop import ADDRESS, PaidShop, revoke_worker_leases
 
 Order = dict[str, Any]

@@ -13,6 +13,8 @@ from unittest.mock import AsyncMock
 import pytest
 
 import kvstore
+from bench.rig.cluster import until
+from bench.rig.patience import PATIENCE_S
 from services.orders.payments import lost_webhooks
 from services.orders.providers.provider import ProviderUnknown
 from services.orders.providers.stripe import StripeProvider
@@ -26,8 +28,6 @@ from services.users.email_jobs import NOTICE_PASSWORD, email_job
 from tests.services.pages.browsing import Visitor
 from tests.services.pages.conftest import Pages
 from tests.support.fakes.fake_stripe import RETURN_URL, FakeStripe, error_body, fake_stripe
-from tests.support.patience import PATIENCE_S
-from tests.support.rig.cluster import until
 from tests.support.shop.paid_shop import PaidShop
 from tests.support.shop.programs import client_for
 from tests.support.shop.shop import Outbox

@@ -2,6 +2,8 @@ from __future__ import annotations
 
 import pytest
 
+from bench.rig.cluster import until
+from bench.rig.patience import PATIENCE_S
 from services.orders.records.invoices import COUNTER_KEY, Counter
 from services.orders.records.settings import StoredOwner, owner_write
 from services.shared.auth.tokens import Role
@@ -13,8 +15,6 @@ from services.shared.store.records import encode
 from tests.services.orders.emails.mailing import pop_summaries
 from tests.services.pages.browsing import ADDRESS
 from tests.services.pages.conftest import Pages
-from tests.support.patience import PATIENCE_S
-from tests.support.rig.cluster import until
 
 pytestmark = pytest.mark.integration
 

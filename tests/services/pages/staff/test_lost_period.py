@@ -13,6 +13,8 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 
+from bench.rig.cluster import until
+from bench.rig.patience import PATIENCE_S
 from services.orders.lost_period import contacts
 from services.orders.lost_period.copying import copy_lost_period
 from services.orders.payments import payment_jobs
@@ -40,8 +42,6 @@ from tests.services.pages.staff.lost_period import (
     ship,
 )
 from tests.services.restoring import restore_backup
-from tests.support.patience import PATIENCE_S
-from tests.support.rig.cluster import until
 from tests.support.shop.paid_shop import ADDRESS
 from tests.support.shop.shop import PASSWORD, Person
 from tests.support.stores import embedded_store

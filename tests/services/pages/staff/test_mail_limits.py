@@ -10,6 +10,8 @@ from pathlib import Path
 import pytest
 
 import kvstore
+from bench.rig.cluster import until
+from bench.rig.patience import PATIENCE_S
 from services.shared.emails.smtp import SmtpMailer
 from services.shared.incidents import tracker
 from services.shared.store.owners import Service
@@ -20,8 +22,6 @@ from tests.services.orders.ordering import CARD
 from tests.services.pages.browsing import Visitor
 from tests.services.pages.conftest import Pages
 from tests.support.fakes.mail_server import SMTP_OK, EmailServer
-from tests.support.patience import PATIENCE_S
-from tests.support.rig.cluster import until
 from tests.support.shop.paid_shop import PaidShop
 from tests.support.shop.programs import client_for
 

@@ -7,13 +7,13 @@ from copy import copy
 import pytest
 from playwright.async_api import Browser, Page, expect
 
+from bench.rig.cluster import until
+from bench.rig.patience import PATIENCE_S
 from tests.services.pages.browsing import ADDRESS, Visitor
 from tests.services.pages.conftest import Pages
 from tests.services.pages.purchases import open_paid_order
 from tests.services.pages.staff.colleagues import GRACE, GRACE_EMAIL, sign_in_grace
 from tests.support.browser import NO_CHROMIUM, TIMEOUT_MS, find_chromium
-from tests.support.patience import PATIENCE_S
-from tests.support.rig.cluster import until
 from tests.support.shop.psp import API_KEY
 from tests.support.shop.shop import PASSWORD
 

@@ -7,6 +7,8 @@ from typing import Any
 
 import pytest
 
+from bench.rig.cluster import until
+from bench.rig.patience import PATIENCE_S
 from demo.seed.prices import INVOICING
 from kvstore.backup.follow import _ROLLBACK_MESSAGE
 from services.orders.records import restores
@@ -18,8 +20,6 @@ from services.shared.auth.tokens import Role
 from services.shared.store.ids import now_ms
 from services.users.records import SESSIONS
 from tests.services.pages.conftest import Pages
-from tests.support.patience import PATIENCE_S
-from tests.support.rig.cluster import until
 from tests.support.shop.paid_shop import PaidShop
 from tests.support.shop.shop import sync_erased_list
 

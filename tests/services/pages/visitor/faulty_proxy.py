@@ -8,10 +8,10 @@ from contextlib import suppress
 
 import pytest
 
+from bench.rig.patience import PATIENCE_S
 from services.pages.visitor import visit
 from services.shared.http import retries
 from tests.services.pages.conftest import Pages
-from tests.support.patience import PATIENCE_S
 
 
 class FaultyProxy:

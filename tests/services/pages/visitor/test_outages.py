@@ -10,6 +10,8 @@ import aiohttp
 import pytest
 
 import kvstore
+from bench.rig.cluster import until as eventually
+from bench.rig.patience import PATIENCE_S, until
 from services.pages.visitor import backend
 from services.shared.auth.tokens import Role
 from services.shared.serving import monitor
@@ -17,8 +19,6 @@ from tests.services.clocks import set_clock_ahead
 from tests.services.pages.browsing import ADDRESS, Visitor
 from tests.services.pages.conftest import Pages
 from tests.services.pages.visitor.faulty_proxy import FaultyProxy, proxy
-from tests.support.patience import PATIENCE_S, until
-from tests.support.rig.cluster import until as eventually
 from tests.support.shop.shop import PASSWORD
 
 __all__ = ["proxy"]

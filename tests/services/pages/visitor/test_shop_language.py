@@ -6,6 +6,7 @@ from pathlib import Path
 import pytest
 
 import kvstore
+from bench.rig.environment import ROOT
 from services.contracts.shop import PageLink, ShopBody
 from services.pages.visitor.localization import Reader
 from services.shared.auth.tokens import Role
@@ -14,7 +15,6 @@ from services.users.service import create_staff
 from tests.services.orders.emails.mailing import place_guest_order
 from tests.services.orders.ordering import CARD
 from tests.services.pages.conftest import Pages
-from tests.support.imports import ROOT
 from tests.support.shop.paid_shop import PaidShop
 from tests.support.shop.shop import PASSWORD, Outbox
 

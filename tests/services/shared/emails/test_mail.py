@@ -9,6 +9,8 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
+from bench.rig.cluster import until
+from bench.rig.patience import PATIENCE_S
 from services.orders.emails.template_values import EXAMPLES as ORDER_EXAMPLES
 from services.shared.emails import smtp
 from services.shared.emails.mailers import EmailMessage, NotSent
@@ -20,8 +22,6 @@ from services.users.email_jobs import EXAMPLES as USER_EXAMPLES
 from tests.services.shared.emails.samples import MAIL, with_password
 from tests.support.fakes.mail_server import PASSWORD, EmailServer
 from tests.support.fakes.pki import Pki
-from tests.support.patience import PATIENCE_S
-from tests.support.rig.cluster import until
 
 pytestmark = pytest.mark.integration
 

@@ -12,14 +12,14 @@ from aiohttp import ClientResponse, web
 from aiohttp.test_utils import RawTestServer
 
 import kvstore
+from bench.rig.cluster import until
+from bench.rig.patience import PATIENCE_S
 from services.orders.records.public_events import EVENT_LOG
 from services.shared.events import delivery
 from services.shared.events.delivery import Delivery
 from services.shared.events.records import SubscriberKeys, decode_progress
 from services.shared.events.rounds import DecryptStrings
 from services.shared.store.owners import Service
-from tests.support.patience import PATIENCE_S
-from tests.support.rig.cluster import until
 from tests.support.shop.shop import Clock, Person, Shop
 
 Responder = Callable[[web.BaseRequest, dict[str, Any]], Awaitable[web.StreamResponse]]

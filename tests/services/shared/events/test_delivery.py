@@ -12,6 +12,8 @@ from standardwebhooks import Webhook, WebhookVerificationError
 from yarl import URL
 
 import kvstore
+from bench.rig import cluster as harness
+from bench.rig.patience import PATIENCE_S, until
 from services.orders.records.public_events import EVENT_LOG
 from services.shared.events import delivery, rounds, sending
 from services.shared.events.delivery import Delivery
@@ -26,8 +28,6 @@ from services.shared.store.owners import Service
 from services.shared.store.records import encode
 from tests.services.event_delivery import run_delivery
 from tests.services.shared.events.conftest import Publisher, Receiver
-from tests.support.patience import PATIENCE_S, until
-from tests.support.rig import cluster as harness
 from tests.support.shop.shop import problem
 
 pytestmark = pytest.mark.integration

@@ -11,10 +11,10 @@ import pytest
 from aiohttp import web
 
 import kvstore
+from bench.rig.patience import PATIENCE_S
 from services.orders.records.orders import order_key
 from services.shared.events.rounds import RETRY_PERIOD_S
 from tests.services.shared.events.conftest import Publisher, Receiver
-from tests.support.patience import PATIENCE_S
 from tests.support.shop.paid_shop import ADDRESS
 from tests.support.shop.shop import Person
 

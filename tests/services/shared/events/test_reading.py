@@ -7,6 +7,7 @@ from typing import Any
 import pytest
 
 import kvstore
+from bench.rig.patience import PATIENCE_S
 from services.orders.records.public_events import EVENT_LOG
 from services.shared.events import api, subscriptions
 from services.shared.events.log import RETENTION_S, EventLog
@@ -17,7 +18,6 @@ from services.shared.store.owners import Service
 from tests.services.restoring import restore_backup
 from tests.services.shared.events.conftest import Publisher
 from tests.services.shared.events.subscribing import get_events
-from tests.support.patience import PATIENCE_S
 from tests.support.shop.shop import problem
 from tests.support.stores import embedded_store
 

@@ -6,6 +6,8 @@ from pathlib import Path
 import pytest
 
 import kvstore
+from bench.rig.cluster import until
+from bench.rig.patience import PATIENCE_S
 from services.orders.records.public_events import EVENT_LOG
 from services.shared.events.records import Progress, SubscriberKeys, Subscription
 from services.shared.events.subscriptions import SubscriptionSecretsBody, _with_new_secrets
@@ -16,8 +18,6 @@ from services.shared.work import jobs
 from tests.services.restoring import restore_backup
 from tests.services.shared.events.conftest import Publisher, Receiver
 from tests.services.shared.events.subscribing import get_events
-from tests.support.patience import PATIENCE_S
-from tests.support.rig.cluster import until
 from tests.support.stores import embedded_store
 
 JOB = jobs.put(Service.ORDERS, jobs.DELIVER_JOB, "7", once=True, traceparent="")

@@ -10,12 +10,12 @@ from aiohttp import web
 from aiohttp.test_utils import make_mocked_request
 from prometheus_client import CollectorRegistry
 
+from bench.rig.patience import PATIENCE_S
 from services.shared.http import admission
 from services.shared.http.admission import GATE, Gate, Overloaded, Stage
 from services.shared.http.client_addresses import PROXIES, Proxies, client_of, rate_limit_key, storefront_forwarded_for
 from services.shared.http.in_flight import STATE, State, release_slot
 from services.shared.http.responses import CONTEXT, RequestContext
-from tests.support.patience import PATIENCE_S
 
 SLOTS = 4
 

@@ -8,9 +8,9 @@ from contextlib import closing
 import pytest
 from aiohttp import web
 
+from bench.rig.patience import PATIENCE_S, until
 from services.shared.serving import runner as runner_module
 from services.shared.serving.runner import ServiceRunner
-from tests.support.patience import PATIENCE_S, until
 
 REQUEST = b"POST / HTTP/1.1\r\nHost: shop\r\nContent-Length: 4\r\n\r\nform"
 

@@ -11,14 +11,14 @@ import aiohttp
 import pytest
 from aiohttp import web
 
+from bench.rig.cluster import free_ports
+from bench.rig.patience import PATIENCE_S
+from bench.rig.shop import SandboxProcess, ServiceProcess
 from services.shared.http import connections
 from services.shared.http.connections import BoundedRunner, create_connector
 from services.shared.serving.serve import listening
 from tests.support.idle_connections import idle_connections
 from tests.support.keepalive import has_keepalive
-from tests.support.patience import PATIENCE_S
-from tests.support.rig.cluster import free_ports
-from tests.support.rig.shop import SandboxProcess, ServiceProcess
 
 pytestmark = pytest.mark.integration
 

@@ -11,6 +11,7 @@ from aiohttp.test_utils import make_mocked_request
 from structlog.testing import capture_logs
 
 import kvstore
+from bench.rig.patience import PATIENCE_S, until
 from services.orders.api.event_stream import EventFeed
 from services.shared.auth.tokens import Caller, Role, Tokens
 from services.shared.http import connections, in_flight, streams
@@ -18,7 +19,6 @@ from services.shared.http.slow_clients import SlowClients
 from services.shared.problems import Problem
 from services.shared.serving import runner
 from services.users.authentication.signing_keys import SigningKeys
-from tests.support.patience import PATIENCE_S, until
 from tests.support.shop.raw_clients import service
 
 POST_HEADERS: Final = (

@@ -11,6 +11,7 @@ from aiohttp import web
 from aiohttp.test_utils import TestClient, TestServer
 
 import kvstore
+from bench.rig.patience import PATIENCE_S
 from kvstore import Again
 from kvstore.unstable import JobRun
 from services.shared.api.endpoints import Api, Call, get
@@ -25,7 +26,6 @@ from services.shared.work import jobs
 from services.shared.work.jobs import queue_of
 from services.shared.work.worker import Worker
 from services.users.authentication.signing_keys import SigningKeys
-from tests.support.patience import PATIENCE_S
 from tests.support.shop.shop import problem, stable_headers
 
 TRACEPARENT = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01"

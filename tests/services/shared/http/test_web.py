@@ -13,6 +13,7 @@ from aiohttp import web
 from aiohttp.test_utils import TestClient, TestServer
 
 import kvstore
+from bench.rig.patience import PATIENCE_S
 from services.orders.app import create_app
 from services.shared.api.endpoints import Api
 from services.shared.auth.tokens import Tokens
@@ -27,7 +28,6 @@ from services.shared.store.idempotency import Idempotency
 from services.shared.store.owners import Service
 from services.shared.telemetry.logs import AccessLog
 from services.users.authentication.signing_keys import SigningKeys
-from tests.support.patience import PATIENCE_S
 from tests.support.shop.shop import Shop, problem
 
 TRACEPARENT = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01"

@@ -10,6 +10,7 @@ import aiosmtplib
 import pytest
 
 import kvstore
+from bench.rig.patience import PATIENCE_S
 from kvstore import unstable
 from services.orders.payments.incidents import track_provider
 from services.orders.providers.provider import AccountFault, ProviderRefused, ProviderUnknown
@@ -21,7 +22,6 @@ from services.shared.incidents.kinds import OUTAGES
 from services.shared.store.owners import Service
 from services.shared.work.worker import Worker
 from tests.kvstore.client.queue.workers import wait_for_key_count, wait_until
-from tests.support.patience import PATIENCE_S
 
 _QUEUE = unstable.Queue(b"queue/", partitions=2, attempts_max=10**6, pause_min_s=0.01, pause_max_s=0.01)
 _TIMEOUT = ProviderUnknown("timeout", "")

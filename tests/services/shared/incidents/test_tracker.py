@@ -12,6 +12,8 @@ import pytest
 from aiohttp.test_utils import TestClient, TestServer
 
 import kvstore
+from bench.rig.environment import ROOT
+from bench.rig.patience import until
 from kvstore.cli.certs.authority import issue
 from services.contracts.events import SERVICE_INCIDENT
 from services.orders import worker_watchdog
@@ -38,8 +40,6 @@ from services.users.records import EVENTS
 from tests.services.event_delivery import post_event
 from tests.support.fakes.mail_server import PASSWORD, EmailServer
 from tests.support.fakes.pki import Pki
-from tests.support.imports import ROOT
-from tests.support.patience import until
 from tests.support.shop.shop import Shop
 
 _KIND = IncidentKind.PROVIDER_FAILING

@@ -13,6 +13,8 @@ from aiohttp import ClientResponse
 from aiohttp.test_utils import TestClient, TestServer
 
 import kvstore
+from bench.rig.cluster import until
+from bench.rig.patience import PATIENCE_S
 from kvstore.unstable import JobRun
 from services.shared.serving.app import create_monitoring_app
 from services.shared.store.owners import Service
@@ -20,8 +22,6 @@ from services.shared.work import jobs
 from services.shared.work.worker import Worker
 from tests.kvstore.client.queue.workers import count_keys, counting_handler, run_workers, wait_for_key_count
 from tests.services.full_store import QUOTA_BYTES, fill_store, free_space
-from tests.support.patience import PATIENCE_S
-from tests.support.rig.cluster import until
 from tests.support.shop.job_runs import decode_job
 from tests.support.shop.shop import PASSWORD, Shop, problem
 from tests.support.stores import embedded_store

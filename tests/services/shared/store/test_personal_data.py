@@ -11,6 +11,8 @@ import msgspec
 import pytest
 
 import kvstore
+from bench.rig.cluster import Cluster, until
+from bench.rig.patience import PATIENCE_S
 from demo.seed.load import load_users
 from services.admin.audit import plaintext
 from services.shared.problems import Problem
@@ -38,8 +40,6 @@ from services.users.records import erased_key, user_key
 from services.users.service import Settings, UserService
 from tests.services.restoring import restore_backup
 from tests.services.users.erasure import CLIENT_IP, HOME, create_full_user, dump_store, erase
-from tests.support.patience import PATIENCE_S
-from tests.support.rig.cluster import Cluster, until
 from tests.support.shop.shop import PASSWORD, Shop, problem, sync_erased_list
 
 # Strings that identify the test and seed customers. Each is too long to occur by chance in ciphertext or in the store's

@@ -8,11 +8,11 @@ from pathlib import Path
 import pytest
 
 import kvstore
+from bench.rig.cluster import until
+from bench.rig.patience import PATIENCE_S
 from kvstore.client.transport.url import parse_cluster
 from kvstore.embedded import EmbeddedClient, EmbeddedConnector
 from services.shared.store.refusals import transient_problem
-from tests.support.patience import PATIENCE_S
-from tests.support.rig.cluster import until
 from tests.support.shop.shop import Shop, problem
 from tests.support.stores import embedded_store
 

@@ -11,13 +11,13 @@ import pytest
 from aiohttp import web
 
 import kvstore
+from bench.rig.patience import PATIENCE_S, block_until, until
+from bench.rig.process import Process
 from kvstore import unstable
 from services.shared.serving.background import background_task
 from services.shared.store.owners import Service
 from services.shared.work import jobs
 from services.shared.work.worker import Worker
-from tests.support.patience import PATIENCE_S, block_until, until
-from tests.support.rig.process import Process
 
 pytestmark = pytest.mark.integration
 

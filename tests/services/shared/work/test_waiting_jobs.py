@@ -10,6 +10,8 @@ import msgspec
 import pytest
 
 import kvstore
+from bench.rig.cluster import until
+from bench.rig.patience import PATIENCE_S
 from kvstore import unstable
 from kvstore.unstable import Job
 from services.orders.records.invoices import ISSUE_JOB
@@ -19,8 +21,6 @@ from services.shared.store.ids import now_ms
 from services.shared.store.owners import Service
 from services.shared.work import jobs
 from services.shared.work.waiting import run_now
-from tests.support.patience import PATIENCE_S
-from tests.support.rig.cluster import until
 from tests.support.shop.job_runs import decode_job, job_put
 from tests.support.shop.paid_shop import PaidShop
 from tests.support.shop.psp import API_KEY

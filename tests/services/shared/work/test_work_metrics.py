@@ -12,6 +12,10 @@ from prometheus_client import CollectorRegistry
 from prometheus_client.parser import text_string_to_metric_families
 
 import kvstore
+from bench.rig import patience
+from bench.rig.cluster import Cluster, free_ports, until
+from bench.rig.patience import PATIENCE_S
+from bench.rig.shop import WorkerProcess, command
 from kvstore import Again, Park, unstable
 from kvstore.client.queue.worker import LEASE_TTL_S
 from kvstore.unstable import JobRun
@@ -24,10 +28,6 @@ from services.shared.work import jobs
 from services.shared.work.jobs import queue_of
 from services.shared.work.metrics import WorkMetrics
 from services.shared.work.worker import Handler, Worker
-from tests.support import patience
-from tests.support.patience import PATIENCE_S
-from tests.support.rig.cluster import Cluster, free_ports, until
-from tests.support.rig.shop import WorkerProcess, command
 from tests.support.shop.shop import problem
 
 pytestmark = pytest.mark.integration

@@ -9,12 +9,12 @@ from threading import Thread
 
 import pytest
 
+from bench.rig.patience import PATIENCE_S
 from kvstore.redis.gateway.scripts.lua import ScriptEngine
 from kvstore.redis.protocol.errors import CommandError, RequestRefused
 from kvstore.redis.protocol.reply import Reply
 from tests.kvstore.redis.gateway.scripts.lua import SHOW, EnginePair, split_items
 from tests.kvstore.redis.real_server import needs_redis, redis_server
-from tests.support.patience import PATIENCE_S
 
 # Lua expressions, each run as `return <expression>`.
 EXPRESSIONS = r"""

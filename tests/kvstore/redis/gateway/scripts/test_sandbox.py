@@ -8,13 +8,13 @@ from pathlib import Path
 
 import pytest
 
+from bench.rig.patience import PATIENCE_S, until
 from kvstore.protocol.errors import Unavailable
 from kvstore.redis.gateway.scripts.runs import Done, Failed, MoreParts, Part, Query, Run
 from kvstore.redis.gateway.scripts.sandbox import Sandboxes, SandboxProcess
 from tests.kvstore.redis.gateway.connections import client, gateway
 from tests.kvstore.redis.gateway.scripts.sandboxes import Store
 from tests.support.fakes.gateway import InProcessSandbox
-from tests.support.patience import PATIENCE_S, until
 from tests.support.stores import embedded_store
 
 ENDLESS_SCRIPT = "string.find(('a'):rep(60), ('a*'):rep(30) .. 'b')"

@@ -1,4 +1,4 @@
-"""The environment variables, working directory and secrets shared by all tests and campaigns.
+"""The environment variables, working directory and secrets shared by all benchmarks, tests and campaigns.
 
 The shop's programs use `data/` in their working directory. In the checkout, that directory belongs to `make run`, so
 tests must run them elsewhere. `tests/repository/test_working_directory.py` enforces this.
@@ -15,6 +15,7 @@ from fnmatch import fnmatchcase
 from pathlib import Path
 from typing import Final
 
+ROOT: Final = Path(__file__).parents[2]
 # The only variables that are inherited from the shell. The product's settings have no common prefix, so a list of
 # variables to remove would miss new ones.
 _INHERITED: Final = (
@@ -68,8 +69,7 @@ def working_directory() -> Path:
 
     The first call also adds the checkout to `PYTHONPATH`, so that child processes can import its code.
     """
-    checkout = str(Path(__file__).parents[2])
-    os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, (checkout, os.environ.get("PYTHONPATH"))))
+    os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, (str(ROOT), os.environ.get("PYTHONPATH"))))
     directory = tempfile.mkdtemp(prefix="kvstore-tests-")
     atexit.register(shutil.rmtree, directory, ignore_errors=True)
     return Path(directory)

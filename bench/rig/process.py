@@ -20,10 +20,10 @@ from pathlib import Path
 from signal import SIGKILL, SIGTERM
 from typing import Any, Self, TypeVar
 
-from tests.support import process_coverage
-from tests.support.environment import working_directory
-from tests.support.patience import PATIENCE_S
-from tests.support.rig.forks import Fork, can_fork
+from bench.rig import process_coverage
+from bench.rig.environment import working_directory
+from bench.rig.forks import Fork, can_fork
+from bench.rig.patience import PATIENCE_S
 
 _T = TypeVar("_T")
 _POLL_INTERVAL_S = 0.02  # short relative to start-up, which takes at least 0.3 s

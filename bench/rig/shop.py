@@ -23,11 +23,11 @@ from typing import Self, TypeVar
 
 import aiohttp
 
+from bench.rig.cluster import Cluster, free_ports, run_command, until
+from bench.rig.patience import PATIENCE_S
+from bench.rig.process import Process, python
 from demo.sandbox import PROVIDERS
 from services.shared.store.owners import Service
-from tests.support.patience import PATIENCE_S
-from tests.support.rig.cluster import Cluster, free_ports, run_command, until
-from tests.support.rig.process import Process, python
 
 # The module and the command that run the sandbox provider.
 SANDBOX = ("demo", "sandbox-psp")

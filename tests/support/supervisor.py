@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 
-from tests.support.rig.cluster import Cluster
+from bench.rig.cluster import Cluster
 
 FINAL_EXIT_CODES = (0, 1, 2, 5)
 _POLL_INTERVAL_S = 0.5

@@ -11,12 +11,12 @@ from functools import partial
 from pathlib import Path
 from random import Random
 
+from bench.rig.cluster import Cluster, until
 from kvstore.raft.health.preflight import open_checked
 from kvstore.raft.log.record_format import RECORD_HEADER_BYTES, RESET_PAYLOAD, decode_segment_header
 from kvstore.server.assembly import open_read_only
 from kvstore.state.storage.storage import RocksStorage
 from kvstore.system.env import SystemFiles
-from tests.support.rig.cluster import Cluster, until
 
 # A repair fetches a snapshot of a few megabytes, which takes a second or two on an idle machine.
 _REPAIR_TIMEOUT_S = 40.0

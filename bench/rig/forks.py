@@ -31,9 +31,9 @@ from contextlib import suppress
 from pathlib import Path
 from typing import IO, Any
 
+from bench.rig.environment import ROOT
 from services.shared.imports import fast_imports
 
-_ROOT = Path(__file__).parents[3]
 _COMMANDS = ("nodes.commands", "nodes.serve", "nodes.join", "backup", "cluster")
 # Children inherit the server's command line, and the demo kills a node only if its first four words mention kvstore.
 _STORE_MODULES = (
@@ -61,7 +61,7 @@ def enable() -> None:
 def can_fork(command: Sequence[str], directory: Path) -> bool:
     if not _is_enabled or list(command[:2]) != [sys.executable, "-m"]:
         return False
-    is_other_checkout = directory != _ROOT and (directory / "kvstore").exists()
+    is_other_checkout = directory != ROOT and (directory / "kvstore").exists()
     return bool(_preloads(command[2])) and not is_other_checkout
 
 
@@ -146,7 +146,7 @@ def _start_server(
         # Python caches whether a stream is seekable. Unseekable ones are safe whatever a child redirects them to.
         server = subprocess.Popen(
             [sys.executable, "-m", __name__, *preloads],
-            cwd=_ROOT,
+            cwd=ROOT,
             env=dict(variables),
             stdin=remote.fileno(),
             stdout=subprocess.PIPE,

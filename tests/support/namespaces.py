@@ -10,9 +10,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.imports import ROOT
-from tests.support.patience import PATIENCE_S
-from tests.support.rig.process import Process, wait_until
+from bench.rig.environment import ROOT
+from bench.rig.patience import PATIENCE_S
+from bench.rig.process import Process, wait_until
 
 # A new network namespace has all ports free, and a PID namespace kills all its processes when the first one exits.
 _UNSHARE = ("unshare", "--map-root-user", "--net", "--pid", "--fork", "--mount-proc", "--kill-child")

@@ -18,7 +18,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from tests.support.environment import working_directory
+from bench.rig.environment import working_directory
 
 IS_SUPPORTED = sys.platform == "linux" and shutil.which("cc") is not None
 

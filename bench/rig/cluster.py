@@ -27,18 +27,17 @@ from tempfile import TemporaryFile
 from types import TracebackType
 
 import kvstore
+from bench.rig.environment import ROOT, working_directory
+from bench.rig.forks import can_fork
+from bench.rig.patience import PATIENCE_S
+from bench.rig.process import Process, launch, python
 from kvstore import Client
 from kvstore.protocol import codec
 from kvstore.server.identity import read_meta_if_exists
 from kvstore.system.env import SystemFiles
 from kvstore.system.tls.certificates import CertificateFiles, client_context
 from kvstore.unstable import NodeStatus
-from tests.support.environment import working_directory
-from tests.support.patience import PATIENCE_S
-from tests.support.rig.forks import can_fork
-from tests.support.rig.process import Process, launch, python
 
-ROOT = Path(__file__).parents[3]
 TOKEN = "a token for tests"
 _POLL_INTERVAL_S = 0.02
 HELLO_FRAME = codec.encode_frame(codec.Hello(1, codec.PROTOCOL_VERSION))

@@ -1,0 +1,1 @@
+"""Real processes on loopback, which the benchmarks, the tests and the campaigns share."""
