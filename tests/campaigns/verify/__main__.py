@@ -14,7 +14,6 @@ import sys
 from bench.rig.environment import ROOT
 from tests.campaigns.verify import page
 from tests.campaigns.verify.campaigns import CAMPAIGNS, GROUPS, select
-from tests.campaigns.verify.failures import FAILURES
 from tests.campaigns.verify.history import RECORDED
 from tests.campaigns.verify.runner import Overrides, verify
 
@@ -41,7 +40,7 @@ def main(arguments: list[str]) -> int:
     parser.add_argument("--seed", type=int, help="replay this seed (default: a random one)")
     parser.add_argument("--options", default="", help="extra options for the campaign's command")
     report = parser.add_mutually_exclusive_group()
-    report.add_argument("--results", action="store_true", help="print the latest results and all failures, then exit")
+    report.add_argument("--results", action="store_true", help="print the latest results, then exit")
     report.add_argument("--write-page", action="store_true", help=f"write the results to {page.PAGE}, then exit")
     args = parser.parse_args(arguments)
     if args.results or args.write_page:
@@ -49,8 +48,7 @@ def main(arguments: list[str]) -> int:
             parser.error("--results and --write-page cover all campaigns and take no names")
         if args.write_page:
             page.write(ROOT, select(GROUPS))
-            print(f"Wrote {page.PAGE} and {RECORDED}.")
-            print(f"Explain any new failure in {FAILURES}, repeat this command, and commit all three files.")
+            print(f"Wrote {page.PAGE} and {RECORDED}. Commit both files.")
         else:
             print(page.render(ROOT, select(GROUPS)))
         return 0

@@ -40,11 +40,6 @@ class Run(msgspec.Struct, frozen=True, kw_only=True):
     log: str  # path of the log, which is deleted if the run passes
 
     @property
-    def label(self) -> str:
-        """The name by which failures.toml refers to this run."""
-        return f"{self.campaign} {self.date:%Y-%m-%d %H:%M:%S}"
-
-    @property
     def replay(self) -> str:
         """The command that repeats this run, apart from its options."""
         size = "" if self.size is None else f" SIZE={self.size:.15g}"

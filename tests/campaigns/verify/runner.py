@@ -20,7 +20,6 @@ from msgspec.structs import replace
 
 from tests.campaigns.verify import NOT_RUN, history
 from tests.campaigns.verify.campaigns import Campaign
-from tests.campaigns.verify.failures import FAILURES
 from tests.campaigns.verify.history import RECORDED, STATE_DIR, Result, Run, git
 
 INTERRUPTED: Final = 130
@@ -108,7 +107,7 @@ def _run(root: Path, campaign: Campaign, overrides: Overrides, title: str, *, sh
 
 def _checkout_state(root: Path) -> tuple[str, bool]:
     """Return the current commit and whether the working tree is dirty, ignoring the results of campaigns."""
-    generated = ":!docs/verified.md", ":!docs/develop/mutants.md", f":!{RECORDED}", f":!{FAILURES}"
+    generated = ":!docs/verified.md", ":!docs/develop/mutants.md", f":!{RECORDED}"
     changes = git(root, "status", "--porcelain", "--untracked-files=normal", "--", ".", *generated)
     return git(root, "rev-parse", "--short=8", "HEAD"), bool(changes)
 
