@@ -10,7 +10,7 @@ from typing import Final
 
 import click
 
-from docs.site import protocol_tables, redis_tables, shop_tables
+from docs.site import protocol_tables, python_api, redis_tables, shop_tables
 
 _NOTICE: Final = "<!-- Generated from the code by `make docs`. Do not edit. -->"
 
@@ -22,6 +22,8 @@ _PAGES: Final = {
     "options.md": shop_tables.options_page,
     "order-states.md": shop_tables.order_states_page,
     "protocol.md": protocol_tables.page,
+    "providers.md": python_api.provider_page,
+    "python.md": python_api.client_page,
     "redis.md": redis_tables.page,
     "sql-tables.md": shop_tables.sql_tables_page,
 }

@@ -86,6 +86,10 @@ def test_site_contains_all_pages_and_works_offline(tmp_path: Path) -> None:
             r"<(?:script|link|img)\b[^>]*\b(?:src|href)=\"(?:https?:)?//[^\"]*", page.read_text()
         )
         assert remote_assets == [], f"{page.name} loads something from the network"
-    reference = (tmp_path / "docs" / "site" / "reference.html").read_text()
-    assert {name for name in kvstore.__all__ if f'id="kvstore.{name}"' not in reference} == set()
+
+
+def test_api_reference_lists_exactly_the_public_names() -> None:
+    reference = (ROOT / "docs/reference/python.md").read_text(encoding="utf-8")
+    names = re.findall(r"(?m)^### `(\w+)`", reference.partition("## Returned objects")[0])
+    assert sorted(names) == sorted(kvstore.__all__), "update docs/site/python_api.py, and run `make docs`"
     assert not re.search(r"\. Internal[.:]", reference), "the API reference must not list internal names"
