@@ -28,7 +28,7 @@ from kvstore.client.loop_thread import wait_for_dropped_clients
 from kvstore.client.sync import DualClient, SyncClient
 from kvstore.client.transport.cluster_pin import ClusterPin
 from kvstore.client.transport.connection import ConnectionEvents
-from kvstore.client.transport.loop_state import LoopState, at_loop_shutdown
+from kvstore.client.transport.loop_state import at_loop_shutdown
 from kvstore.client.transport.receivers import Receiver, Receivers
 from kvstore.protocol import defaults
 from kvstore.protocol.codec import ClientFrame, RawWatchEvents, SentFrame, ServerFrame, WatchEvents, decode_events
@@ -139,6 +139,8 @@ class EmbeddedClient(DualClient):
         super().__init__((_ADDRESS,), timeout_s=timeout_s, connector=self._embedded_connector)
         self._owner_loop: asyncio.AbstractEventLoop | None = None
         self._shutdown_hook: AsyncGenerator[None, None] | None = None
+        self._submitter.check_loop = self._check_loop
+        register_for_forks(self)
 
     async def start(self) -> None:
         """Open the store. A store that was closed can be opened again.
@@ -146,10 +148,11 @@ class EmbeddedClient(DualClient):
         Raises `StartupError`, for example with the code `data_dir_in_use`, `wal_damaged` or `data_format_newer`.
         """
         if self._embedded_connector.node is None:
-            self._closed = False
-            self._cluster_pin = ClusterPin()  # the program may have replaced the directory since it closed the store
+            self._submitter.closed = False
+            # The program may have replaced the directory since it closed the store.
+            self._submitter.cluster_pin = ClusterPin()
             await self._open_store()
-        elif self._closed:
+        elif self._submitter.closed:
             raise Unavailable(
                 "this store is being closed: wait for `close` to finish before reopening it", code="closed"
             )
@@ -169,8 +172,8 @@ class EmbeddedClient(DualClient):
             if self._shutdown_hook is not None:
                 await self._shutdown_hook.aclose()
 
-    def _enter_loop(self, loop: asyncio.AbstractEventLoop) -> LoopState:
-        if self._embedded_connector.node is None and not self._closed:
+    def _check_loop(self, loop: asyncio.AbstractEventLoop) -> None:
+        if self._embedded_connector.node is None and not self._submitter.closed:
             raise Unavailable(
                 "this store is not open in this process: use `async with kvstore.open_embedded(path) as kv`, or write "
                 "`kv = await kvstore.open_embedded(path)`",
@@ -178,7 +181,6 @@ class EmbeddedClient(DualClient):
             )
         if self._owner_loop is not None and self._owner_loop is not loop:
             raise self._wrong_loop_error()
-        return super()._enter_loop(loop)
 
     def _wrong_loop_error(self) -> RuntimeError:
         loop_label = (
@@ -193,9 +195,9 @@ class EmbeddedClient(DualClient):
 
     def _reset_after_fork(self) -> object:
         inherited = (self._embedded_connector, self._shutdown_hook)
-        self._connector = self._embedded_connector = EmbeddedConnector()
+        self._submitter.connector = self._embedded_connector = EmbeddedConnector()
         self._owner_loop = self._shutdown_hook = None
-        return super()._reset_after_fork(), inherited
+        return inherited
 
     async def _open_store(self) -> None:
         self._check_not_forked()
@@ -295,8 +297,7 @@ class EmbeddedClient(DualClient):
 
     async def _close_store(self, store: _Store) -> None:
         """Release the store without closing the client, which can then reopen it on any loop."""
-        if self._state is not None:
-            await self._state.close()
+        await self._submitter.leave_loop()
         self._embedded_connector.node = self._owner_loop = self._shutdown_hook = None
         await clean_up(store.release(self))
 

@@ -1,16 +1,10 @@
-"""The asyncio client API. Routing, retries and sessions are in `transport/`.
-
-A client can be used on several event loops, each with its own connections and session. A forked child also opens its
-own. A watch, lease or lock belongs to the loop that created it.
-"""
+"""The asyncio client API. Its methods validate their arguments and build requests, which `submitter.py` sends."""
 
 from __future__ import annotations
 
 import asyncio
-import logging
 import os
 import random
-from asyncio import get_running_loop
 from collections.abc import (
     AsyncGenerator,
     AsyncIterator,
@@ -26,7 +20,7 @@ from typing import TYPE_CHECKING, Any, Never, TypeVar, cast, overload
 
 from msgspec.structs import replace
 
-from kvstore.client.blocks import enclosing, outside_blocks
+from kvstore.client.blocks import enclosing
 from kvstore.client.checks.arguments import (
     Level,
     check_awaited,
@@ -42,33 +36,28 @@ from kvstore.client.checks.arguments import (
     validate_conditions,
     validate_timeout,
 )
-from kvstore.client.checks.forks import register_for_forks
 from kvstore.client.collections.collection import Collection, ItemKey, Layout
 from kvstore.client.collections.pages import PAGE_RECORDS, Page, cursor_after, page_bounds
-from kvstore.client.coordination.fence import Fence, required_fences, write_fenced
 from kvstore.client.coordination.lease import Lease
 from kvstore.client.coordination.lock import LOCK_TTL_S, Election, Lock
 from kvstore.client.coordination.watch import Stream, Watch, WatchOptions
-from kvstore.client.denials import explain_denial
+from kvstore.client.fence import Fence
 from kvstore.client.queue.jobs import ATTEMPTS_MAX, JOB_BACKOFF_MAX_S, JOB_BACKOFF_MIN_S
 from kvstore.client.queue.typed import QueueLayout, TypedQueue
 from kvstore.client.sizes import RECORDS_MAX, count_sizes
-from kvstore.client.staleness import Freshness
+from kvstore.client.submitter import OnSubmit, Submitter, expect
 from kvstore.client.tracing import Traceable, Tracing
 from kvstore.client.transactions.intents import RetryState, find_changed_key
 from kvstore.client.transactions.plain_reads import Seen
-from kvstore.client.transactions.refusals import find_rejected_key
 from kvstore.client.transactions.transaction import Transaction, check_not_in_transaction
-from kvstore.client.transport.call import AdminCall, Call, ReadCall
+from kvstore.client.transport.call import Call
 from kvstore.client.transport.cluster_pin import ClusterPin, create_pin
 from kvstore.client.transport.connection import Connector
-from kvstore.client.transport.loop_state import CLOSE_TIMEOUT_S, LoopState
 from kvstore.client.transport.pool import Route
-from kvstore.client.transport.session import LateResultCall, WriteCall
 from kvstore.client.transport.tls import ClientTls
 from kvstore.client.transport.url import Credentials
 from kvstore.protocol import codec, defaults, limits, model
-from kvstore.protocol.errors import InternalError, Refused, Unavailable
+from kvstore.protocol.errors import InternalError, Refused
 from kvstore.protocol.keys import Key, Value, key_bytes
 from kvstore.protocol.model import (
     ANYBODY,
@@ -121,7 +110,6 @@ from kvstore.protocol.model import (
     prefix_end,
 )
 from kvstore.protocol.secret import check_secret, hash_secret, new_secret
-from kvstore.system.cancellation import clean_up
 from kvstore.system.installed import missing_dependency_error
 from kvstore.system.timing.backoff import backoff_s
 
@@ -145,8 +133,6 @@ _COMPACT_RETRY_DELAY_S = 0.1  # a continuous backup polls five times a second
 _KEYS_PER_REQUEST = 256  # fits in one request even at the maximum key length
 
 _T = TypeVar("_T")
-_OnSubmit = Callable[[WriteCall], None] | None
-_log = logging.getLogger("kvstore")
 
 
 class Client(Traceable):
@@ -201,22 +187,18 @@ class Client(Traceable):
         backoff jitter) are for embedded stores and tests. `cluster_pin` replaces `cluster_file` in a program whose
         clients must all use the same cluster.
         """
-        self._endpoints = tuple(endpoints)
-        self._timeout_s = validate_timeout(timeout_s)
-        self._cluster_id = cluster_id
-        self._cluster_pin = cluster_pin or create_pin(cluster_file, update_cluster_file)
-        self._credentials = credentials
-        self._connector = connector
-        self._tls = tls
-        self._rng = chance
-        self._last_cluster_id = ""
-        self._revision = 0
-        self._freshness = Freshness()
-        self._closed = False
-        self._state: LoopState | None = None  # cached for the most recently used loop
-        self._states: dict[asyncio.AbstractEventLoop, LoopState] = {}
         self._tracing = Tracing()
-        register_for_forks(self)
+        self._submitter = Submitter(
+            self,
+            endpoints,
+            timeout_s=validate_timeout(timeout_s),
+            cluster_id=cluster_id,
+            cluster_pin=cluster_pin or create_pin(cluster_file, update_cluster_file),
+            credentials=credentials,
+            connector=connector,
+            tls=tls,
+            rng=chance,
+        )
 
     async def start(self) -> None:
         """Start connecting in the background.
@@ -224,8 +206,7 @@ class Client(Traceable):
         You rarely need this, because the client connects on first use. A closed client must be restarted before it is
         used again, which `async with` and `with` do automatically.
         """
-        self._closed = False
-        self._loop_state().pool.start_connecting()
+        self._submitter.start()
 
     async def close(self) -> None:
         """Close the session and all connections. Closing a closed client does nothing.
@@ -233,25 +214,12 @@ class Client(Traceable):
         A call in flight raises `Unavailable` with the code `closed`, or `OutcomeUnknown` if it
         is a write that a node may have received.
         """
-        if self._closed:
-            return
-        self._closed = True
-        states, self._states, self._state = self._states, {}, None
-        current_state = states.pop(asyncio.get_running_loop(), None)
-        pending_closes = [
-            asyncio.wrap_future(asyncio.run_coroutine_threadsafe(state.close(), loop))
-            for loop, state in states.items()
-            if loop.is_running()
-        ]
-        if current_state is not None:
-            await clean_up(current_state.close())
-        if pending_closes:  # a loop that is shutting down may never run them
-            await asyncio.wait(pending_closes, timeout=2 * CLOSE_TIMEOUT_S)
+        await self._submitter.close()
 
     @property
     def revision(self) -> int:
         """The newest revision that this client has seen in a response. `local` reads never return an older state."""
-        return self._revision
+        return self._submitter.revision
 
     async def __aenter__(self) -> Client:
         await self.start()
@@ -290,7 +258,7 @@ class Client(Traceable):
         Raises `Refused` with the code `lease_not_found`, or `lease_full` if there are too many records under the lease.
         """
         check_not_in_transaction(self)
-        return expect(await self._write(Put(key, value, resolve_lease(lease, ttl), prev), timeout), PutResult)
+        return expect(await self._submitter.write(Put(key, value, resolve_lease(lease, ttl), prev), timeout), PutResult)
 
     async def delete(
         self, key: Key, *_: Never, end: Key | None = None, prev: bool = False, timeout: float | None = None
@@ -309,7 +277,7 @@ class Client(Traceable):
         if _:
             raise model.unnamed_end_error("delete")
         check_not_in_transaction(self)
-        return expect(await self._write(Delete(key, end=end, prev=prev), timeout), DeleteResult)
+        return expect(await self._submitter.write(Delete(key, end=end, prev=prev), timeout), DeleteResult)
 
     async def delete_prefix(self, prefix: Key, *, prev: bool = False, timeout: float | None = None) -> DeleteResult:
         """Delete every key that starts with `prefix`. See `delete` for the result and the limits.
@@ -318,7 +286,8 @@ class Client(Traceable):
         """
         prefix = encode_delete_prefix(prefix)
         check_not_in_transaction(self)
-        return expect(await self._write(Delete(prefix, end=prefix_end(prefix), prev=prev), timeout), DeleteResult)
+        response = await self._submitter.write(Delete(prefix, end=prefix_end(prefix), prev=prev), timeout)
+        return expect(response, DeleteResult)
 
     async def add(
         self,
@@ -345,7 +314,7 @@ class Client(Traceable):
             if number is not None:
                 check_int(name, number)
         check_not_in_transaction(self)
-        return expect(await self._write(Add(key, delta, min, max), timeout), AddResult)
+        return expect(await self._submitter.write(Add(key, delta, min, max), timeout), AddResult)
 
     async def append(
         self, prefix: Key, value: Value, *, ttl: float | None = None, lease: int = 0, timeout: float | None = None
@@ -366,7 +335,8 @@ class Client(Traceable):
         Raises `Refused` as `put` does, and with the code `record_exists` if the new key is already taken.
         """
         check_not_in_transaction(self)
-        return expect(await self._write(Append(prefix, value, resolve_lease(lease, ttl)), timeout), AppendResult)
+        response = await self._submitter.write(Append(prefix, value, resolve_lease(lease, ttl)), timeout)
+        return expect(response, AppendResult)
 
     async def txn(
         self,
@@ -400,10 +370,10 @@ class Client(Traceable):
             raise TypeError("compare, success and failure must be lists: compare=[kvstore.absent(key)]") from error
         if limits.is_read_only(request):
             has_conditions = request.compare or Txn in map(type, request.success)
-            read = self._read if has_conditions else self._read_records
+            read = self._submitter.read if has_conditions else self._submitter.read_records
             return expect(await read(request, codec.ReadLevel.LINEARIZABLE, 0, timeout, Route.ANY), TxnResult)
         transactions = enclosing(self, Transaction)
-        result = expect(await self._write(request, timeout), TxnResult)
+        result = expect(await self._submitter.write(request, timeout), TxnResult)
         for txn in transactions:
             is_conditional = bool(request.compare or enclosing(self, Fence))
             txn._plain_reads.add_own_writes(request, result, is_conditional=is_conditional)
@@ -423,7 +393,7 @@ class Client(Traceable):
         deadline = now() + 2 * model.COMPACTION_WAIT_S  # a new leader restarts the wait
         while True:
             try:
-                return expect(await self._write(Compact(revision), timeout), CompactResult)
+                return expect(await self._submitter.write(Compact(revision), timeout), CompactResult)
             except Refused as error:
                 if error.code != "backup_behind" or now() > deadline:
                     raise
@@ -475,7 +445,7 @@ class Client(Traceable):
         code `lease_exists` or `too_many_leases`.
         """
         check_int("lease", lease)
-        return expect(await self._write(GrantLease(ttl_ms(ttl_s), lease), timeout), LeaseResult)
+        return expect(await self._submitter.write(GrantLease(ttl_ms(ttl_s), lease), timeout), LeaseResult)
 
     async def keep_lease(self, lease: int, *, timeout: float | None = None) -> LeaseResult:
         """Renew a lease for its full time to live. The result contains `ttl_ms`.
@@ -483,7 +453,7 @@ class Client(Traceable):
         Raises `Refused` with the code `lease_not_found`.
         """
         check_int("lease", lease)
-        return expect(await self._write(KeepLease(lease), timeout), LeaseResult)
+        return expect(await self._submitter.write(KeepLease(lease), timeout), LeaseResult)
 
     async def revoke_lease(self, lease: int, *, timeout: float | None = None) -> DoneResult:
         """Revoke a lease, and delete its records atomically. The result's `count` is the number deleted.
@@ -491,7 +461,7 @@ class Client(Traceable):
         Raises `Refused` with the code `lease_not_found`.
         """
         check_int("lease", lease)
-        return expect(await self._write(RevokeLease(lease), timeout), DoneResult)
+        return expect(await self._submitter.write(RevokeLease(lease), timeout), DoneResult)
 
     async def lease_status(self, lease: int, *, keys: bool = False, timeout: float | None = None) -> LeaseStatus:
         """Return the time until a lease expires, as `remaining_ms`, and the number of its records, as `key_count`.
@@ -502,7 +472,8 @@ class Client(Traceable):
         """
         check_int("lease", lease)
         request = DescribeLease(lease, bool(keys))
-        return expect(await self._read(request, codec.ReadLevel.LINEARIZABLE, 0, timeout, Route.ANY), LeaseStatus)
+        response = await self._submitter.read(request, codec.ReadLevel.LINEARIZABLE, 0, timeout, Route.ANY)
+        return expect(response, LeaseStatus)
 
     async def leases(self, *, timeout: float | None = None) -> AsyncIterator[int]:
         """Iterate over the ids of all leases, in ascending order: `async for lease in kv.leases(): ...`.
@@ -519,7 +490,7 @@ class Client(Traceable):
         more = True
         while more:
             request = ListLeases(after)
-            response = await self._read(request, codec.ReadLevel.LINEARIZABLE, 0, timeout, Route.ANY)
+            response = await self._submitter.read(request, codec.ReadLevel.LINEARIZABLE, 0, timeout, Route.ANY)
             page = expect(response, LeaseList)
             yield page.leases
             more = page.more
@@ -645,7 +616,7 @@ class Client(Traceable):
         read_level, route = _parse_level(level)
         fallback = default_record(key, default)
         request = Range(key, None, 0, revision)
-        result = expect(await self._read_records(request, read_level, revision, timeout, route), RangeResult)
+        result = expect(await self._submitter.read_records(request, read_level, revision, timeout, route), RangeResult)
         record = result.records[0] if result.records else None
         for txn in self._validating_transactions(level, revision):
             txn._note_plain_read(Seen.of_key(request.start, result.revision, record), result.records)
@@ -670,7 +641,7 @@ class Client(Traceable):
         while len(records) < len(raw_keys):
             reads = tuple([Range(key, None, 0, revision) for key in raw_keys[len(records) : len(records) + batch_size]])
             try:
-                response = await self._read_records(Txn((), reads), read_level, revision, timeout, route)
+                response = await self._submitter.read_records(Txn((), reads), read_level, revision, timeout, route)
             except Refused as error:
                 if error.code != "result_too_large" or len(reads) == 1:
                     raise
@@ -681,7 +652,7 @@ class Client(Traceable):
             if not result.revision:  # the store is empty, and a read at revision 0 would see later writes
                 records = [None] * len(raw_keys)
             revision = revision or result.revision
-            read_level, route = codec.ReadLevel.LOCAL, Route.ANY  # as in `_read_at`
+            read_level, route = codec.ReadLevel.LOCAL, Route.ANY  # as in `Submitter.read_at`
         for txn in transactions:
             for key, record in zip(raw_keys, records, strict=True):
                 txn._note_plain_read(Seen.of_key(key, revision, record), [record] if record else [])
@@ -728,11 +699,11 @@ class Client(Traceable):
         reverse = reverse and not count_only  # the loop below counts forwards
         request = Range(start, end, limit, revision, bool(keys_only), bool(count_only), bool(reverse), SortBy(sort))
         read_level, route = _parse_level(level)
-        result = expect(await self._read_records(request, read_level, revision, timeout, route), RangeResult)
+        result = expect(await self._submitter.read_records(request, read_level, revision, timeout, route), RangeResult)
         while count_only and result.more:  # large ranges are counted in parts, all at the same revision
             snapshot_revision = revision or result.revision
             rest = Range(key_after(result.records[0].key), end, 0, snapshot_revision, False, True)
-            part = await self._read_at(rest, timeout)
+            part = await self._submitter.read_at(rest, timeout)
             result = RangeResult(result.revision, part.records, result.count + part.count, part.more)
         if result.more and not limit:
             result = await self._read_whole_range(request, result, timeout)
@@ -769,7 +740,7 @@ class Client(Traceable):
                 raise InternalError("the server returned a page without records")
             last = page.records[-1].key
             request = replace(request, end=last) if request.reverse else replace(request, start=key_after(last))
-            page = await self._read_at(request, timeout)
+            page = await self._submitter.read_at(request, timeout)
             yield request, page
 
     async def scan(
@@ -833,7 +804,8 @@ class Client(Traceable):
             raise ValueError("page_records must be at least 1")
         read_level, route = _parse_level(level)
         request = Range(start, end, page_records, revision, bool(keys_only), False, bool(reverse))
-        first_page = expect(await self._read_records(request, read_level, revision, timeout, route), RangeResult)
+        response = await self._submitter.read_records(request, read_level, revision, timeout, route)
+        first_page = expect(response, RangeResult)
         transactions = self._validating_transactions(level, revision)
         async with aclosing(self._iter_pages(request, first_page, timeout)) as pages:
             async for page_request, page in pages:
@@ -895,7 +867,7 @@ class Client(Traceable):
         """
         request = model.Digest(key_bytes(start, "start"), key_bytes(end, "end"), revision, limit, limit_bytes)
         level = codec.ReadLevel.LOCAL
-        return expect(await self._read(request, level, revision, timeout, Route.ANY, address), DigestResult)
+        return expect(await self._submitter.read(request, level, revision, timeout, Route.ANY, address), DigestResult)
 
     async def backup(
         self,
@@ -930,13 +902,13 @@ class Client(Traceable):
         `address` can serve those pages. Raises `Refused` with the code `export_ended` if it has discarded them.
         """
         level = codec.ReadLevel.LOCAL if export else codec.ReadLevel.LINEARIZABLE
-        result = await self._read(model.Export(export, page, limit), level, 0, None, Route.ANY, address)
+        result = await self._submitter.read(model.Export(export, page, limit), level, 0, None, Route.ANY, address)
         return expect(result, ExportPage)
 
     async def changes(self, request: model.ReadChanges) -> tuple[str, model.ChangesPage]:
         """Return the id of the cluster, and one page of its changes. Internal: applications use `watch`."""
-        result = await self._read(request, codec.ReadLevel.LINEARIZABLE, 0, None, Route.LEADER)
-        return self._last_cluster_id, expect(result, model.ChangesPage)
+        result = await self._submitter.read(request, codec.ReadLevel.LINEARIZABLE, 0, None, Route.LEADER)
+        return self._submitter.last_cluster_id, expect(result, model.ChangesPage)
 
     # --- watches ------------------------------------------------------------------------------------------------------
 
@@ -986,11 +958,11 @@ class Client(Traceable):
             if not (0 <= revision <= model.INT64_MAX and 0 <= checksum <= model.INT64_MAX):
                 raise ValueError(f"{fingerprint} is not a valid watch fingerprint")
             fingerprint = revision, checksum  # a JSON round trip turns the tuple into a list
-        state = self._loop_state()
+        state = self._submitter.loop_state()
         options = WatchOptions(
             start, end, from_revision, bool(prev), bool(puts), bool(deletes), bool(future), fingerprint
         )
-        stream = Stream(state.loop, state.pool, state.rng, options, self._timeout(timeout), state.streams.pop)
+        stream = Stream(state.loop, state.pool, state.rng, options, self._submitter.timeout(timeout), state.streams.pop)
         state.streams[stream] = None
         stream.subscribe()
         return Watch(stream, marks)
@@ -1023,7 +995,9 @@ class Client(Traceable):
         """
         find_changed = partial(find_changed_key, self)
         conditions = validate_conditions(compare)
-        return Transaction(self._transaction_read, self._transaction_commit, timeout, find_changed, conditions, self)
+        return Transaction(
+            self._submitter.read_for_transaction, self._transaction_commit, timeout, find_changed, conditions, self
+        )
 
     async def run_transaction(
         self,
@@ -1080,7 +1054,7 @@ class Client(Traceable):
 
         The wait is random, and grows exponentially with `attempt`, up to 0.25 seconds.
         """
-        jitter = self._loop_state().rng.random()
+        jitter = self._submitter.loop_state().rng.random()
         await asyncio.sleep(backoff_s(attempt, TRANSACTION_BACKOFF_MIN_S, TRANSACTION_BACKOFF_MAX_S, jitter))
 
     # --- the cluster --------------------------------------------------------------------------------------------------
@@ -1091,7 +1065,7 @@ class Client(Traceable):
         `address` (`host:port`) selects the node, and defaults to any node. With `digest`, the node also hashes
         all its records, which takes time proportional to their number.
         """
-        return await self._status(address, digest, timeout)
+        return await self._submitter.status(address, digest, timeout)
 
     async def report(self, address: str = "", *, timeout: float | None = None) -> NodeReport:
         """Return one node's statistics, recent events and slowest requests.
@@ -1100,7 +1074,7 @@ class Client(Traceable):
 
         See `status` for `address`. Any access key may call this, and the report is filtered by its permissions.
         """
-        result = await self._read(model.Report(), codec.ReadLevel.LOCAL, 0, timeout, Route.ANY, address)
+        result = await self._submitter.read(model.Report(), codec.ReadLevel.LOCAL, 0, timeout, Route.ANY, address)
         return expect(result, NodeReport)
 
     async def sizes(
@@ -1127,7 +1101,7 @@ class Client(Traceable):
         read_level, route = _parse_level(level)
 
         async def read(request: model.CountSizes) -> model.SizesPage:
-            return expect(await self._read(request, read_level, 0, timeout, route), model.SizesPage)
+            return expect(await self._submitter.read(request, read_level, 0, timeout, route), model.SizesPage)
 
         if records_max < 1:
             raise ValueError(f"records_max must be at least 1, not {records_max}")
@@ -1142,7 +1116,8 @@ class Client(Traceable):
         nodes export the age of the newest backup as a metric. This call creates no revision, and requires permission to
         read all records.
         """
-        expect(await self._write(model.NoteBackup(revision, round(age_s * 1000), following), timeout), DoneResult)
+        response = await self._submitter.write(model.NoteBackup(revision, round(age_s * 1000), following), timeout)
+        expect(response, DoneResult)
 
     async def note_backup_failure(self, problem: str, *, timeout: float | None = None) -> None:
         """Raise the `backup_failed` alarm, which lasts for at least an hour and until a later backup is recorded.
@@ -1150,7 +1125,7 @@ class Client(Traceable):
         `problem` tells the operator what went wrong, and is truncated to 500 characters. See also `note_backup`.
         """
         problem = problem.encode(errors="replace").decode()[: model.BACKUP_PROBLEM_LENGTH_MAX] or "a backup has failed"
-        expect(await self._write(model.NoteBackup(0, 0, False, problem), timeout), DoneResult)
+        expect(await self._submitter.write(model.NoteBackup(0, 0, False, problem), timeout), DoneResult)
 
     async def member_add(
         self,
@@ -1167,7 +1142,7 @@ class Client(Traceable):
         Raises `Refused` with the code `invalid_request` if a name, id or address is malformed, or if another member
         already uses the address.
         """
-        return await self._admin(
+        return await self._submitter.change_members(
             lambda id: codec.MemberAdd(id, cluster_id, name, peer_address, client_address, node_id), timeout
         )
 
@@ -1177,7 +1152,7 @@ class Client(Traceable):
         Raises `Refused` with the code `member_unreachable` if the leader cannot reach the node, or `not_caught_up` if
         its log is too far behind.
         """
-        return await self._admin(lambda id: codec.MemberPromote(id, name), timeout)
+        return await self._submitter.change_members(lambda id: codec.MemberPromote(id, name), timeout)
 
     async def member_remove(
         self, name: str, *, force: bool = False, timeout: float | None = None
@@ -1187,7 +1162,7 @@ class Client(Traceable):
         Raises `Refused` with the code `would_lose_quorum` if the live nodes would not form a majority of the remaining
         members. `force` removes the member anyway, which leaves the cluster unavailable until enough nodes return.
         """
-        return await self._admin(lambda id: codec.MemberRemove(id, name, force), timeout)
+        return await self._submitter.change_members(lambda id: codec.MemberRemove(id, name, force), timeout)
 
     async def transfer_leader(self, name: str = "", *, timeout: float | None = None) -> tuple[Member, ...]:
         """Transfer leadership to `name`. Without a name, the leader chooses its successor. Returns all members.
@@ -1195,7 +1170,7 @@ class Client(Traceable):
         Raises `Unavailable` with the code `transfer_failed` if the node did not take over, and `Refused` with the code
         `member_unknown` or `not_voter`.
         """
-        return await self._admin(lambda id: codec.TransferLeader(id, name), timeout)
+        return await self._submitter.change_members(lambda id: codec.TransferLeader(id, name), timeout)
 
     # --- access keys and certificates ---------------------------------------------------------------------------------
 
@@ -1240,7 +1215,7 @@ class Client(Traceable):
         request = SetAccess(
             name, True, _encode_prefixes(read), _encode_prefixes(write), bool(admin), secret_hash, *append_rules
         )
-        expect(await self._write(request, timeout), DoneResult)
+        expect(await self._submitter.write(request, timeout), DoneResult)
         return secret
 
     async def access_change(
@@ -1271,7 +1246,7 @@ class Client(Traceable):
             append=None if append is None else _encode_prefixes(append),
             retention_ms=None if retention_s is None else _retention_ms(retention_s),
         )
-        expect(await self._write(request, timeout), DoneResult)
+        expect(await self._submitter.write(request, timeout), DoneResult)
 
     async def access_remove(self, name: str, *, timeout: float | None = None) -> None:
         """Remove an access key. Every node then rejects it, and closes its connections and watches.
@@ -1280,7 +1255,7 @@ class Client(Traceable):
 
         The last admin key cannot be removed. Raises `Refused` with the code `access_key_unknown` or `admin_key_needed`.
         """
-        expect(await self._write(RemoveAccess(name), timeout), DoneResult)
+        expect(await self._submitter.write(RemoveAccess(name), timeout), DoneResult)
 
     async def access_rotate(
         self, name: str, *, overlap_s: float, secret: str = "", timeout: float | None = None
@@ -1295,7 +1270,7 @@ class Client(Traceable):
         """
         secret = check_secret(secret or new_secret())
         request = AddSecret(name, hash_secret(secret), ttl_ms(overlap_s))
-        expect(await self._write(request, timeout), DoneResult)
+        expect(await self._submitter.write(request, timeout), DoneResult)
         return secret
 
     async def access_end_secret(self, name: str, number: int, *, timeout: float | None = None) -> None:
@@ -1303,7 +1278,7 @@ class Client(Traceable):
 
         Raises `Refused` with the code `access_key_unknown`, or `invalid_request` if there is only one secret.
         """
-        expect(await self._write(EndSecret(name, number), timeout), DoneResult)
+        expect(await self._submitter.write(EndSecret(name, number), timeout), DoneResult)
 
     async def access_list(self, *, timeout: float | None = None) -> tuple[AccessKey, ...]:
         """Return all access keys, sorted by name. If there are none, access control is disabled.
@@ -1314,7 +1289,8 @@ class Client(Traceable):
         more = True
         while more:
             request = ListAccess(access_keys[-1].name if access_keys else "")
-            page = expect(await self._read(request, codec.ReadLevel.LINEARIZABLE, 0, timeout, Route.ANY), AccessList)
+            response = await self._submitter.read(request, codec.ReadLevel.LINEARIZABLE, 0, timeout, Route.ANY)
+            page = expect(response, AccessList)
             access_keys += page.keys
             more = page.more
         return tuple(access_keys)
@@ -1330,90 +1306,14 @@ class Client(Traceable):
         Unlike `kvstore certs revoke`, this does not check whether you or a member still use such a certificate. Raises
         `Refused` with the code `too_many_revocations`.
         """
-        expect(await self._write(RevokeCertificates(name, before_s), timeout), DoneResult)
+        expect(await self._submitter.write(RevokeCertificates(name, before_s), timeout), DoneResult)
 
     async def certificates_revoked(self, *, timeout: float | None = None) -> dict[str, int]:
         """Return a mapping from certificate names to their revocation cutoffs, in seconds since 1970."""
-        result = await self._read(ListRevoked(), codec.ReadLevel.LINEARIZABLE, 0, timeout, Route.ANY)
+        result = await self._submitter.read(ListRevoked(), codec.ReadLevel.LINEARIZABLE, 0, timeout, Route.ANY)
         return expect(result, RevokedList).before_s
 
-    # --- request submission -------------------------------------------------------------------------------------------
-
-    def _timeout(self, timeout: float | None) -> float:
-        return self._timeout_s if timeout is None else validate_timeout(timeout)
-
-    def _validating_transactions(self, level: Level, revision: int) -> list[Transaction]:
-        """Return the enclosing transactions that must validate a read, or none if it deliberately stays outside."""
-        return [] if revision or level == "local" else enclosing(self, Transaction)
-
-    async def _write(self, request: model.Mutation, timeout: float | None, on_submit: _OnSubmit = None) -> object:
-        if fences := required_fences(self, request):
-            with outside_blocks():
-                return await write_fenced(request, fences, lambda fenced: self._write(fenced, timeout, on_submit))
-        if self._tracing.around_request is not None:
-            with self._tracing.around_request(request):
-                return await self._await_result(self._submit_write(request, timeout, on_submit), request)
-        return await self._await_result(self._submit_write(request, timeout, on_submit), request)
-
-    def _submit_write(self, request: model.Mutation, timeout: float | None, on_submit: _OnSubmit = None) -> WriteCall:
-        body = _encode(request)
-        limits.check_mutation(request, len(body))
-        state = self._loop_state()
-        loop = state.loop
-        call = WriteCall(state.dispatcher, loop, loop.time() + self._timeout(timeout), body, state.sessions)
-        state.sessions.submit(call)
-        if on_submit is not None:
-            on_submit(call)
-        return call
-
-    async def _read_records(
-        self, request: Range | Txn, level: int, revision: int, timeout: float | None, route: Route
-    ) -> object:
-        """Read like `_read`, but from a replica if an enclosing `max_staleness` block allows it."""
-        if self._freshness.allows_local_read():
-            cluster_id = self._last_cluster_id
-            result = await self._read(request, codec.ReadLevel.LOCAL, revision, timeout, Route.REPLICA)
-            if cluster_id == self._last_cluster_id:  # a restored cluster's replica may lag by any amount
-                return result
-        started_at = self._freshness.now()
-        result = await self._read(request, level, revision, timeout, route)
-        if level == codec.ReadLevel.LINEARIZABLE:
-            self._freshness.confirm(started_at)
-        return result
-
-    async def _read(
-        self, request: model.Read, level: int, revision: int, timeout: float | None, route: Route, address: str = ""
-    ) -> object:
-        if self._tracing.around_request is not None:
-            with self._tracing.around_request(request):
-                return await self._await_result(
-                    self._submit_read(request, level, revision, timeout, route, address), request
-                )
-        return await self._await_result(self._submit_read(request, level, revision, timeout, route, address), request)
-
-    def _submit_read(
-        self, request: model.Read, level: int, revision: int, timeout: float | None, route: Route, address: str = ""
-    ) -> ReadCall:
-        body = _encode(request)
-        limits.check_read(request, len(body))
-        state = self._loop_state()
-        loop = state.loop
-        # Capture the minimum revision now, so that later responses cannot raise it while this read is pending.
-        needs_min_revision = level == codec.ReadLevel.LOCAL and type(request) not in (model.Export, model.Report)
-        min_revision = max(self._revision, revision) if needs_min_revision else 0
-        deadline = loop.time() + self._timeout(timeout)
-        call = ReadCall(state.dispatcher, loop, deadline, body, level, min_revision, route, address)
-        state.dispatcher.submit_read(call)
-        return call
-
-    async def _read_at(self, request: Range, timeout: float | None) -> RangeResult:
-        """Read at a revision that an earlier read returned.
-
-        A committed revision is immutable, so any node that has applied it can respond without a quorum. The leader is
-        preferred, because followers may lag.
-        """
-        result = await self._read_records(request, codec.ReadLevel.LOCAL, request.revision, timeout, Route.ANY)
-        return expect(result, RangeResult)
+    # --- gateways -----------------------------------------------------------------------------------------------------
 
     def run_commands(
         self,
@@ -1431,119 +1331,24 @@ class Client(Traceable):
         """
         call: Call
         if writes and on_late is not None:
-            body = _encode(request)
-            noop = _encode(model.RunCommands(request.root, ()))
-            limits.check_mutation(request, len(body))
-            state = self._loop_state()
-            deadline = state.loop.time() + self._timeout(timeout)
-            call = LateResultCall(state.dispatcher, state.loop, deadline, body, state.sessions, noop, on_late)
-            state.sessions.submit(call)
+            call = self._submitter.submit_commands(request, timeout, on_late)
         elif writes:
-            call = self._submit_write(request, timeout)
+            call = self._submitter.submit_write(request, timeout)
         else:
-            call = self._submit_read(request, codec.ReadLevel.LINEARIZABLE, 0, timeout, Route.ANY)
+            call = self._submitter.submit_read(request, codec.ReadLevel.LINEARIZABLE, 0, timeout, Route.ANY)
         return cast("asyncio.Future[CommandsResult]", call.future)
 
-    async def _await_result(self, call: Call, request: object = None) -> object:
-        revision_before = self._revision
-        try:
-            result = await call.future
-        except asyncio.CancelledError:
-            call.drop()
-            raise
-        except Refused as error:
-            error.key = find_rejected_key(request, error)
-            explain_denial(request, error)
-            raise
-        revision: int = getattr(result, "revision", 0)
-        if revision > self._revision:
-            self._revision = revision
-        elif revision < revision_before == self._revision and isinstance(result, (RangeResult, TxnResult)):
-            self._revision = revision  # after a disk rollback, local reads must not wait for lost revisions
-        return result
+    # --- internals of transactions ------------------------------------------------------------------------------------
 
-    async def _status(self, address: str, digest: bool, timeout: float | None) -> NodeStatus:
-        state = self._loop_state()
-        call = AdminCall(
-            state.dispatcher,
-            state.loop,
-            state.loop.time() + self._timeout(timeout),
-            lambda id: codec.StatusRequest(id, digest),
-            is_change=False,
-            address=address,
-        )
-        state.dispatcher.submit(call)
-        return expect(await self._await_result(call), codec.StatusAnswer).status
+    def _validating_transactions(self, level: Level, revision: int) -> list[Transaction]:
+        """Return the enclosing transactions that must validate a read, or none if it deliberately stays outside."""
+        return [] if revision or level == "local" else enclosing(self, Transaction)
 
-    async def _admin(self, make_frame: Callable[[int], codec.ClientFrame], timeout: float | None) -> tuple[Member, ...]:
-        state = self._loop_state()
-        loop = state.loop
-        call = AdminCall(state.dispatcher, loop, loop.time() + self._timeout(timeout), make_frame, is_change=True)
-        state.dispatcher.submit(call)
-        return expect(await self._await_result(call), codec.AdminAnswer).members
-
-    async def _transaction_read(self, request: Range, timeout: float | None) -> RangeResult:
-        """Read regardless of `max_staleness`: the commit compares only revisions, and a replica may have diverged."""
-        if request.revision:
-            result = await self._read(request, codec.ReadLevel.LOCAL, request.revision, timeout, Route.ANY)
-        else:
-            started_at = self._freshness.now()
-            result = await self._read(request, codec.ReadLevel.LINEARIZABLE, 0, timeout, Route.ANY)
-            self._freshness.confirm(started_at)
-        return expect(result, RangeResult)
-
-    async def _transaction_commit(self, request: Txn, timeout: float | None, on_submit: _OnSubmit = None) -> TxnResult:
+    async def _transaction_commit(self, request: Txn, timeout: float | None, on_submit: OnSubmit = None) -> TxnResult:
         if not request.success:
             return await self.txn(request.compare, timeout=timeout)
         check_not_in_transaction(self)
-        return expect(await self._write(request, timeout, on_submit), TxnResult)
-
-    # --- event loops --------------------------------------------------------------------------------------------------
-
-    def _loop_state(self) -> LoopState:
-        state = self._state
-        if state is not None and state.loop is get_running_loop() and not state.closed:
-            return state
-        return self._enter_loop(get_running_loop())
-
-    def _enter_loop(self, loop: asyncio.AbstractEventLoop) -> LoopState:
-        if self._closed:
-            raise client_closed_error()
-        for stale_loop in [other for other, state in tuple(self._states.items()) if state.closed or other.is_closed()]:
-            self._states.pop(stale_loop, None)
-        state = self._states.get(loop)
-        if state is None:
-            state = self._states[loop] = LoopState(
-                loop,
-                self._endpoints,
-                timeout_s=self._timeout_s,
-                cluster_id=self._cluster_id,
-                cluster_pin=self._cluster_pin,
-                credentials=self._credentials,
-                connector=self._connector,
-                tls=self._tls,
-                rng=self._rng,
-                on_cluster_found=self._on_cluster_found,
-            )
-        self._state = state
-        return state
-
-    def _on_cluster_found(self, cluster_id: str) -> bool:
-        """Record the connected cluster, and return True if it replaced a different one.
-
-        Revisions seen in the previous cluster are meaningless in the new one, and are discarded.
-        """
-        previous_id, self._last_cluster_id = self._last_cluster_id, cluster_id
-        if not previous_id or previous_id == cluster_id:
-            return False
-        self._revision = 0
-        self._freshness.reset()
-        _log.warning("cluster %s has replaced cluster %s, and this client now uses it", cluster_id, previous_id)
-        return True
-
-    def _reset_after_fork(self) -> object:
-        states, self._states, self._state = self._states, {}, None
-        return states
+        return expect(await self._submitter.write(request, timeout, on_submit), TxnResult)
 
 
 def _parse_level(level: str) -> tuple[int, Route]:
@@ -1551,25 +1356,6 @@ def _parse_level(level: str) -> tuple[int, Route]:
         return _LEVELS[level]
     except (KeyError, TypeError):
         raise ValueError(f"level must be 'linearizable' or 'local', not {level!r}") from None
-
-
-def client_closed_error() -> Unavailable:
-    return Unavailable("this client is closed; to open it again, use `async with` or `with`", code="closed")
-
-
-def expect(result: object, expected_type: type[_T]) -> _T:
-    if not isinstance(result, expected_type):
-        raise InternalError(f"the server responded with {type(result).__name__} instead of {expected_type.__name__}")
-    return result
-
-
-def _encode(request: model.Mutation | model.Read) -> bytes:
-    try:
-        if (size_bytes := limits.payload_bytes(request)) > model.REQUEST_BYTES_MAX:  # encoding would copy all of it
-            raise limits.request_too_large(size_bytes)
-        return codec.encode_request(request)
-    except (OverflowError, RecursionError) as error:
-        raise Refused(f"this request cannot be encoded: {error}", code="invalid_request") from None
 
 
 def _retention_ms(retention_s: float) -> int:
@@ -1582,4 +1368,5 @@ def _encode_prefixes(prefixes: Iterable[Key]) -> tuple[bytes, ...]:
 
 def client_certificate_expiry(client: Client) -> int | None:
     """Return when the certificate that `client` uses or one of its CAs expires, in Unix time, or None without TLS."""
-    return None if client._tls is None else client._tls.expires_at_s
+    tls = client._submitter.tls
+    return None if tls is None else tls.expires_at_s

@@ -30,7 +30,7 @@ from typing import TYPE_CHECKING, Any, Concatenate, Generic, ParamSpec, Protocol
 from kvstore.client.blocks import call_as_caller, is_inside_block
 from kvstore.client.checks.arguments import Level, check_callback, check_callback_result
 from kvstore.client.checks.forks import register_for_forks
-from kvstore.client.client import TRANSACTION_ATTEMPTS, Client, client_closed_error
+from kvstore.client.client import TRANSACTION_ATTEMPTS, Client
 from kvstore.client.collections.collection import (
     BaseCollection,
     Change,
@@ -56,6 +56,7 @@ from kvstore.client.queue.typed import (
     TypedQueue,
 )
 from kvstore.client.queue.worker import LEASE_TTL_S, STOP_TIMEOUT_S
+from kvstore.client.submitter import client_closed_error
 from kvstore.client.tracing import Traceable, Tracing
 from kvstore.client.transactions.intents import RetryState
 from kvstore.client.transactions.transaction import Transaction, check_not_in_transaction

@@ -177,7 +177,7 @@ class UpgradeLoad(Load):
             if versions.required_version(write) > cluster_version:
                 continue
             try:
-                await kv._write(write, PATIENCE_S)
+                await kv._submitter.write(write, PATIENCE_S)
             except Refused as error:
                 if error.code != EXPECTED_ERRORS.get(type(write)):
                     raise

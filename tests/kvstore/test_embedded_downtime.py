@@ -46,7 +46,7 @@ async def test_records_and_leases_have_expired_by_the_first_read(
     async with kvstore.open_embedded(tmp_path) as kv:
         await kv.put(b"code", b"", ttl=3)
         for lease_id in (1, 2, 3):
-            await kv._write(GrantLease(ttl_ms=10_000, lease=lease_id), None)  # its holder never revokes it
+            await kv._submitter.write(GrantLease(ttl_ms=10_000, lease=lease_id), None)  # its holder never revokes it
             await kv.put(("lock", lease_id), b"", lease=lease_id)
         await kv.put(b"session", b"", ttl=HOUR)
     clock.shift(20)

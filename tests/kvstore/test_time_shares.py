@@ -57,10 +57,10 @@ class SlowCluster(Cluster):
             for key in (b"a", b"b"):
                 members = b" ".join(b"%b%d" % (key, number) for number in range(SET_SIZE))
                 await kv.run_commands(commands(b"SADD %b %b" % (key, members)), writes=True)
-            await kv._write(SetAccess("ops", True, admin=True, secret=hash_secret(SECRET)), None)
+            await kv._submitter.write(SetAccess("ops", True, admin=True, secret=hash_secret(SECRET)), None)
         self.ops = self.client_as("ops")
         for name, write in (("costly", (b"",)), ("other", (b"",)), ("reader", ())):
-            await self.ops._write(SetAccess(name, True, (b"",), write, secret=hash_secret(SECRET)), None)
+            await self.ops._submitter.write(SetAccess(name, True, (b"",), write, secret=hash_secret(SECRET)), None)
 
     def client_as(self, name: str, *reachable: str) -> Client:
         return self.client(*reachable or NAMES, name=name)
@@ -275,8 +275,8 @@ def test_read_only_requests_do_not_enter_the_log(cluster: SlowCluster) -> None:
 
     async def read(kv: Client) -> None:
         assert (await kv.run_commands(commands(b"SCARD a"), writes=True)).answers == (b":%d\r\n" % SET_SIZE,)
-        await kv._write(Range(b"k"), None)
-        await kv._write(Txn((absent(b"k"),), (Range(b"k"),), ()), None)
+        await kv._submitter.write(Range(b"k"), None)
+        await kv._submitter.write(Txn((absent(b"k"),), (Range(b"k"),), ()), None)
 
     for kv in (reader, writer):
         cluster.run(read(kv))  # this opens a session

@@ -24,12 +24,12 @@ async def probe_quorum(client: Client, *, timeout: float | None = None) -> None:
 
 async def probe_commit(client: Client) -> None:
     """Raise `KvError` unless a write commits. The probe is a session renewal, which requires no permissions."""
-    await client._write(KeepSession(), None)
+    await client._submitter.write(KeepSession(), None)
 
 
 async def probe_endpoints(client: Client, timeout: float) -> tuple[list[NodeStatus], list[str]]:
     """Return the statuses of the configured endpoints, and a description of each that belongs to another cluster."""
-    links = client._loop_state().pool.configured_links()
+    links = client._submitter.loop_state().pool.configured_links()
     requests = (client.status(link.address, timeout=timeout) for link in links)
     responses = await asyncio.gather(*requests, return_exceptions=True)
     foreign = [link.rejection.message for link in links if link.rejection and link.rejection.code == "wrong_cluster"]

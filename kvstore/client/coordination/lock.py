@@ -1,7 +1,7 @@
 """Locks and elections: one holder at a time, in FIFO order, with a fencing token.
 
     async with kv.lock("reports"):
-        await kv.put(b"report/1", b"...")  # rejected if the lock was lost (`fence.py`)
+        await kv.put(b"report/1", b"...")  # rejected if the lock was lost (`client/fence.py`)
 
 Each contender writes its own leased key under the lock's prefix, and the oldest key holds the lock. A waiter watches
 only its immediate predecessor, which avoids a thundering herd on release. It tracks a few predecessors, and falls back
@@ -38,9 +38,9 @@ from typing import Protocol, TypeVar
 from kvstore.client.blocks import enclosing, outside_blocks
 from kvstore.client.checks.arguments import TIMEOUT_MAX_S, check_callback, ttl_ms, validate_wait
 from kvstore.client.checks.async_with import AsyncOnlyContext
-from kvstore.client.coordination.fence import Fence
 from kvstore.client.coordination.lease import Lease, LeaseClient
 from kvstore.client.coordination.watch import Watch
+from kvstore.client.fence import Fence
 from kvstore.client.transactions.inner_locks import InnerLock
 from kvstore.client.transactions.transaction import Transaction
 from kvstore.protocol.errors import KvError, Refused, Unavailable

@@ -19,9 +19,9 @@ from random import Random
 from typing import Protocol, cast
 
 from kvstore.client.checks.arguments import check_int, validate_conditions
+from kvstore.client.submitter import OnSubmit, Submitter
 from kvstore.client.transactions.transaction import Transaction
-from kvstore.client.transport.call import Call, IntentCall, ReadCall
-from kvstore.client.transport.loop_state import LoopState
+from kvstore.client.transport.call import IntentCall
 from kvstore.client.transport.pool import Route
 from kvstore.client.transport.session import WriteCall
 from kvstore.protocol import codec
@@ -43,11 +43,7 @@ from kvstore.protocol.model import (
     CommandsResult,
     Compare,
     DoneResult,
-    Mutation,
     Operation,
-    Range,
-    RangeResult,
-    Read,
     RunCommands,
     Txn,
     TxnResult,
@@ -67,17 +63,13 @@ _PARTS_MAX = 40
 class IntentClient(Protocol):
     """The subset of `Client` that this module uses."""
 
+    _submitter: Submitter
+
     async def txn(self, *, success: Sequence[Operation], timeout: float | None = None) -> TxnResult: ...
     async def wait_for_others(self, attempt: int) -> None: ...
-    async def _transaction_read(self, request: Range, timeout: float | None) -> RangeResult: ...
     async def _transaction_commit(
-        self, request: Txn, timeout: float | None, on_submit: Callable[[WriteCall], None] | None = None
+        self, request: Txn, timeout: float | None, on_submit: OnSubmit = None
     ) -> TxnResult: ...
-    async def _await_result(self, call: Call, request: object = None) -> object: ...
-    def _submit_read(self, request: Read, level: int, revision: int, timeout: float, route: Route) -> ReadCall: ...
-    def _submit_write(self, request: Mutation, timeout: float | None) -> WriteCall: ...
-    def _loop_state(self) -> LoopState: ...
-    def _timeout(self, timeout: float | None) -> float: ...
 
 
 class RetryState:
@@ -107,7 +99,7 @@ class RetryState:
         self._client = client
         self._conditions = validate_conditions(compare)
         self._timeout = timeout
-        self._wait_budget_s = client._timeout(timeout)
+        self._wait_budget_s = client._submitter.timeout(timeout)
         self._attempts_left = attempts
         self._attempts_made = 0
         self._failed_commit: Txn | None = None  # the last commit whose conditions failed
@@ -123,7 +115,11 @@ class RetryState:
         self._attempts_made += 1
         client = self._client
         return Transaction(
-            client._transaction_read, self._commit, self._timeout, conditions=self._conditions, client=client
+            client._submitter.read_for_transaction,
+            self._commit,
+            self._timeout,
+            conditions=self._conditions,
+            client=client,
         )
 
     async def wait_for_retry(self, attempt: Transaction, error: Refused) -> None:
@@ -138,7 +134,7 @@ class RetryState:
             raise await self._conflict_error(
                 attempt, f"all {self._attempts_made} attempts conflicted with other writers"
             )
-        loop = self._client._loop_state().loop
+        loop = self._client._submitter.loop_state().loop
         deadline = loop.time() + self._wait_budget_s
         if self._attempts_made > 1 or self._failed_commit is None or _is_too_slow(attempt):
             await self._client.wait_for_others(self._attempts_made)
@@ -148,16 +144,15 @@ class RetryState:
             attempt, self._failed_commit, deadline - loop.time()
         ):
             if loop.time() >= deadline:
-                raise await self._conflict_error(
-                    attempt, f"no write intent was granted within {self._client._timeout(self._timeout):g} s"
-                )
+                timeout_s = self._client._submitter.timeout(self._timeout)
+                raise await self._conflict_error(attempt, f"no write intent was granted within {timeout_s:g} s")
         self._wait_budget_s = deadline - loop.time()
 
     def release_intent(self, commit: WriteCall | None = None) -> None:
         """Release the intent, letting `commit` go ahead of the blocked writes. Does not wait for the response."""
         intent, self._intent = self._intent, None
         if intent is not None:
-            _send_release(self._client, intent, commit)
+            _send_release(self._client._submitter, intent, commit)
 
     async def _commit(self, request: Txn, timeout: float | None) -> TxnResult:
         result = await self._client._transaction_commit(request, timeout, self.release_intent)
@@ -169,7 +164,8 @@ class RetryState:
         """Wait for an intent. Returns False on timeout, or if the leader dropped the request."""
         if wait_s <= 0:
             return False
-        state = self._client._loop_state()
+        submitter = self._client._submitter
+        state = submitter.loop_state()
         # An intent on a key that the body writes with `kv.txn` would block the body itself.
         is_written_outside = attempt._plain_reads.is_written_outside
         compares = [compare for compare in failed_commit.compare if not is_written_outside(compare)]
@@ -185,7 +181,7 @@ class RetryState:
             _hold_ms(attempt._duration_s),
         )
         try:
-            response = await self._client._await_result(_send(self._client, self._intent, wait_s + _RESPONSE_MARGIN_S))
+            response = await submitter.await_result(_send(submitter, self._intent, wait_s + _RESPONSE_MARGIN_S))
         except Refused:
             self._intent = None
             raise
@@ -218,7 +214,7 @@ class WriteIntent:
     def __init__(self, client: IntentClient, rng: Random, on_contended: Callable[[], object] = lambda: None) -> None:
         """Create an intent. `on_contended` is called on release if others tried to write its keys."""
         self._on_contended = on_contended
-        self._client = client
+        self._submitter = client._submitter
         self._rng = rng
         self._parts: list[IntentBegin] = []
         self.keys: set[bytes] = set()
@@ -228,7 +224,7 @@ class WriteIntent:
 
         Earlier writes may still be in flight, and only `read` waits for them.
         """
-        loop = self._client._loop_state().loop
+        loop = self._submitter.loop_state().loop
         batch = _truncate_keys(keys, INTENT_KEYS_MAX)
         deadline = loop.time() + wait_s
         while (remaining_s := deadline - loop.time()) > 0:
@@ -250,32 +246,33 @@ class WriteIntent:
         The response may be stale if the leader has changed since granting the intent, so validate its revisions
         afterwards.
         """
-        call = self._client._submit_read(request, codec.ReadLevel.LOCAL, 0, timeout_s, Route.ANY)
+        call = self._submitter.submit_read(request, codec.ReadLevel.LOCAL, 0, timeout_s, Route.ANY)
         return cast("asyncio.Future[CommandsResult]", call.future)
 
     def commit(self, request: RunCommands, timeout_s: float) -> asyncio.Future[CommandsResult]:
         """Send a write ahead of the blocked ones, and release the intent. Errors are as for `Client.run_commands`."""
-        call = self._client._submit_write(request, timeout_s)
+        call = self._submitter.submit_write(request, timeout_s)
         self.release(call)
         return cast("asyncio.Future[CommandsResult]", call.future)
 
     def release(self, commit: WriteCall | None = None) -> None:
         parts, self._parts, self.keys = self._parts, [], set()
         for part in parts:
-            _send_release(self._client, part, commit, self._on_contended)
+            _send_release(self._submitter, part, commit, self._on_contended)
 
     async def _request_part(
         self, reads: tuple[bytes, ...], writes: tuple[bytes, ...], wait_s: float, duration_s: float
     ) -> bool | None:
         """Return whether the intent was granted, or None if the request failed."""
-        session = self._client._loop_state().sessions.id
+        session = self._submitter.loop_state().sessions.id
         # The number is random because all gateways that have not written yet share session 0.
         number = self._rng.getrandbits(62)
         wait_ms = ceil(wait_s * 1000)
         part = IntentBegin(session, number, reads, (), writes, wait_ms, _hold_ms(duration_s), early=bool(writes))
         self._parts.append(part)
         try:
-            response = await self._client._await_result(_send(self._client, part, wait_s + _RESPONSE_MARGIN_S))
+            call = _send(self._submitter, part, wait_s + _RESPONSE_MARGIN_S)
+            response = await self._submitter.await_result(call)
         except KvError:
             return None
         if not cast(DoneResult, response).count:
@@ -293,8 +290,8 @@ def _hold_ms(duration_s: float) -> int:
     return min(round((HOLD_TIMEOUT_MIN_S + 2 * duration_s) * 1000), HOLD_MS_MAX)
 
 
-def _send(client: IntentClient, request: IntentRequest, timeout_s: float) -> IntentCall:
-    state = client._loop_state()
+def _send(submitter: Submitter, request: IntentRequest, timeout_s: float) -> IntentCall:
+    state = submitter.loop_state()
     deadline = state.loop.time() + timeout_s
     level = codec.ReadLevel.LINEARIZABLE
     call = IntentCall(state.dispatcher, state.loop, deadline, encode_intent(request), level, 0, Route.LEADER)
@@ -303,7 +300,7 @@ def _send(client: IntentClient, request: IntentRequest, timeout_s: float) -> Int
 
 
 def _send_release(
-    client: IntentClient,
+    submitter: Submitter,
     intent: IntentBegin,
     commit: WriteCall | None,
     on_contended: Callable[[], object] = lambda: None,
@@ -315,7 +312,7 @@ def _send_release(
     seq = commit.seq if commit and commit.session and commit.session.id == intent.session else 0
     # If this fails, the intent expires.
     with suppress(Unavailable):
-        call = _send(client, IntentEnd(intent.session, intent.number, seq), HOLD_MS_MAX / 1000)
+        call = _send(submitter, IntentEnd(intent.session, intent.number, seq), HOLD_MS_MAX / 1000)
         call.future.add_done_callback(on_done)
 
 

@@ -18,7 +18,7 @@ pytestmark = pytest.mark.slow
 
 async def wait_for_replica(client: kvstore.Client) -> str:
     """Wait until the client sends its local reads to a node other than the leader, and return that node's name."""
-    pool = client._loop_state().pool
+    pool = client._submitter.loop_state().pool
     await until(lambda: pool.leader_ready and pool.choose(Route.REPLICA) is not pool.choose(Route.LEADER))
     assert pool._replica is not None
     return pool._replica.name

@@ -32,7 +32,7 @@ async def buggy_cluster(path: Path, nodes: int = 3, *arguments: str) -> AsyncIte
 
 async def trigger(cluster: Cluster, bug: str, name: str) -> None:
     async with cluster.client() as kv:
-        lease = await kv._write(GrantLease(3_600_000), None)
+        lease = await kv._submitter.write(GrantLease(3_600_000), None)
         await kv.put(f"{bug} on {name}", b"value", lease=lease.lease)
 
 

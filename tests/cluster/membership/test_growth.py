@@ -51,7 +51,7 @@ async def test_cluster_grows_and_shrinks_under_load(tmp_path: Path, monkeypatch:
         load = Load(kv)
         for name in ("n2", "n3", "n4", "n5"):
             await join_as_voter(cluster, name)
-        await patience.until(lambda: len(kv._loop_state().pool._links) == len(cluster.nodes))
+        await patience.until(lambda: len(kv._submitter.loop_state().pool._links) == len(cluster.nodes))
         leader = await cluster.leader()
         for name in (leader, next(name for name in ("n4", "n5") if name != leader)):
             await run_cli(cluster, "leave", name)

@@ -183,5 +183,5 @@ async def test_session_and_lease_ids_are_not_reused_after_rollback(machine: Mach
         machine.roll_back()
         async with machine.running() as kv:
             leases.add((await kv.grant_lease(60)).lease)
-            sessions.add(kv._loop_state().sessions.id)
+            sessions.add(kv._submitter.loop_state().sessions.id)
     assert min(len(sessions), len(leases)) > 1

@@ -130,7 +130,7 @@ async def test_cancellation_closes_watch(kv: Client, cancel: Cancel, is_establis
     else:
         watch.standing = lambda: entered.wait()  # type: ignore[method-assign,assignment,return-value]
         await cancel(lambda: hold_forever(watch, entered), lambda: yield_to_loop(1))
-    assert not kv._loop_state().streams
+    assert not kv._submitter.loop_state().streams
 
 
 @each_cancel_style
@@ -188,7 +188,7 @@ async def test_cancellation_closes_session_and_connections(cancel: Cancel) -> No
         kv = kvstore.connect(cluster.endpoints)
         entered = asyncio.Event()
         await kv.put("a", "")
-        connector: Any = kv._loop_state().pool.connector
+        connector: Any = kv._submitter.loop_state().pool.connector
         await cancel(lambda: hold_forever(kv, entered), entered.wait)
         assert not connector._open
         await until(lambda: not cluster.fake.sessions)

@@ -38,14 +38,14 @@ async def test_get_many_reads_large_result_at_one_revision(kv: Client) -> None:
     values = {0: "x" * 600_000, 1: "y" * 600_000, 9: "z"}
     for number, value in values.items():
         await kv.put(("k", number), value)
-    read = kv._read
+    read = kv._submitter.read
 
     async def read_and_write(*arguments: Any) -> object:
         response = await read(*arguments)
         await kv.put(("k", 9), "later")
         return response
 
-    kv._read = read_and_write  # type: ignore[method-assign,assignment]
+    kv._submitter.read = read_and_write  # type: ignore[method-assign,assignment]
     records = await kv.get_many([("k", number) for number in range(10)])
     assert [record.text if record else None for record in records] == list(map(values.get, range(10)))
 

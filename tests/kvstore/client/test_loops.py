@@ -56,7 +56,7 @@ def test_threads_with_separate_loops_share_client(cluster: FakeCluster) -> None:
 
 
 async def wait_for_disconnect(kv: Client) -> None:
-    while kv._loop_state().pool.leader_ready:
+    while kv._submitter.loop_state().pool.leader_ready:
         await asyncio.sleep(0.001)
 
 

@@ -31,7 +31,7 @@ async def kv(cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> AsyncIter
     async with kvstore.connect(cluster.endpoints, timeout_s=PATIENCE_S) as kv:
         await kv.txn(success=[kvstore.Put(b"a", b"1"), kvstore.Put(b"b", b"2")])
         await kv.get(b"a")
-        pool = kv._loop_state().pool
+        pool = kv._submitter.loop_state().pool
         await until(lambda: pool.choose(Route.REPLICA) is not pool.choose(Route.LEADER))
         cluster.nodes[0].frames.clear()
         yield kv

@@ -26,7 +26,7 @@ async def test_gathered_first_reads_are_concurrent_and_share_a_snapshot(
     kv: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await kv.put("account/1", "100")
-    read = kv._transaction_read
+    read = kv._submitter.read_for_transaction
     has_deposited = asyncio.Event()
     has_read_key = asyncio.Event()
 
@@ -42,7 +42,7 @@ async def test_gathered_first_reads_are_concurrent_and_share_a_snapshot(
         has_read_key.set()
         return result
 
-    monkeypatch.setattr(kv, "_transaction_read", read_around_a_deposit)
+    monkeypatch.setattr(kv._submitter, "read_for_transaction", read_around_a_deposit)
     async with asyncio.timeout(PATIENCE_S), kv.transaction() as txn:
         accounts, _ = await asyncio.gather(txn.range(prefix="account/"), txn.get("rate"))
         txn.put("account/1", str(int(accounts.records[0].value) + 1))

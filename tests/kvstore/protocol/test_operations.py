@@ -12,7 +12,7 @@ from msgspec.structs import fields
 
 from kvstore.cli.data import txn_text
 from kvstore.client.denials import _accesses
-from kvstore.client.transactions.refusals import find_rejected_key
+from kvstore.client.refusals import find_rejected_key
 from kvstore.protocol import limits, model
 from kvstore.protocol.errors import Refused
 from kvstore.protocol.keys import KEY_BYTES_MAX

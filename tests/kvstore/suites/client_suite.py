@@ -37,7 +37,7 @@ def value_of(record: kvstore.Record | None) -> bytes | None:
 
 def drop_connections(kv: Client) -> None:
     """Simulate a network failure by closing all of a client's connections."""
-    for link in tuple(kv._loop_state().pool._links.values()):
+    for link in tuple(kv._submitter.loop_state().pool._links.values()):
         link.close("simulated network failure")
 
 

@@ -41,7 +41,7 @@ def test_commands_default_to_the_make_run_store(tmp_path: Path, monkeypatch: pyt
     monkeypatch.chdir(tmp_path)
     assert endpoints() == MAIN_STORE.endpoints
     access_key(MAIN_STORE.access, ADMIN)
-    credentials = kvstore.connect(endpoints())._credentials
+    credentials = kvstore.connect(endpoints())._submitter._credentials
     assert credentials is not None
     assert (credentials.name, credentials.secret) == ("users", access_key(MAIN_STORE.access, "users"))
     assert endpoints("--endpoints", "127.0.0.1:1") == "127.0.0.1:1"

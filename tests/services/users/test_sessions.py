@@ -6,6 +6,7 @@ from typing import Any
 import pytest
 
 import kvstore
+from kvstore.client.submitter import Submitter
 from services.shared.auth.ended_sessions import (
     CACHE_AGE_MAX_S,
     FULL_RELOAD_EVERY_S,
@@ -338,20 +339,18 @@ async def test_full_reload_finds_revocation_despite_a_day_of_clock_skew(store: k
 def store_calls(monkeypatch: pytest.MonkeyPatch) -> list[str]:
     """Record the store calls made for HTTP requests that carry `TRACE`.
 
-    Every client call goes through `_read` or `_write`.
+    Every client call goes through `Submitter.read` or `Submitter.write`.
     """
     requests: list[str] = []
-    for name in ("_read", "_write"):
-        original = getattr(kvstore.Client, name)
+    for name in ("read", "write"):
+        original = getattr(Submitter, name)
 
-        async def spy(
-            self: kvstore.Client, *args: Any, _original: Any = original, _name: str = name, **kwargs: Any
-        ) -> Any:
+        async def spy(self: Submitter, *args: Any, _original: Any = original, _name: str = name, **kwargs: Any) -> Any:
             if tracing.traceparent() == TRACE:
                 requests.append(_name)
             return await _original(self, *args, **kwargs)
 
-        monkeypatch.setattr(kvstore.Client, name, spy)
+        monkeypatch.setattr(Submitter, name, spy)
     return requests
 
 
@@ -371,8 +370,8 @@ async def test_sign_in_makes_the_same_four_store_calls_on_success_and_failure(
         headers = {"X-Forwarded-For": address, "traceparent": TRACE}
         body = {"email": email, "password": password}
         assert (await shop.users.post("/v1/sessions", json=body, headers=headers)).status == status
-        assert store_calls[:4] == ["_read", "_read", "_write", "_write"], (email, password)
-        assert store_calls[4:] == (["_read"] if status == 201 else []), (
+        assert store_calls[:4] == ["read", "read", "write", "write"], (email, password)
+        assert store_calls[4:] == (["read"] if status == 201 else []), (
             "only a successful sign-in should read the signing key"
         )
 

@@ -20,6 +20,7 @@ from unittest.mock import patch
 from aiohttp import web
 
 import kvstore
+from kvstore.client.submitter import Submitter
 from kvstore.protocol.codec import ReadLevel
 
 BUYER_AGENT = "counted-buyer"  # the storefront forwards the User-Agent to the services
@@ -39,6 +40,7 @@ async def round_trips(clients: Collection[kvstore.Client]) -> AsyncIterator[Stor
     """Collect the requests that `clients` make within the block."""
     loop: Any = asyncio.get_running_loop()
     requests = StoreRequests()
+    submitters = [client._submitter for client in clients]
     handle_request = web.RequestHandler._handle_request
     held_requests: list[tuple[object, asyncio.Event]] = []
     in_flight = 0  # requests in flight from any client, including the sandbox provider
@@ -49,17 +51,17 @@ async def round_trips(clients: Collection[kvstore.Client]) -> AsyncIterator[Stor
         return await handle_request(connection, request, *arguments)
 
     def gated(send: Callable[..., Awaitable[object]]) -> Callable[..., Awaitable[object]]:
-        async def wait_and_send(client: kvstore.Client, request: object, *arguments: object) -> object:
+        async def wait_and_send(submitter: Submitter, request: object, *arguments: object) -> object:
             nonlocal in_flight
-            is_counted = client in clients and (_is_serving_customer.get() or "/payment/" in repr(request))
-            if is_counted and send.__name__ == "_read" and arguments[0] == ReadLevel.LOCAL:
+            is_counted = submitter in submitters and (_is_serving_customer.get() or "/payment/" in repr(request))
+            if is_counted and send.__name__ == "read" and arguments[0] == ReadLevel.LOCAL:
                 requests.local_reads.append(request)
             elif is_counted:
                 held_requests.append((request, released := asyncio.Event()))
                 await released.wait()
             in_flight += 1
             try:
-                return await send(client, request, *arguments)
+                return await send(submitter, request, *arguments)
             finally:
                 in_flight -= 1
 
@@ -77,7 +79,7 @@ async def round_trips(clients: Collection[kvstore.Client]) -> AsyncIterator[Stor
                 release()
 
     with (
-        patch.multiple(kvstore.Client, _read=gated(kvstore.Client._read), _write=gated(kvstore.Client._write)),
+        patch.multiple(Submitter, read=gated(Submitter.read), write=gated(Submitter.write)),
         patch.object(web.RequestHandler, "_handle_request", mark_and_handle),
     ):
         release_task = asyncio.create_task(release_when_idle())

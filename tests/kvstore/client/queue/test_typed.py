@@ -188,11 +188,11 @@ async def test_failed_transaction_read_does_not_count_as_attempt(
     store: kvstore.Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def fail_once(*_: object) -> None:
-        monkeypatch.setattr(store, "_transaction_read", read)
+        monkeypatch.setattr(store._submitter, "read_for_transaction", read)
         raise kvstore.Unavailable("no leader")
 
-    read = store._transaction_read
-    monkeypatch.setattr(store, "_transaction_read", fail_once)
+    read = store._submitter.read_for_transaction
+    monkeypatch.setattr(store._submitter, "read_for_transaction", fail_once)
     monkeypatch.setattr("kvstore.client.queue.dispatch.RETRY_DELAY_S", 0.001)
     queue = store.queue("jobs", str, attempts_max=1)
     await queue.put("")

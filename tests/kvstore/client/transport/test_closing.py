@@ -40,7 +40,7 @@ async def test_close_leaves_no_connection_or_task() -> None:
     async with FakeCluster(3) as cluster:
         for iterations in range(ITERATIONS_MAX):
             async with kvstore.connect(cluster.nodes[1].address) as kv:
-                pool = kv._loop_state().pool
+                pool = kv._submitter.loop_state().pool
                 await run_loop(iterations)
             assert isinstance(pool.connector, TcpConnector)
             assert not pool.connector._open, iterations
@@ -61,7 +61,7 @@ async def test_client_works_after_all_tasks_are_cancelled(cluster: FakeCluster) 
 async def test_closed_pool_does_not_connect_to_discovered_members() -> None:
     async with FakeCluster(2) as cluster:
         async with kvstore.connect(cluster.nodes[0].address, timeout_s=PATIENCE_S) as kv:
-            pool = kv._loop_state().pool
+            pool = kv._submitter.loop_state().pool
             await until(lambda: len(pool._links) == 2)
         configured, discovered = pool._links.values()
         configured.on_silent()  # a connection still reports events while the connector closes

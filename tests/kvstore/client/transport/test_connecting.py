@@ -145,9 +145,9 @@ async def test_client_survives_cancellation_of_its_connect_tasks(cluster: FakeCl
     resolved = threading.Event()
     dns["node"] = lambda: ["127.0.0.1"] if resolved.wait(PATIENCE_S) else []
     async with kvstore.connect(f"node:{port_of(cluster)}", timeout_s=PATIENCE_S) as kv:
-        [link] = kv._loop_state().pool._links.values()
+        [link] = kv._submitter.loop_state().pool._links.values()
         await until(lambda: link.state is LinkState.OPENING)
-        connector = kv._loop_state().pool.connector
+        connector = kv._submitter.loop_state().pool.connector
         assert isinstance(connector, TcpConnector)
         for task in tuple(connector._connect_tasks):
             task.cancel()

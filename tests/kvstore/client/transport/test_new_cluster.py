@@ -106,7 +106,7 @@ async def test_client_with_cluster_id_rejects_other_clusters(cluster: FakeCluste
 
 
 def links(kv: kvstore.Client) -> list[Link]:
-    return list(kv._loop_state().pool._links.values())
+    return list(kv._submitter.loop_state().pool._links.values())
 
 
 async def test_client_does_not_flap_between_clusters_during_restore(cluster: FakeCluster) -> None:

@@ -25,19 +25,19 @@ async def cluster() -> AsyncIterator[FakeCluster]:
 
 async def connect_to_all(kv: Client) -> None:
     await kv.put(b"a", b"1")
-    await until(lambda: all(link.status_at for link in kv._loop_state().pool.configured_links()))
+    await until(lambda: all(link.status_at for link in kv._submitter.loop_state().pool.configured_links()))
 
 
 async def write_to_silent_leader(kv: Client, leader: FakeNode) -> asyncio.Future[object]:
     """Return the pending write once the client has noticed the silence."""
     leader.silent = True
     write = asyncio.ensure_future(kv.put(b"b", b"2"))
-    await until(lambda: kv._loop_state().pool._links[leader.address].is_silent)
+    await until(lambda: kv._submitter.loop_state().pool._links[leader.address].is_silent)
     return write
 
 
 async def wait_for_probes_in_flight(kv: Client, nodes: list[FakeNode]) -> None:
-    links = kv._loop_state().pool._links
+    links = kv._submitter.loop_state().pool._links
     await until(lambda: not any(links[node.address].is_probing for node in nodes))
 
 

@@ -77,9 +77,9 @@ async def test_increments_apply_at_most_once_under_random_faults(seed: int) -> N
             with contextlib.suppress(OutcomeUnknown):
                 await kv.add(b"n", 0, timeout=20)
             final = (await kv.add(b"n", 0, timeout=20)).value
-            assert kv._loop_state().sessions._in_flight_bytes == 0
-            assert not kv._loop_state().sessions._queue
-            assert kv._loop_state().dispatcher._read_count == 0
+            assert kv._submitter.loop_state().sessions._in_flight_bytes == 0
+            assert not kv._submitter.loop_state().sessions._queue
+            assert kv._submitter.loop_state().dispatcher._read_count == 0
 
     acknowledged = [outcome.value for outcome in outcomes if isinstance(outcome, AddResult)]
     in_doubt = [outcome for outcome in outcomes if isinstance(outcome, (OutcomeUnknown, asyncio.CancelledError))]

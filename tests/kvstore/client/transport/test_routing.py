@@ -51,7 +51,7 @@ async def test_one_reachable_node_is_enough(cluster: FakeCluster) -> None:
         await kv.put(b"a", b"1")
         assert len(first.writes) == 1
         # Once the client has discovered the other members, it no longer needs the configured one.
-        await until(lambda: third.address in kv._loop_state().pool._links)
+        await until(lambda: third.address in kv._submitter.loop_state().pool._links)
         await second.stop()
         cluster.elect(third)
         await kv.put(b"b", b"2")
@@ -77,7 +77,7 @@ async def test_new_leader_is_found_after_old_one_dies(cluster: FakeCluster) -> N
         await kv.put(b"a", b"1")
         await first.stop()
         call = asyncio.ensure_future(kv.put(b"b", b"2"))
-        await until(lambda: not kv._loop_state().dispatcher.leader_ready)
+        await until(lambda: not kv._submitter.loop_state().dispatcher.leader_ready)
         cluster.elect(second)
         await call
         assert len(second.writes) == 1
@@ -114,7 +114,7 @@ async def test_writes_wait_for_leader_instead_of_retrying(cluster: FakeCluster) 
 async def wait_for_no_leader_reasons(kv: Client, *reasons: str) -> None:
     """Keep a call waiting for a leader until the nodes have reported all of `reasons`."""
     call = asyncio.ensure_future(kv.transfer_leader("n1", timeout=PATIENCE_S))
-    pool = kv._loop_state().pool
+    pool = kv._submitter.loop_state().pool
     await until(lambda: all(reason in pool.wait_reason(Route.LEADER).text for reason in reasons))
     call.cancel()
 
@@ -129,7 +129,7 @@ async def test_no_leader_error_includes_status_of_each_node(cluster: FakeCluster
         await cluster.nodes[0].stop()
         if wrote_before:
             # A write sent before the client notices the disconnect would be in doubt.
-            await until(lambda: not kv._loop_state().dispatcher.leader_ready)
+            await until(lambda: not kv._submitter.loop_state().dispatcher.leader_ready)
         reasons = [f"{node.address}: {node.name} has no leader" for node in cluster.nodes[1:]]
         reasons.append("nothing is listening at")
         await wait_for_no_leader_reasons(kv, *reasons)
@@ -271,9 +271,9 @@ async def test_client_reconnects_to_followers_when_leader_is_silent(
     async with kv:
         await kv.put(b"a", b"1")
         for node in (second, third):
-            await until(lambda node=node: kv._loop_state().pool._links[node.address].state is LinkState.READY)
+            await until(lambda node=node: kv._submitter.loop_state().pool._links[node.address].state is LinkState.READY)
             await node.stop()
-            await until(lambda node=node: kv._loop_state().pool._links[node.address].state is LinkState.IDLE)
+            await until(lambda node=node: kv._submitter.loop_state().pool._links[node.address].state is LinkState.IDLE)
             await node.start()
         first.silent = True
         call = asyncio.ensure_future(kv.put(b"b", b"2", timeout=PATIENCE_S))
@@ -334,7 +334,7 @@ async def test_local_reads_fail_over_to_another_replica(cluster: FakeCluster) ->
 async def test_local_reads_prefer_follower(cluster: FakeCluster) -> None:
     async with kvstore.connect(cluster.endpoints) as kv:
         await kv.put(b"a", b"1")
-        pool = kv._loop_state().pool
+        pool = kv._submitter.loop_state().pool
         pool._replica = pool.choose(Route.LEADER)
         await until(lambda: pool.choose(Route.REPLICA) is not pool.choose(Route.LEADER))
         await kv.get(b"a", level="local")
@@ -344,7 +344,7 @@ async def test_local_reads_prefer_follower(cluster: FakeCluster) -> None:
 async def test_local_reads_rotate_over_followers(cluster: FakeCluster) -> None:
     async with kvstore.connect(cluster.endpoints) as kv:
         await kv.put(b"a", b"1")
-        pool = kv._loop_state().pool
+        pool = kv._submitter.loop_state().pool
         await until(lambda: all(link.state is LinkState.READY for link in pool._links.values()))
         for _ in range(2):
             pool._rotate_replica_at = 0
@@ -355,7 +355,7 @@ async def test_local_reads_rotate_over_followers(cluster: FakeCluster) -> None:
 
 async def read_after_rotations(kv: kvstore.Client) -> None:
     """Connect to every member, and make a local read after each of four rotations."""
-    pool = kv._loop_state().pool
+    pool = kv._submitter.loop_state().pool
     await kv.put(b"a", b"1")
     await until(lambda: len(pool._links) == 3)
     await until(
@@ -411,12 +411,12 @@ async def test_client_tracks_added_and_removed_members(cluster: FakeCluster) -> 
     cluster.nodes.append(extra)
     async with kvstore.connect(cluster.nodes[0].address) as kv:
         await kv.put(b"a", b"1")
-        await until(lambda: extra.address in kv._loop_state().pool._links)
+        await until(lambda: extra.address in kv._submitter.loop_state().pool._links)
         cluster.nodes.remove(extra)
         await extra.stop()
         cluster.nodes[0].script.append(fail("no_leader"))  # triggers a membership refresh
         await kv.put(b"b", b"2")
-        await until(lambda: extra.address not in kv._loop_state().pool._links)
+        await until(lambda: extra.address not in kv._submitter.loop_state().pool._links)
 
 
 async def test_client_fails_over_to_member_that_joined_after_it_connected(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -426,7 +426,7 @@ async def test_client_fails_over_to_member_that_joined_after_it_connected(monkey
         newcomer = FakeNode(cluster, "n2")
         await newcomer.start()
         cluster.nodes.append(newcomer)
-        await until(lambda: newcomer.address in kv._loop_state().pool._links)
+        await until(lambda: newcomer.address in kv._submitter.loop_state().pool._links)
         await cluster.nodes[0].stop()
         cluster.elect(newcomer)
         await kv.put(b"b", b"2")
@@ -436,7 +436,7 @@ async def test_stale_configuration_does_not_remove_known_members(cluster: FakeCl
     """A node that has lost its disk reports the initial membership, which may be out of date."""
     async with kvstore.connect(cluster.nodes[0].address) as kv:
         await kv.put(b"a", b"1")
-        pool = kv._loop_state().pool
+        pool = kv._submitter.loop_state().pool
         status = await kv.status()
         await until(lambda: len(pool._links) == len(cluster.nodes) and pool._leader_term > 0)
         (link,) = [link for link in pool._links.values() if link.is_configured]
@@ -467,7 +467,7 @@ def test_invalid_endpoints_are_rejected(text: str) -> None:
 
 def test_endpoints_come_from_the_environment(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("KVSTORE_ENDPOINTS", "127.0.0.1:1, [::1]:2,127.0.0.1:1")
-    assert kvstore.connect()._endpoints == ("127.0.0.1:1", "[::1]:2")
+    assert kvstore.connect()._submitter._endpoints == ("127.0.0.1:1", "[::1]:2")
     monkeypatch.delenv("KVSTORE_ENDPOINTS")
     with pytest.raises(ValueError, match="KVSTORE_ENDPOINTS"):
         kvstore.connect()

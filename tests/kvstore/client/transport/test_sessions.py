@@ -322,7 +322,7 @@ async def test_bytes_in_flight_are_limited(kv: Client, node: FakeNode, monkeypat
     assert len(node.writes) == 4
     delayed.release()
     await asyncio.gather(*calls)
-    assert kv._loop_state().sessions._in_flight_bytes == 0
+    assert kv._submitter.loop_state().sessions._in_flight_bytes == 0
 
 
 async def test_write_is_retried_while_session_is_full(kv: Client, node: FakeNode) -> None:
@@ -372,7 +372,7 @@ async def test_session_expiry_fails_only_in_doubt_writes(
     await kv.put(b"first", b"")
     # Delay retries: a rejected write that was resent on the broken connection would also be in doubt.
     monkeypatch.setattr(client_call, "BACKOFF_MIN_S", client_call.BACKOFF_MAX_S)
-    monkeypatch.setattr(kv._loop_state().dispatcher, "_rng", _MaxBackoffRandom())
+    monkeypatch.setattr(kv._submitter.loop_state().dispatcher, "_rng", _MaxBackoffRandom())
 
     # Two writes are rejected. The other three get no response before the connection closes, so they are in doubt.
     def close_and_expire(node: FakeNode, connection: object, frame: Write | Read) -> None:
@@ -398,11 +398,11 @@ async def test_busy_session_is_not_renewed(kv: Client, node: FakeNode) -> None:
     """Renewal is triggered manually, so that a slow machine cannot make the session appear idle."""
     for _ in range(3):
         await kv.put(b"a", b"")
-        kv._loop_state().sessions._renew()
+        kv._submitter.loop_state().sessions._renew()
     await kv.put(b"a", b"")
     assert KeepSession not in session_requests(node)
     for _ in range(2):
-        kv._loop_state().sessions._renew()
+        kv._submitter.loop_state().sessions._renew()
     await until(lambda: KeepSession in session_requests(node))
 
 
@@ -441,7 +441,7 @@ async def test_closing_works_without_a_reachable_node() -> None:
         endpoints = cluster.endpoints
     kv = await kvstore.connect(endpoints)
     write = asyncio.ensure_future(kv.put(b"a", b""))
-    await until(lambda: kv._loop_state().pool._waiters)
+    await until(lambda: kv._submitter.loop_state().pool._waiters)
     await kv.close()
     with pytest.raises(Unavailable) as caught:
         await write

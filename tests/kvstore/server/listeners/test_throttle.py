@@ -153,5 +153,5 @@ def test_limits_are_compatible_with_client() -> None:
 
     overhead = throttle_module._REQUEST_OVERHEAD_BYTES
     assert (READS_MAX + WINDOW + KEEP_ALIVE_SLOTS) * (overhead + 200) < QUEUED_BYTES_MAX
-    assert Client(["127.0.0.1:1"])._timeout_s > 2 * QUEUE_TIMEOUT_S
+    assert Client(["127.0.0.1:1"])._submitter._timeout_s > 2 * QUEUE_TIMEOUT_S
     assert 1.0 + POLL_MAX_S < SILENCE_TIMEOUT_S, "throttling must not trigger the client's silence timeout"

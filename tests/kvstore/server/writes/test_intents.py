@@ -169,11 +169,13 @@ def test_intent_without_write_permission_does_not_delay_writes(cluster: Cluster)
         admin = cluster.client(*NAMES, name="admin")
         reader = cluster.client(*NAMES, name="reader")
         await admin.access_add("reader", read=[""], write=["own/"], secret=SECRET)
-        await reader._await_result(_send(reader, IntentBegin(1, 1, (A,), ((b"", b""),), (A,), 1000, 2000), 5))
+        await reader._submitter.await_result(
+            _send(reader._submitter, IntentBegin(1, 1, (A,), ((b"", b""),), (A,), 1000, 2000), 5)
+        )
         started_at = cluster.time.monotonic()
         await admin.put(A, "1")
         assert cluster.time.monotonic() - started_at < 0.1
-        await reader._await_result(_send(reader, IntentEnd(1, 1), 5))
+        await reader._submitter.await_result(_send(reader._submitter, IntentEnd(1, 1), 5))
 
     cluster.run(scenario())
 
@@ -186,8 +188,8 @@ def test_unreleased_intents_do_not_delay_unrelated_transactions(cluster: Cluster
         await admin.access_add("eve", read=["eve"], write=["eve"], secret=SECRET)
 
         def request_intent(kv: Client, session: int, *keys: bytes) -> asyncio.Future[object]:
-            call = _send(kv, IntentBegin(session, 1, keys, (), keys, 60_000, 2000), 60)
-            return asyncio.ensure_future(kv._await_result(call))
+            call = _send(kv._submitter, IntentBegin(session, 1, keys, (), keys, 60_000, 2000), 60)
+            return asyncio.ensure_future(kv._submitter.await_result(call))
 
         eve_intents = [request_intent(eve, session, b"eve") for session in range(4)]
         await asyncio.sleep(0.1)

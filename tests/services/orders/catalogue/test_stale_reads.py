@@ -44,7 +44,7 @@ async def test_only_anonymous_reads_survive_quorum_loss_for_one_second(
 
         assert await quote_status(1) == 200
         assert await statuses() == await statuses(staff.headers) == await statuses(customer.headers) == {200}
-        read = shop.orders_store._read
+        read = shop.orders_store._submitter.read
 
         async def read_without_quorum(request: Any, level: int, *args: Any) -> object:
             if level == ReadLevel.LINEARIZABLE:
@@ -52,7 +52,7 @@ async def test_only_anonymous_reads_survive_quorum_loss_for_one_second(
             return await read(request, level, *args)
 
         with monkeypatch.context() as partition:
-            partition.setattr(shop.orders_store, "_read", read_without_quorum)
+            partition.setattr(shop.orders_store._submitter, "read", read_without_quorum)
             assert await statuses() == {200}
             assert await statuses(staff.headers) == await statuses(customer.headers) == {503}
             assert await quote_status(5) == 200
@@ -69,7 +69,7 @@ async def lagging_shop(store: kvstore.Client, monkeypatch: pytest.MonkeyPatch) -
     stop_staleness_clock(monkeypatch)
     async with Shop(store, with_users=False) as shop:
         await shop.stock(await shop.staff(), "cup", 5)
-        read = shop.orders_store._read
+        read = shop.orders_store._submitter.read
         revision = shop.orders_store.revision
 
         async def read_old_revision(request: Any, level: int, *args: Any) -> object:
@@ -80,7 +80,7 @@ async def lagging_shop(store: kvstore.Client, monkeypatch: pytest.MonkeyPatch) -
                 request = replace(request, revision=revision)
             return await read(request, level, *args)
 
-        monkeypatch.setattr(shop.orders_store, "_read", read_old_revision)
+        monkeypatch.setattr(shop.orders_store._submitter, "read", read_old_revision)
         yield shop
 
 
@@ -119,6 +119,6 @@ async def test_replica_does_not_fill_the_caches_that_writes_trust(
     await load_prices(store)
     await Categories(store).ensure(["Kitchen"], None)
     for load, scans in ((Pricing(store).read, 1), (Categories(store).tree, 2)):
-        with patch.object(store, "_read", wraps=store._read) as read, max_staleness(1):
+        with patch.object(store._submitter, "read", wraps=store._submitter.read) as read, max_staleness(1):
             await load()
         assert [call.args[1] for call in read.call_args_list] == [ReadLevel.LOCAL, *[ReadLevel.LINEARIZABLE] * scans]

@@ -9,6 +9,7 @@ import pytest
 from msgspec.structs import replace
 
 import kvstore
+from kvstore.client.submitter import Submitter
 from kvstore.client.transport.pool import Route
 from kvstore.protocol.codec import ReadLevel
 from services.orders.checkout.carts import Cart, CartLine, Carts, cart_operations, read_cart
@@ -25,20 +26,20 @@ __all__ = ["shop"]
 @pytest.fixture(autouse=True)
 def _lagging_replica(monkeypatch: pytest.MonkeyPatch) -> None:
     """Serve `local` reads from the oldest state that the store may return: the last one that the client has seen."""
-    read = kvstore.Client._read
+    read = Submitter.read
 
     def at_revision(request: Any, revision: int) -> Any:
         if isinstance(request, kvstore.Txn):
             return replace(request, success=tuple(at_revision(part, revision) for part in request.success))
         return replace(request, revision=request.revision or revision)
 
-    async def read_oldest(client: kvstore.Client, request: Any, level: int, *arguments: Any) -> object:
+    async def read_oldest(submitter: Submitter, request: Any, level: int, *arguments: Any) -> object:
         if level != ReadLevel.LOCAL:
-            return await read(client, request, level, *arguments)
+            return await read(submitter, request, level, *arguments)
         # Skip the client's bookkeeping, which would learn the store's current revision from the result.
-        return await client._submit_read(at_revision(request, client._revision), level, *arguments).future
+        return await submitter.submit_read(at_revision(request, submitter.revision), level, *arguments).future
 
-    monkeypatch.setattr(kvstore.Client, "_read", read_oldest)
+    monkeypatch.setattr(Submitter, "read", read_oldest)
     monkeypatch.setattr(QueueMember, "refresh", AsyncMock())  # its quorum read would end the lag
 
 
@@ -78,7 +79,7 @@ async def test_carts_are_changed_and_ordered_without_a_replica(shop: Shop) -> No
     ada = await shop.customer()
     await cart_changed_elsewhere(shop, ada)
     carts = Carts(shop.orders_store)
-    with patch.object(shop.orders_store, "_read", wraps=shop.orders_store._read) as read:
+    with patch.object(shop.orders_store._submitter, "read", wraps=shop.orders_store._submitter.read) as read:
         newest = await carts.newest(ada.id)
         cart = (await carts.put_lines(ada.id, newest.cart.id, {"cup": 3}, lambda _: None)).cart
         body = {"cart_id": cart.id, "cart_version": cart.version, "expected_total": 300}

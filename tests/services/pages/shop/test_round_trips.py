@@ -49,8 +49,8 @@ async def measure_purchase(pages: Pages, visitor: Visitor, *, is_buy_now: bool =
     costs: dict[str, Cost] = {}
 
     async def measure(step: str, work: Awaitable[object]) -> None:
-        for client in clients:
-            client._freshness.reset()  # as if the buyer had paused, so no step benefits from an earlier quorum read
+        for client in clients:  # as if the buyer had paused, so no step benefits from an earlier quorum read
+            client._submitter._freshness.reset()
         async with round_trips(clients) as requests:
             await work
         quorum_requests = sum(map(len, requests.trips))

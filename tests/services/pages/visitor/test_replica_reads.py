@@ -10,8 +10,8 @@ import pytest
 from aiohttp import web
 from PIL import Image
 
-import kvstore
 from demo.seed.load import load_prices
+from kvstore.client.submitter import Submitter
 from kvstore.client.transport.pool import Route
 from services.shared.api.endpoints import Api, Endpoint
 from tests.services.pages.conftest import Pages
@@ -40,8 +40,8 @@ def record_leader_requests(monkeypatch: pytest.MonkeyPatch) -> list[str]:
         return record_and_send
 
     monkeypatch.setattr(Api, "_authenticate", mark_request)
-    for name in ("_read", "_write"):
-        monkeypatch.setattr(kvstore.Client, name, recording(getattr(kvstore.Client, name)))
+    for name in ("read", "write"):
+        monkeypatch.setattr(Submitter, name, recording(getattr(Submitter, name)))
     return paths
 
 

@@ -1,0 +1,315 @@
+"""Submits a client's requests to the transport, and waits for their results.
+
+A client can be used on several event loops, each with its own connections and session. A forked child also opens its
+own. The newest revision that the client has seen is shared by all of them, so that `local` reads never go back in time.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import random
+from asyncio import get_running_loop
+from collections.abc import Callable, Sequence
+from typing import TypeVar
+
+from kvstore.client.blocks import outside_blocks
+from kvstore.client.checks.arguments import validate_timeout
+from kvstore.client.checks.forks import register_for_forks
+from kvstore.client.denials import explain_denial
+from kvstore.client.fence import required_fences, write_fenced
+from kvstore.client.refusals import find_rejected_key
+from kvstore.client.staleness import Freshness
+from kvstore.client.tracing import Traceable
+from kvstore.client.transport.call import AdminCall, Call, ReadCall
+from kvstore.client.transport.cluster_pin import ClusterPin
+from kvstore.client.transport.connection import Connector
+from kvstore.client.transport.loop_state import CLOSE_TIMEOUT_S, LoopState
+from kvstore.client.transport.pool import Route
+from kvstore.client.transport.session import LateResultCall, WriteCall
+from kvstore.client.transport.tls import ClientTls
+from kvstore.client.transport.url import Credentials
+from kvstore.protocol import codec, limits, model
+from kvstore.protocol.errors import InternalError, Refused, Unavailable
+from kvstore.protocol.model import CommandsResult, Member, NodeStatus, Range, RangeResult, Txn, TxnResult
+from kvstore.system.cancellation import clean_up
+
+_T = TypeVar("_T")
+OnSubmit = Callable[[WriteCall], None] | None
+_log = logging.getLogger("kvstore")
+
+
+class Submitter:
+    """The connections of one client, and what it has learnt from the responses."""
+
+    def __init__(
+        self,
+        client: Traceable,
+        endpoints: Sequence[str],
+        *,
+        timeout_s: float,
+        cluster_id: str,
+        cluster_pin: ClusterPin,
+        credentials: Credentials | None,
+        connector: Connector | None,
+        tls: ClientTls | None,
+        rng: random.Random | None,
+    ) -> None:
+        """Create a submitter without connecting. The locks and tracing hooks of `client` apply to its requests."""
+        self._client = client
+        self._endpoints = tuple(endpoints)
+        self._timeout_s = timeout_s
+        self._cluster_id = cluster_id
+        self.cluster_pin = cluster_pin
+        self._credentials = credentials
+        self.connector = connector
+        self.tls = tls
+        self._rng = rng
+        self.check_loop: Callable[[asyncio.AbstractEventLoop], None] = lambda loop: None
+        """Called before the client starts to use a loop, which it prevents by raising an exception."""
+        self.last_cluster_id = ""
+        self.revision = 0
+        self._freshness = Freshness()
+        self.closed = False
+        self._state: LoopState | None = None  # cached for the most recently used loop
+        self._states: dict[asyncio.AbstractEventLoop, LoopState] = {}
+        register_for_forks(self)
+
+    def start(self) -> None:
+        self.closed = False
+        self.loop_state().pool.start_connecting()
+
+    async def close(self) -> None:
+        """Close the session and connections of every loop."""
+        if self.closed:
+            return
+        self.closed = True
+        states, self._states, self._state = self._states, {}, None
+        current_state = states.pop(asyncio.get_running_loop(), None)
+        pending_closes = [
+            asyncio.wrap_future(asyncio.run_coroutine_threadsafe(state.close(), loop))
+            for loop, state in states.items()
+            if loop.is_running()
+        ]
+        if current_state is not None:
+            await clean_up(current_state.close())
+        if pending_closes:  # a loop that is shutting down may never run them
+            await asyncio.wait(pending_closes, timeout=2 * CLOSE_TIMEOUT_S)
+
+    def timeout(self, timeout: float | None) -> float:
+        return self._timeout_s if timeout is None else validate_timeout(timeout)
+
+    # --- writes -------------------------------------------------------------------------------------------------------
+
+    async def write(self, request: model.Mutation, timeout: float | None, on_submit: OnSubmit = None) -> object:
+        """Return the result of a write, which is conditional on any locks whose blocks enclose the caller."""
+        if fences := required_fences(self._client, request):
+            with outside_blocks():
+                return await write_fenced(request, fences, lambda fenced: self.write(fenced, timeout, on_submit))
+        if self._client._tracing.around_request is not None:
+            with self._client._tracing.around_request(request):
+                return await self.await_result(self.submit_write(request, timeout, on_submit), request)
+        return await self.await_result(self.submit_write(request, timeout, on_submit), request)
+
+    def submit_write(self, request: model.Mutation, timeout: float | None, on_submit: OnSubmit = None) -> WriteCall:
+        body = _encode(request)
+        limits.check_mutation(request, len(body))
+        state = self.loop_state()
+        loop = state.loop
+        call = WriteCall(state.dispatcher, loop, loop.time() + self.timeout(timeout), body, state.sessions)
+        state.sessions.submit(call)
+        if on_submit is not None:
+            on_submit(call)
+        return call
+
+    def submit_commands(
+        self, request: model.RunCommands, timeout: float | None, on_late: Callable[[CommandsResult], object]
+    ) -> LateResultCall:
+        """Submit a write whose result goes to `on_late` if it arrives after the timeout."""
+        body = _encode(request)
+        noop = _encode(model.RunCommands(request.root, ()))
+        limits.check_mutation(request, len(body))
+        state = self.loop_state()
+        deadline = state.loop.time() + self.timeout(timeout)
+        call = LateResultCall(state.dispatcher, state.loop, deadline, body, state.sessions, noop, on_late)
+        state.sessions.submit(call)
+        return call
+
+    # --- reads --------------------------------------------------------------------------------------------------------
+
+    async def read_records(
+        self, request: Range | Txn, level: int, revision: int, timeout: float | None, route: Route
+    ) -> object:
+        """Read like `read`, but from a replica if an enclosing `max_staleness` block allows it."""
+        if self._freshness.allows_local_read():
+            cluster_id = self.last_cluster_id
+            result = await self.read(request, codec.ReadLevel.LOCAL, revision, timeout, Route.REPLICA)
+            if cluster_id == self.last_cluster_id:  # a restored cluster's replica may lag by any amount
+                return result
+        started_at = self._freshness.now()
+        result = await self.read(request, level, revision, timeout, route)
+        if level == codec.ReadLevel.LINEARIZABLE:
+            self._freshness.confirm(started_at)
+        return result
+
+    async def read(
+        self, request: model.Read, level: int, revision: int, timeout: float | None, route: Route, address: str = ""
+    ) -> object:
+        if self._client._tracing.around_request is not None:
+            with self._client._tracing.around_request(request):
+                return await self.await_result(
+                    self.submit_read(request, level, revision, timeout, route, address), request
+                )
+        return await self.await_result(self.submit_read(request, level, revision, timeout, route, address), request)
+
+    def submit_read(
+        self, request: model.Read, level: int, revision: int, timeout: float | None, route: Route, address: str = ""
+    ) -> ReadCall:
+        body = _encode(request)
+        limits.check_read(request, len(body))
+        state = self.loop_state()
+        loop = state.loop
+        # Capture the minimum revision now, so that later responses cannot raise it while this read is pending.
+        needs_min_revision = level == codec.ReadLevel.LOCAL and type(request) not in (model.Export, model.Report)
+        min_revision = max(self.revision, revision) if needs_min_revision else 0
+        deadline = loop.time() + self.timeout(timeout)
+        call = ReadCall(state.dispatcher, loop, deadline, body, level, min_revision, route, address)
+        state.dispatcher.submit_read(call)
+        return call
+
+    async def read_at(self, request: Range, timeout: float | None) -> RangeResult:
+        """Read at a revision that an earlier read returned.
+
+        A committed revision is immutable, so any node that has applied it can respond without a quorum. The leader is
+        preferred, because followers may lag.
+        """
+        result = await self.read_records(request, codec.ReadLevel.LOCAL, request.revision, timeout, Route.ANY)
+        return expect(result, RangeResult)
+
+    async def read_for_transaction(self, request: Range, timeout: float | None) -> RangeResult:
+        """Read regardless of `max_staleness`: the commit compares only revisions, and a replica may have diverged."""
+        if request.revision:
+            result = await self.read(request, codec.ReadLevel.LOCAL, request.revision, timeout, Route.ANY)
+        else:
+            started_at = self._freshness.now()
+            result = await self.read(request, codec.ReadLevel.LINEARIZABLE, 0, timeout, Route.ANY)
+            self._freshness.confirm(started_at)
+        return expect(result, RangeResult)
+
+    # --- the cluster --------------------------------------------------------------------------------------------------
+
+    async def status(self, address: str, digest: bool, timeout: float | None) -> NodeStatus:
+        state = self.loop_state()
+        call = AdminCall(
+            state.dispatcher,
+            state.loop,
+            state.loop.time() + self.timeout(timeout),
+            lambda id: codec.StatusRequest(id, digest),
+            is_change=False,
+            address=address,
+        )
+        state.dispatcher.submit(call)
+        return expect(await self.await_result(call), codec.StatusAnswer).status
+
+    async def change_members(
+        self, make_frame: Callable[[int], codec.ClientFrame], timeout: float | None
+    ) -> tuple[Member, ...]:
+        state = self.loop_state()
+        loop = state.loop
+        call = AdminCall(state.dispatcher, loop, loop.time() + self.timeout(timeout), make_frame, is_change=True)
+        state.dispatcher.submit(call)
+        return expect(await self.await_result(call), codec.AdminAnswer).members
+
+    # --- results ------------------------------------------------------------------------------------------------------
+
+    async def await_result(self, call: Call, request: object = None) -> object:
+        """Return the result of `call`, and note its revision. `request` is used to explain a `Refused` error."""
+        revision_before = self.revision
+        try:
+            result = await call.future
+        except asyncio.CancelledError:
+            call.drop()
+            raise
+        except Refused as error:
+            error.key = find_rejected_key(request, error)
+            explain_denial(request, error)
+            raise
+        revision: int = getattr(result, "revision", 0)
+        if revision > self.revision:
+            self.revision = revision
+        elif revision < revision_before == self.revision and isinstance(result, (RangeResult, TxnResult)):
+            self.revision = revision  # after a disk rollback, local reads must not wait for lost revisions
+        return result
+
+    # --- event loops --------------------------------------------------------------------------------------------------
+
+    def loop_state(self) -> LoopState:
+        """Return the connections and session of the running loop. Raises `Unavailable` if the client is closed."""
+        state = self._state
+        if state is not None and state.loop is get_running_loop() and not state.closed:
+            return state
+        return self._enter_loop(get_running_loop())
+
+    def _enter_loop(self, loop: asyncio.AbstractEventLoop) -> LoopState:
+        self.check_loop(loop)
+        if self.closed:
+            raise client_closed_error()
+        for stale_loop in [other for other, state in tuple(self._states.items()) if state.closed or other.is_closed()]:
+            self._states.pop(stale_loop, None)
+        state = self._states.get(loop)
+        if state is None:
+            state = self._states[loop] = LoopState(
+                loop,
+                self._endpoints,
+                timeout_s=self._timeout_s,
+                cluster_id=self._cluster_id,
+                cluster_pin=self.cluster_pin,
+                credentials=self._credentials,
+                connector=self.connector,
+                tls=self.tls,
+                rng=self._rng,
+                on_cluster_found=self._on_cluster_found,
+            )
+        self._state = state
+        return state
+
+    async def leave_loop(self) -> None:
+        """Close the session and connections of the most recently used loop. The next request opens new ones."""
+        if self._state is not None:
+            await self._state.close()
+
+    def _on_cluster_found(self, cluster_id: str) -> bool:
+        """Record the connected cluster, and return True if it replaced a different one.
+
+        Revisions seen in the previous cluster are meaningless in the new one, and are discarded.
+        """
+        previous_id, self.last_cluster_id = self.last_cluster_id, cluster_id
+        if not previous_id or previous_id == cluster_id:
+            return False
+        self.revision = 0
+        self._freshness.reset()
+        _log.warning("cluster %s has replaced cluster %s, and this client now uses it", cluster_id, previous_id)
+        return True
+
+    def _reset_after_fork(self) -> object:
+        states, self._states, self._state = self._states, {}, None
+        return states
+
+
+def client_closed_error() -> Unavailable:
+    return Unavailable("this client is closed; to open it again, use `async with` or `with`", code="closed")
+
+
+def expect(result: object, expected_type: type[_T]) -> _T:
+    if not isinstance(result, expected_type):
+        raise InternalError(f"the server responded with {type(result).__name__} instead of {expected_type.__name__}")
+    return result
+
+
+def _encode(request: model.Mutation | model.Read) -> bytes:
+    try:
+        if (size_bytes := limits.payload_bytes(request)) > model.REQUEST_BYTES_MAX:  # encoding would copy all of it
+            raise limits.request_too_large(size_bytes)
+        return codec.encode_request(request)
+    except (OverflowError, RecursionError) as error:
+        raise Refused(f"this request cannot be encoded: {error}", code="invalid_request") from None
