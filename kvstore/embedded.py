@@ -23,8 +23,8 @@ import threading
 from collections.abc import AsyncGenerator, Callable
 from typing import TYPE_CHECKING, Any
 
+from kvstore.client.bridge.loop_thread import wait_for_dropped_clients
 from kvstore.client.checks.forks import register_for_forks
-from kvstore.client.loop_thread import wait_for_dropped_clients
 from kvstore.client.sync import DualClient, SyncClient
 from kvstore.client.transport.cluster_pin import ClusterPin
 from kvstore.client.transport.connection import ConnectionEvents

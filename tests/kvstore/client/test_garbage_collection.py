@@ -24,7 +24,7 @@ import kvstore
 from bench.rig.environment import ROOT
 from bench.rig.patience import PATIENCE_S, block_until
 from kvstore import SyncClient
-from kvstore.client import loop_thread
+from kvstore.client.bridge import loop_thread
 from tests.kvstore.client.processes import is_unlocked, run_in_child
 from tests.support.fakes.server import FakeCluster
 

@@ -26,9 +26,10 @@ import pytest
 import kvstore
 from bench.rig.patience import PATIENCE_S, block_until
 from kvstore import Client, Put, StartupError, SyncClient, Unavailable
+from kvstore.client.bridge.context import SyncContext
 from kvstore.client.coordination.lock import Election, lock_prefix
 from kvstore.client.coordination.watch import Watch
-from kvstore.client.sync import SyncContext, SyncElection, SyncTransaction, SyncWatch
+from kvstore.client.sync import SyncElection, SyncTransaction, SyncWatch
 from kvstore.client.transactions.transaction import Transaction
 
 DEAD_ENDPOINTS = ("127.0.0.1:1",)
@@ -105,7 +106,10 @@ def test_monkey_patched_threads_are_rejected(
 
 
 def test_monkey_patched_queue_is_not_used() -> None:
-    program = "import queue; queue.SimpleQueue = None; from kvstore.client import sync; sync.SimpleQueue()"
+    program = (
+        "import queue; queue.SimpleQueue = None; "
+        "from kvstore.client.bridge import client_thread; client_thread.SimpleQueue()"
+    )
     subprocess.run([sys.executable, "-c", program], check=True, timeout=PATIENCE_S)
 
 
@@ -395,7 +399,7 @@ def is_held(kv: SyncClient, context: SyncContext[Any]) -> bool:
     [
         (
             lambda kv: kv.lock("a"),
-            "use_context|SyncContext|_WatchedExit|_run_cleanup|_ClientThread._?run|call_as_caller",
+            "use_context|SyncContext|_WatchedExit|ClientThread._?run|call_as_caller",
         ),
         (lambda kv: kv.lease(PATIENCE_S), "use_context"),
         (lambda kv: kv.election("a").campaign(b"me"), "use_context"),
@@ -423,7 +427,7 @@ def test_signal_before_exit_stack_submits_release_still_releases(kv: SyncClient)
     context = kv.lock("a")
     stack = ExitStack()
     stack.enter_context(context)
-    assert interrupt_at(0, stack.close, "_ClientThread.submit")
+    assert interrupt_at(0, stack.close, "ClientThread.submit")
     assert not is_held(kv, context)
 
 

@@ -14,7 +14,7 @@ import pytest
 import kvstore
 from bench.rig.patience import PATIENCE_S, block_until
 from kvstore import Client, Put, Range, RangeResult, SyncClient, SyncTransaction, Transaction
-from kvstore.client import sync
+from kvstore.client.bridge import client_thread
 from tests.kvstore.suites.client_suite import assert_rejected
 
 
@@ -66,7 +66,7 @@ async def test_gathered_helpers_cannot_spend_one_balance_repeatedly(kv: Client, 
 def test_read_is_pending_until_its_thread_has_the_result(
     blocking_kv: SyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    wait_for_result = sync._wait_for_result
+    wait_for_result = client_thread._wait_for_result
     barrier = threading.Barrier(2, timeout=PATIENCE_S)
 
     def wake_late(queue: Any) -> object:
@@ -84,7 +84,7 @@ def test_read_is_pending_until_its_thread_has_the_result(
                 txn.put("a", "1")
             barrier.wait()
 
-    monkeypatch.setattr(sync, "_wait_for_result", wake_late)
+    monkeypatch.setattr(client_thread, "_wait_for_result", wake_late)
     with pytest.raises(RuntimeError, match="reads was pending"):
         blocking_kv.run_transaction(body)
     assert blocking_kv.get("a") is None

@@ -1,0 +1,125 @@
+"""Derives blocking methods from asyncio ones, with the same signatures and docstrings."""
+
+from __future__ import annotations
+
+import functools
+import inspect
+import re
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
+from contextlib import closing
+from typing import Any, Concatenate, Generic, ParamSpec, Protocol, TypeVar
+
+from kvstore.client.bridge.client_thread import ClientThread
+from kvstore.client.collections.collection import TransactionCollection
+from kvstore.client.transactions.transaction import Transaction
+
+P = ParamSpec("P")
+T = TypeVar("T")
+Reader = TypeVar("Reader", bound=Transaction | TransactionCollection[Any])
+Wrapped = TypeVar("Wrapped")
+Wrapped_co = TypeVar("Wrapped_co", covariant=True)
+Func = TypeVar("Func", bound=Callable[..., Any])
+
+
+def wraps(method: Callable[..., Any]) -> Callable[[Func], Func]:
+    """Apply `functools.wraps`, and strip `async` and `await` from the docstring's examples."""
+
+    def wrap(call: Func) -> Func:
+        functools.update_wrapper(call, method)
+        call.__doc__ = re.sub(r"\b(?:async|await) ", "", method.__doc__ or "")
+        return call
+
+    return wrap
+
+
+class SupportsUnwrap(Protocol[Wrapped_co]):
+    def _unwrap(self) -> tuple[ClientThread, Wrapped_co]:
+        """Return the client thread and the wrapped object."""
+
+
+class SyncWrapper(Generic[Wrapped]):
+    def __init__(self, thread: ClientThread, part: Wrapped) -> None:
+        self._thread = thread
+        self._wrapped = part
+        self._owner = thread.owner()  # keeps the client alive
+
+    def _unwrap(self) -> tuple[ClientThread, Wrapped]:
+        return self._thread, self._wrapped
+
+
+def blocking(
+    method: Callable[Concatenate[Wrapped, P], Awaitable[T]], *, uses_transaction: bool = False
+) -> Callable[Concatenate[SupportsUnwrap[Wrapped], P], T]:
+    """Return a method that runs `method` on the loop, and waits for its result."""
+
+    @wraps(method)
+    def call(self: SupportsUnwrap[Wrapped], /, *args: P.args, **kwargs: P.kwargs) -> T:
+        thread, wrapped = self._unwrap()
+        return thread.run(lambda: method(wrapped, *args, **kwargs), as_caller=uses_transaction)
+
+    return call
+
+
+def blocking_read(
+    method: Callable[Concatenate[Reader, P], Awaitable[T]],
+) -> Callable[Concatenate[SupportsUnwrap[Reader], P], T]:
+    """Like `blocking`, but the transaction counts the read as pending until the calling thread has its result."""
+
+    @wraps(method)
+    def call(self: SupportsUnwrap[Reader], /, *args: P.args, **kwargs: P.kwargs) -> T:
+        thread, reader = self._unwrap()
+        txn = reader if isinstance(reader, Transaction) else reader._txn
+        with txn._pending_reads:
+            return thread.run(lambda: method(reader, *args, **kwargs), as_caller=True)
+
+    return call
+
+
+def blocking_iterator(
+    method: Callable[Concatenate[Wrapped, P], AsyncIterator[T]],
+) -> Callable[Concatenate[SupportsUnwrap[Wrapped], P], Iterator[T]]:
+    @wraps(method)
+    def call(self: SupportsUnwrap[Wrapped], /, *args: P.args, **kwargs: P.kwargs) -> Iterator[T]:
+        thread, wrapped = self._unwrap()
+        yield from thread.iterate(method(wrapped, *args, **kwargs))
+
+    return replace_return_type(call, "AsyncIterator", "Iterator")
+
+
+def blocking_pages(
+    method: Callable[Concatenate[Wrapped, P], AsyncIterator[T]],
+    read_pages: Callable[Concatenate[Wrapped, P], AsyncIterator[Sequence[T]]],
+) -> Callable[Concatenate[SupportsUnwrap[Wrapped], P], Iterator[T]]:
+    """Return a blocking `method` that crosses threads once per page, because a crossing costs far more than an item.
+
+    `read_pages` takes the same arguments as `method`, and yields the same items in pages.
+    """
+
+    @wraps(method)
+    def call(self: SupportsUnwrap[Wrapped], /, *args: P.args, **kwargs: P.kwargs) -> Iterator[T]:
+        thread, wrapped = self._unwrap()
+        with closing(thread.iterate(read_pages(wrapped, *args, **kwargs))) as pages:
+            for page in pages:
+                for item in page:
+                    thread.check_usable()
+                    yield item
+
+    return replace_return_type(call, "AsyncIterator", "Iterator")
+
+
+def delegate(method: Callable[Concatenate[Wrapped, P], T]) -> Callable[Concatenate[SupportsUnwrap[Wrapped], P], T]:
+    """Return a method that runs `method`, which must not need the loop, in the calling thread."""
+
+    @wraps(method)
+    def call(self: SupportsUnwrap[Wrapped], /, *args: P.args, **kwargs: P.kwargs) -> T:
+        return method(self._unwrap()[1], *args, **kwargs)
+
+    return call
+
+
+def replace_return_type(call: Callable[P, T], old: str, new: str) -> Callable[P, T]:
+    """Make `help` show the wrapper's return type instead of the wrapped method's."""
+    signature = inspect.signature(call)
+    annotation = str(signature.return_annotation).replace(old, new)
+    call.__signature__ = signature.replace(return_annotation=annotation)  # type: ignore[attr-defined]
+    return call
