@@ -23,6 +23,7 @@ evaluate() { "$1" -I -c "import os, sys, sysconfig; $2" 2> /dev/null; }
 version_of() { evaluate "$1" 'print(sysconfig.get_python_version() + sys.abiflags)'; }
 is_tested() { echo "$tested_versions" | grep -qxF "$(version_of "$1")"; }
 is_optimised() { evaluate "$1" 'assert "--enable-optimizations" in sysconfig.get_config_var("CONFIG_ARGS")'; }
+is_ours() { test -e "$venv/created-by-make"; }
 has_ensurepip() { evaluate "$1" 'import ensurepip'; }
 
 is_intact() {
@@ -34,21 +35,6 @@ is_intact() {
 serves_other_checkout() {
     set -- "$venv"/lib/python*/site-packages/kvstore.pth  # conda has two names for this directory
     test -e "$1" && ! test "$(cat "$1")" -ef "$checkout"
-}
-
-# Succeeds if 3.5.0 was interrupted while deleting the environment, starting with bin/python, or before installing pip.
-was_left_unfinished() {
-    grep -q -e --without-pip "$venv/pyvenv.cfg" \
-        && { test ! -L "$venv/bin/python" || ! find "$venv/" -name '*.dist-info' | grep -q .; }
-}
-
-# Succeeds if make created the environment. Up to 3.5.0 it did not record that, but left a plain `python -m venv` with
-# pip.log. It also wrote such files into conda's and linked ones.
-is_ours() {
-    test ! -e "$venv/created-by-make" || return 0
-    test ! -e "$venv/not-created-by-make" && test ! -e "$venv/conda-meta" && test ! -L "$venv" \
-        && grep -qsE '^command = .* -m venv (--clear |--without-pip )?/' "$venv/pyvenv.cfg" \
-        && { test -e "$venv/pip.log" || was_left_unfinished; }
 }
 
 # The scripts contain the environment's absolute path. `activate` is the last one that `python -m venv` writes.
@@ -120,7 +106,8 @@ check_no_shop_runs() {
 # Keeps only the record of who created the environment, so that the next run can finish after an interruption.
 empty() {
     test -n "$(find "$venv/" ! -type d 2> /dev/null | head -n 1)" || return 0
-    is_ours || fail "$venv must be deleted because $1, but make did not create it. Move or delete it, then try again"
+    is_ours \
+        || fail "$venv must be deleted because $1, but make has no record of creating it. Move or delete it, then try again"
     processes=$(processes_using_venv)
     test -z "$processes" \
         || fail "$venv must be deleted because $1, but is in use. Stop the shop, or wait for make (processes: $processes)"
@@ -160,7 +147,6 @@ prepare() {
     if serves_other_checkout || was_interrupted || { is_ours && ! has_working_scripts; }; then
         create "$venv/bin/python"
     fi
-    is_ours || touch "$venv/not-created-by-make"
     # Neither `create` nor uv adds pip. With PYTHONPATH, ensurepip might find another pip and do nothing.
     evaluate "$venv/bin/python" 'import pip' \
         || PYTHONPATH= "$venv/bin/python" -m ensurepip --default-pip > "$venv/pip.log" \
@@ -199,7 +185,7 @@ clean() {
     elif is_ours; then
         empty "you ran make clean" && rm -r "$venv"
     elif [ -e "$venv" ]; then
-        echo "Keeping $venv, because make did not create it"
+        echo "Keeping $venv, because make has no record of creating it. Delete it if you no longer need it"
     fi
 }
 

@@ -155,8 +155,8 @@ def test_users_environment_is_used_but_never_deleted(tool: str, is_link: bool) -
     if is_link:
         Path(".venv").symlink_to(Path(".venv").rename("../elsewhere"))
     assert install().startswith("Installing")
-    assert "make did not create it" in install("PYTHON=python3")
-    assert ("make did not create it" in install(goal="clean")) != is_link
+    assert "make has no record of creating it" in install("PYTHON=python3")
+    assert ("make has no record of creating it" in install(goal="clean")) != is_link
     assert Path("../elsewhere" if is_link else ".venv", _OWN_PACKAGE.relative_to(".venv")).exists()
 
 
@@ -164,16 +164,27 @@ def test_users_environment_without_an_interpreter_is_kept() -> None:
     for name in ("created-by-make", "pip.log", "bin/python"):
         Path(".venv", name).unlink()
     Path(".venv/bin/python").symlink_to("uninstalled")
-    assert "make did not create it" in install()
+    assert "make has no record of creating it" in install()
     assert _OWN_PACKAGE.exists()
 
 
-def test_conda_environment_that_an_earlier_version_altered_is_kept() -> None:
+def test_unrecorded_environment_that_must_be_rebuilt_says_what_to_do() -> None:
+    _RECORD.unlink()
+    assert "Installing" not in install()
+    Path.cwd().rename("../renamed")
+    assert "Move or delete it, then try again" in install()
+    assert "Delete it if you no longer need it" in install(goal="clean")
+    assert _OWN_PACKAGE.exists()
+    shutil.rmtree(".venv")
+    assert "Installing" in install()
+
+
+def test_conda_environment_is_kept() -> None:
     _RECORD.unlink()
     Path(".venv/conda-meta").mkdir()
     Path(".venv/lib/python3.1").symlink_to(_LIB.name)
     assert "Error" not in install()
-    assert "make did not create it" in install("PYTHON=python3")
+    assert "make has no record of creating it" in install("PYTHON=python3")
     assert _OWN_PACKAGE.exists()
 
 
@@ -181,15 +192,13 @@ def test_directory_that_is_no_virtual_environment_is_not_altered() -> None:
     shutil.rmtree(".venv")
     Path(".venv/bin").mkdir(parents=True)
     Path(".venv/bin/tool").touch()
-    assert "make did not create it" in install()
+    assert "make has no record of creating it" in install()
     assert list(Path(".venv").rglob("*")) == [Path(".venv/bin"), Path(".venv/bin/tool")]
 
 
 @pytest.mark.parametrize(
     "missing",
     [
-        pytest.param("created-by-make bin/activate", id="broken, from 3.5.0"),
-        pytest.param("created-by-make bin/python pip.log", id="half deleted by 3.5.0"),
         pytest.param("bin/python pip.log pyvenv.cfg", id="half deleted"),
         pytest.param("bin/activate pip.log", id="half created"),
     ],
