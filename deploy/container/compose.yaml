@@ -133,14 +133,12 @@ services:
     environment:
       KVSTORE_URL: kvstore://n1:7421,n2:7421,n3:7421?ca=/certs/ca.pem&certificate=/certs/backup.pem
       KVSTORE_WRITE_KEYS: ${BACKUP_WRITE_KEYS:-}
-      RECIPIENT: ${BACKUP_RECIPIENT:-}  # legacy (2.0.0): if set, a missing write key is an error
+      # Not a setting. The follower must see a key that was put here, so that it fails instead of writing plaintext.
+      BACKUP_RECIPIENT: ${BACKUP_RECIPIENT:-}
     volumes:
       - {type: volume, source: certs, target: /certs, read_only: true, volume: {subpath: for/backup}}
       - backup:/data
-    command:
-      - sh
-      - -c
-      - exec kvstore backup --follow /data/store --keep 7d $${RECIPIENT:+--recipient "$$RECIPIENT"}
+    command: kvstore backup --follow /data/store --keep 7d
   # https://localhost:7400. The certificate is only presented to browsers; users sign in with their own access keys.
   console:
     <<: *service

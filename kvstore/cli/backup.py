@@ -55,6 +55,7 @@ _FOLLOWER_LAG_S_MAX = 3600
 _STDOUT_PATHS = ("-", "/dev/stdout", "/dev/fd/1")
 # Read a pipe's full capacity, so that a label is never split across reads.
 _PIPE_CAPACITY_BYTES = 64 * 1024
+_AGE_PUBLIC_KEY = re.compile(r"\bage1[0-9a-z]{58}\b", re.IGNORECASE)
 _UNAUTHENTICATED_WARNING = (
     "unauthenticated: no signature was verified, so anyone with write access could have forged it"
 )
@@ -133,7 +134,6 @@ unauthenticated_option = click.option(
     help="Encrypt and sign with this key. May be repeated. It is a secret, so prefer the variable KVSTORE_WRITE_KEYS.",
 )
 @click.option("--print-write-key", is_flag=True, help="Print the write key for the age private key in FILE.")
-@click.option("--recipient", "recipients", multiple=True, help="Fail unless there is a write key for this public key.")
 @click.option(
     "--labels", is_flag=True, help="With --follow: read labels from stdin, and save the latest in the manifest."
 )
@@ -151,7 +151,6 @@ def backup(
     force: bool,
     write_keys: tuple[str, ...],
     print_write_key: bool,
-    recipients: tuple[str, ...],
     labels: bool,
     output: str,
     connection: Connection,
@@ -190,8 +189,8 @@ def backup(
     modes = {
         "--print-write-key": {"print_write_key"},
         "--check": {"check", "alarm", "identity", "allow_unauthenticated"},
-        "--follow": {"follow", "keep", "base_every", "recipients", "labels"},
-        "a one-off backup": {"force", "recipients"},
+        "--follow": {"follow", "keep", "base_every", "labels"},
+        "a one-off backup": {"force"},
     }
     mode = (
         "--print-write-key" if print_write_key else "--check" if check else "--follow" if follow else "a one-off backup"
@@ -203,12 +202,6 @@ def backup(
         ):
             raise click.UsageError(f"{option.opts[0]} cannot be used with {mode}")
     keys = [WriteKey.parse(text.removeprefix("\ufeff")) for text in write_keys]
-    if set(recipients) - {key.recipient for key in keys}:
-        raise click.UsageError(
-            "encrypted backups are signed, so a public key is not enough. Run `kvstore backup --print-write-key "
-            "age.key` on the machine that holds the private key, then set KVSTORE_WRITE_KEYS to its output on this "
-            "machine"
-        )
     if print_write_key:
         with _handle_os_errors(f"read {file}"):
             key = Identity(file).write_keys[0]  # a shop's second key must stay secret, even its public half
@@ -233,6 +226,8 @@ def _follow(
         raise click.UsageError("--follow needs a directory, which is created if it does not exist")
     if labels and stat.S_IFMT(os.fstat(0).st_mode) not in (stat.S_IFIFO, stat.S_IFSOCK):
         raise click.UsageError("--labels needs a pipe as standard input")
+    if not keys:
+        _reject_misplaced_key()
     log = server_log("backup", "auto", "info")
 
     def read_label() -> None:
@@ -254,6 +249,20 @@ def _follow(
     advice = "If the disk is full, free some space or lower --keep. The backup resumes when you run the command again"
     with _handle_os_errors(f"write {path}", advice), closing(DirectoryWriter(path, keys)) as writer:
         connection.call(run)
+
+
+def _reject_misplaced_key() -> None:
+    """Raise `click.UsageError` if any environment variable contains a public key or a write key.
+
+    A follower runs unattended, so nobody would notice that it ignores the key and writes plaintext.
+    """
+    for name, value in os.environ.items():
+        if _AGE_PUBLIC_KEY.search(value):
+            raise click.UsageError(
+                f"{name} contains an age key, but only KVSTORE_WRITE_KEYS encrypts backups, and it is not set. Set it "
+                "(with Compose, BACKUP_WRITE_KEYS) to the output of `kvstore backup --print-write-key age.key`. If "
+                f"you want unencrypted backups, unset {name}"
+            )
 
 
 @contextmanager

@@ -1,5 +1,5 @@
 # Continuous backup to a dedicated volume. The `backup` Secret contains KVSTORE_URL and KVSTORE_WRITE_KEYS, which
-# encrypts and signs the backups. If it still sets RECIPIENT (from 2.0.0), a missing write key is an error.
+# encrypts and signs the backups.
 # No probes are needed, because the nodes raise an alarm if the backup lags or fails.
 apiVersion: apps/v1
 kind: StatefulSet
@@ -31,7 +31,7 @@ spec:
             - -c
             - |
               while sleep 1d; do nice kvstore backup --check --alarm /data/store; done &
-              exec kvstore backup --follow /data/store --keep 7d ${RECIPIENT:+--recipient "$RECIPIENT"}
+              exec kvstore backup --follow /data/store --keep 7d
           envFrom:
             - secretRef: {name: backup}
           resources:

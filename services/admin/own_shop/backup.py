@@ -154,7 +154,7 @@ class Backup:
             _start_next_generation(generation)
             raise
         await self._record_rollbacks(store, generation)
-        options = (generation / "store", "--keep", f"{_RETENTION_S}s", "--recipient", self._keys.recipient, "--labels")
+        options = (generation / "store", "--keep", f"{_RETENTION_S}s", "--labels")
         async with self._spawn_backup("--follow", *options) as follower, asyncio.TaskGroup() as tasks:
             assert follower.stdin is not None
             verifying = tasks.create_task(self._verify_periodically(generation))

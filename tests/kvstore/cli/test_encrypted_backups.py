@@ -2,7 +2,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from pathlib import Path
-from unittest.mock import AsyncMock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
@@ -47,21 +47,56 @@ def test_restoring_encrypted_backup_requires_its_private_key(
 
 
 @pytest.mark.parametrize(
-    ("option", "value", "code", "message"),
-    [
-        ("--write-key", f"age1x:{'5' * 64}", 5, "valid age public key"),
-        ("--write-key", f"age1x:{'5' * 63}", 5, "malformed write key"),
-        ("--recipient", "age1x", 2, "--print-write-key"),
-    ],
+    ("key", "message"), [(f"age1x:{'5' * 64}", "valid age public key"), (f"age1x:{'5' * 63}", "malformed write key")]
 )
 def test_invalid_write_key_leaves_no_file(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str], option: str, value: str, code: int, message: str
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], key: str, message: str
 ) -> None:
-    assert run(["backup", str(tmp_path / "file"), option, value]) == code
+    assert run(["backup", str(tmp_path / "file"), "--write-key", key]) == 5
     error = capsys.readouterr().err
     assert message in error
     assert "555" not in error.replace(str(tmp_path), "")
     assert list(tmp_path.iterdir()) == []
+
+
+@pytest.fixture
+def follower(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Mock:
+    """Replace the follower's loop, so that the command returns once it has opened its directory."""
+    follower = Mock(return_value=Mock(run=AsyncMock()))
+    monkeypatch.setattr("kvstore.cli.backup.Follower", follower)
+    monkeypatch.setattr("kvstore.cli.backup.server_log", Mock())
+    monkeypatch.setenv("KVSTORE_WRITE_KEYS", "")  # as in the deployments' default settings
+    monkeypatch.chdir(tmp_path)
+    return follower
+
+
+@pytest.mark.parametrize(
+    ("name", "template"),
+    [("RECIPIENT", "{public}"), ("BACKUP_RECIPIENT", "{public}"), ("KVSTORE_WRITE_KEY", "{public}:{secret}")],
+)
+def test_follower_with_a_key_in_another_variable_writes_no_plaintext(
+    follower: Mock, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], name: str, template: str
+) -> None:
+    write_key = generate_key(Path("key"))
+    public, secret = write_key.split(":")
+    monkeypatch.setenv(name, template.format(public=public, secret=secret))
+    assert run(["backup", "--follow", "backups"]) == 2
+    error = capsys.readouterr().err
+    assert f"{name} contains an age key" in error
+    assert "--print-write-key" in error
+    assert secret not in error
+    assert not Path("backups").exists()
+
+    monkeypatch.setenv("KVSTORE_WRITE_KEYS", write_key)
+    assert run(["backup", "--follow", "backups"]) == 0
+    assert follower.call_args.args[1].recipients == (public,)
+
+
+@pytest.mark.parametrize("value", ["", "ada@example.com"])
+def test_follower_without_any_key_writes_plaintext(follower: Mock, monkeypatch: pytest.MonkeyPatch, value: str) -> None:
+    monkeypatch.setenv("BACKUP_RECIPIENT", value)
+    assert run(["backup", "--follow", "backups"]) == 0
+    assert follower.call_args.args[1].recipients == ()
 
 
 @pytest.mark.parametrize("mangle", MANGLINGS.values(), ids=MANGLINGS)
