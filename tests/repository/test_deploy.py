@@ -383,7 +383,6 @@ def known_metrics() -> dict[str, set[str]]:
     web = Metrics(shop)
     web.record_start()
     web.record_end("GET", "/", 200, 0.0)
-    web.publish()
     WorkMetrics(shop, ["pay"], ["code"])
     deliveries, lag = delivery_metrics(shop)
     deliveries.labels("orders", "delivered")

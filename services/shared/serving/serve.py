@@ -179,7 +179,6 @@ async def _serve(service: str, build: BuildApp, serving: ServeOptions) -> None:
                 log.info("stopping", in_flight=app[STATE].in_flight, streams=app[STATE].streams)
                 app[STATE].stopping = True
         finally:
-            app[METRICS].publish()
             if serving.access_log is not None:
                 serving.access_log.flush()
     log.info("stopped")
