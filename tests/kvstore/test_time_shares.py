@@ -23,6 +23,7 @@ from kvstore.redis.gateway.cluster import matching
 from kvstore.redis.gateway.commands import pubsub
 from kvstore.redis.gateway.connections.backend import Backend
 from kvstore.redis.gateway.gateway import Gateway
+from kvstore.redis.gateway.probes import KeyTimeCollector
 from kvstore.redis.gateway.scripts.sandbox import Sandboxes
 from kvstore.server.telemetry.metrics import create_registry
 from kvstore.server.writes import batcher
@@ -330,9 +331,10 @@ def test_listing_channels_leaves_others_a_third_of_their_throughput(
         return asyncio.gather(*[client.run(*[(b"PUBSUB", b"CHANNELS", b"*x")] * pipelined) for client in costly])
 
     assert cluster.relative_throughput(lambda: other.run((b"SET", b"k", b"v")), list_channels) > 1 / 3
-    metrics = gateway._probes.respond(b"GET /metrics HTTP/1.1").decode()
-    assert 'kvstore_key_held_seconds_total{key="other"} 0.0\n' in metrics
-    assert 'kvstore_key_held_seconds_total{key="reader"} 0.0\n' not in metrics
+    _, held = KeyTimeCollector(gateway.backend.time).collect()
+    held_s = {sample.labels["key"]: sample.value for sample in held.samples}
+    assert held_s["other"] == 0
+    assert held_s["reader"] > 0
 
 
 def test_client_that_disconnects_while_throttled_pops_no_job(

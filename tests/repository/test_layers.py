@@ -39,7 +39,7 @@ KVSTORE_LAYERS = {
     "server": LOWEST_LAYER
     | SYSTEM_INTERFACES
     | CERTIFICATES
-    | {"system.pauses", "state", "raft", "backup", "redis.node.extension"},
+    | {"system.monitoring_server", "system.pauses", "state", "raft", "backup", "redis.node.extension"},
     "embedded": {"protocol", "system", "raft", "server", "client"},
     "cli": {"protocol", "system", "state", "raft", "backup", "server", "client", "console", "redis", ""},
     "unstable": {"protocol", "client", "embedded"}

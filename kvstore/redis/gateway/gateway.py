@@ -15,6 +15,7 @@ import asyncio
 import logging
 import math
 from collections.abc import Callable
+from contextlib import AsyncExitStack
 
 from msgspec.structs import replace
 
@@ -38,7 +39,6 @@ from kvstore.redis.gateway.commands import (  # noqa: F401
 )
 from kvstore.redis.gateway.connections.backend import LOGIN_TIMEOUT_S, Backend, Connect
 from kvstore.redis.gateway.connections.connection import Connection, Connections
-from kvstore.redis.gateway.probes import Probes
 from kvstore.redis.gateway.scripts.sandbox import Sandboxes
 from kvstore.system.sockets import enable_keepalive
 
@@ -90,9 +90,8 @@ class Gateway:
         self.backend = Backend(connect, credentials, sandboxes or Sandboxes(), lambda: self.connections.stores())
         self.connections: Connections = Connections(self.backend, needs_auth=needs_auth)
         self._server: asyncio.Server | None = None
-        self._probe_server: asyncio.Server | None = None
+        self._probes = AsyncExitStack()
         self._replied_at = -math.inf
-        self._probes = Probes(lambda: self.backend.now() - self._replied_at < _READINESS_GRACE_S, self.backend.time)
 
     @property
     def address(self) -> str:
@@ -117,17 +116,22 @@ class Gateway:
 
     async def serve_probes(self, address: str) -> int:
         """Serve health probes and `/metrics` on `address`, and return the port. Raises `OSError` or `ValueError`."""
+        from kvstore.redis.gateway.probes import create_probe_server  # aiohttp is slow to import
+
         host, port = split_address(address, port_min=0)
-        self._probe_server = await asyncio.get_running_loop().create_server(self._probes.accept, host, port)
-        return int(self._probe_server.sockets[0].getsockname()[1])
+        server = create_probe_server(
+            lambda: self.backend.now() - self._replied_at < _READINESS_GRACE_S, self.backend.time
+        )
+        listener = await asyncio.get_running_loop().create_server(server.accept, host, port)
+        self._probes.push_async_callback(server.stop)
+        self._probes.callback(listener.close)
+        return int(listener.sockets[0].getsockname()[1])
 
     async def stop(self) -> None:
         """Close all connections. Commands in flight may still take effect."""
-        for server in (self._server, self._probe_server):
-            if server is not None:
-                server.close()
-        for transport in tuple(self._probes.transports):
-            transport.abort()
+        if self._server is not None:
+            self._server.close()
+        await self._probes.aclose()
         connections = tuple(self.connections.by_id.values())
         # Drain closed connections, because their clients would neither notice nor retry dropped commands.
         for _ in range(round(_DRAIN_TIMEOUT_S / _DRAIN_POLL_INTERVAL_S)):
