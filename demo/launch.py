@@ -20,10 +20,11 @@ import click
 
 import kvstore
 from demo.sandbox import PROVIDERS
+from kvstore.unstable import make_private_directory, private_opener
 from services.admin.own_shop.layout import SERVER_DIR
 from services.admin.supervisor import LOGS, process_environment
 from services.shared.local_shop import CLUSTER_FILE, MAIN_STORE, SEPARATE_USERS_STORE, LocalStore
-from services.shared.private_files import ADMIN, access_key, make_private_directory, private_opener, replace_file
+from services.shared.private_files import ADMIN, access_key, replace_file
 
 # Records how many stores the shop in ./data uses. It is absent from the data of older, incompatible versions.
 _STORES_FILE: Final = MAIN_STORE.directory / "stores"

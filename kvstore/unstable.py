@@ -9,6 +9,7 @@ together with the store. It contains:
 - helpers for TLS servers, for the expiry of certificates, and for the keys and revisions that the store generates;
 - what is needed to read backup keys, to verify a continuous backup's manifest, to compare it with the store, and to
   name a restore point;
+- helpers that create owner-only files and directories, and sync them to disk;
 - `open_node_copy`, which reads a copy of a stopped node's directory;
 - the classes of objects that the client returns and that a program never constructs, such as `NodeStatus`. The
   attributes and methods that the stable API documents for these objects are stable, but the class names are not.
@@ -53,6 +54,9 @@ from kvstore.protocol.model import (
     SlowRequest,
     append_key,
 )
+from kvstore.system.files.disk import sync as sync_file
+from kvstore.system.files.disk import sync_directory
+from kvstore.system.files.private import is_private, make_private_directory, private_opener
 from kvstore.system.tls.certificates import EXPIRY_WARNING_S, Reloader
 from kvstore.system.tls.https import TlsProtocolFactory, accept_tls
 
@@ -98,9 +102,14 @@ __all__ = [
     "client_certificate_expiry",
     "create_isolated_task",
     "format_time",
+    "is_private",
     "is_signed",
+    "make_private_directory",
     "max_staleness",
     "open_node_copy",
     "outside_blocks",
     "parse_time",
+    "private_opener",
+    "sync_directory",
+    "sync_file",
 ]

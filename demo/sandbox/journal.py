@@ -20,7 +20,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
-from services.shared.private_files import make_private_directory, sync_directory, sync_file
+from kvstore.unstable import make_private_directory, sync_directory, sync_file
 
 FILE_NAME: Final = "journal.jsonl"
 # Resource exhaustion, as opposed to disk failure.

@@ -27,7 +27,7 @@ from kvstore.protocol.errors import KvError, StartupError
 from kvstore.system.descriptors import DEFAULT_SHARES, Shares, allocate_shares, current_limit
 from kvstore.system.dialling import Dialler
 from kvstore.system.files import disk
-from kvstore.system.files.private import make_private_directories, regular_file_opener
+from kvstore.system.files.private import make_private_directory, regular_file_opener
 from kvstore.system.sockets import enable_keepalive
 from kvstore.system.threads import DaemonThreads
 from kvstore.system.tls.transport import Acceptor, HandshakeLimit, PeerCheck, RejectionCallback, Tls, TlsStream
@@ -470,7 +470,7 @@ class SystemFiles:
             return
 
     def make_dirs(self, path: str) -> None:
-        make_private_directories(path)
+        make_private_directory(path)
 
     def list_dir(self, path: str) -> list[str]:
         try:

@@ -15,6 +15,7 @@ from rich.console import Console
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeRemainingColumn
 
 import kvstore
+from kvstore.unstable import make_private_directory, private_opener
 from services.contracts.catalogue.imports import REASONS, Counts, FieldChange, Remark
 from services.contracts.catalogue.obstacles import OBSTACLES
 from services.contracts.currencies import ACTIVE_CURRENCIES
@@ -27,7 +28,6 @@ from services.orders.migrations import MIGRATIONS
 from services.orders.records.prices import TABLES_KEY, decode_tables
 from services.orders.records.products import PRODUCTS, decode_product, image_file_key
 from services.shared.events.sending import Networks
-from services.shared.private_files import make_private_directory, private_opener
 from services.shared.spreadsheets.questions import Ambiguous, Answers
 from services.shared.store.connecting import connect_command
 from services.shared.store.ids import now_ms

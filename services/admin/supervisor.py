@@ -19,8 +19,9 @@ from pathlib import Path
 from threading import Thread
 from typing import IO, Final
 
+from kvstore.unstable import make_private_directory, private_opener
 from services.shared.local_shop import MAIN_STORE, STORE_VARIABLES
-from services.shared.private_files import create_private_file, make_private_directory, private_opener
+from services.shared.private_files import create_private_file
 
 LOGS: Final = MAIN_STORE.directory / "logs"
 _LOG_BYTES_MAX: Final = 20 * 2**20  # about 100,000 requests; keeps a shop's logs below 250 MiB in total

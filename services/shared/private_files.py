@@ -1,7 +1,6 @@
 """Owner-only files, and the secrets stored in them.
 
-Files are private from the moment they are created, regardless of the umask. This mirrors
-kvstore/system/files/private.py, which services may not import.
+Files are private from the moment they are created, regardless of the umask.
 
 Secrets are never passed on the command line, which other users can read. They come from an environment variable, or
 from a file of the same name in `data/secrets`. If neither exists, the file is generated on first use, so development
@@ -14,8 +13,6 @@ Under `make run`, each program also has a store access key in `data/access`, in 
 
 from __future__ import annotations
 
-import errno
-import fcntl
 import os
 import secrets
 import shlex
@@ -30,7 +27,7 @@ from typing import BinaryIO, Final, TypeAlias, TypeVar, cast
 import structlog
 
 import kvstore
-from kvstore import unstable
+from kvstore.unstable import Reloader, is_private, make_private_directory, private_opener, sync_directory, sync_file
 
 T = TypeVar("T")
 Reloadable: TypeAlias = Callable[[], T] | T
@@ -38,17 +35,6 @@ Reloadable: TypeAlias = Callable[[], T] | T
 
 SECRETS: Final = Path("data/secrets")
 ADMIN: Final = "admin"  # the operator's access key
-
-
-def private_opener(path: str, flags: int, dir_fd: int | None = None) -> int:
-    """Open a file, creating it with owner-only permissions. Use as the `opener` argument of `open`."""
-    return os.open(path, flags, 0o600, dir_fd=dir_fd)
-
-
-def make_private_directory(path: Path) -> None:
-    for directory in (*reversed(path.parents), path):
-        if not directory.is_dir():
-            directory.mkdir(mode=0o700, exist_ok=True)
 
 
 def copy_directory(source: Path, target: Path, untrusted: str = ".") -> None:
@@ -93,28 +79,6 @@ def replace_file(path: Path, content: bytes, dir_fd: int | None = None) -> None:
         sync_file(dir_fd)
 
 
-def sync_file(fd: int) -> None:
-    """Flush a file to stable storage. On macOS, plain `fsync` would leave it in the drive's cache."""
-    if (full_sync := getattr(fcntl, "F_FULLFSYNC", None)) is not None:
-        try:
-            fcntl.fcntl(fd, full_sync)
-        except OSError as error:
-            if error.errno not in (errno.ENOTSUP, errno.EOPNOTSUPP, errno.ENOTTY, errno.EINVAL):  # a network share
-                raise
-        else:
-            return
-    os.fsync(fd)
-
-
-def sync_directory(directory: Path) -> None:
-    """Sync a directory, so that a new file in it still exists after a power failure. Raises OSError."""
-    fd = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
-    try:
-        sync_file(fd)
-    finally:
-        os.close(fd)
-
-
 def read_env(name: str) -> str:
     """Return a stripped environment variable, or "" if unset. Raises `kvstore.StartupError` if it is not UTF-8."""
     value = os.environ.get(name, "").strip()
@@ -151,7 +115,7 @@ def reloading_secret(name: str, parse: Callable[[str], T]) -> Callable[[], T]:
             "cannot reload the secret; keeping the old one", name=name, error=str(error)
         )
 
-    return unstable.Reloader((str(path),), lambda: parse(_read_secret(path, _read)), report).get
+    return Reloader((str(path),), lambda: parse(_read_secret(path, _read)), report).get
 
 
 def current_value(source: Reloadable[T]) -> T:
@@ -218,9 +182,7 @@ def _create_secret(path: Path, prefix: str) -> None:
 
 
 def _check_private(path: Path) -> None:
-    info = path.stat()
-    forbidden_bits = 0o037 if info.st_uid == 0 else 0o077  # root may share a file with a service's group
-    if info.st_mode & forbidden_bits:
+    if not is_private(path.stat()):  # unlike the store's commands, this applies to pipes too
         raise kvstore.StartupError(
             f"other users of this machine can read or change {path}: delete it to get a new secret, or run `chmod 600 "
             f"{shlex.quote(str(path))}` if nobody has read it",

@@ -5,10 +5,11 @@ from pathlib import Path
 
 import uvloop
 
+from kvstore.unstable import make_private_directory
 from services.shared.events.delivery import Delivery
 from services.shared.events.log import EventLog
 from services.shared.events.subscriptions import Subscriptions
-from services.shared.private_files import make_private_directory, replace_file
+from services.shared.private_files import replace_file
 from services.shared.store.connecting import connect_command
 from services.shared.store.migrations import Migrations
 

@@ -43,7 +43,8 @@ KVSTORE_LAYERS = {
     "embedded": {"protocol", "system", "raft", "server", "client"},
     "cli": {"protocol", "system", "state", "raft", "backup", "server", "client", "console", "redis", ""},
     "unstable": {"protocol", "client", "embedded"}
-    | {"backup.authentication", "backup.key_file", "backup.times", "system.tls.certificates", "system.tls.https"},
+    | {"backup.authentication", "backup.key_file", "backup.times", "system.tls.certificates", "system.tls.https"}
+    | {"system.files.disk", "system.files.private"},
     "": {"protocol", "client", "embedded"},
 }
 COMMON_PACKAGES = {"shared", "contracts"}

@@ -19,7 +19,7 @@ import pytest
 import kvstore
 from kvstore.system.descriptors import raise_limit
 from kvstore.system.files import disk
-from services.shared.private_files import load_secret, sync_file
+from services.shared.private_files import load_secret
 from tests.support.imports import relative_path, sources
 
 F_FULLFSYNC = 51
@@ -38,7 +38,7 @@ LINUX_ONLY = {
     time: "CLOCK_BOOTTIME CLOCK_TAI pthread_getcpuclockid",
 }
 # Only these files may use such calls, because they check what the platform supports.
-PLATFORM_AWARE_FILES = {"kvstore/system/files/disk.py", "services/shared/private_files.py"}
+PLATFORM_AWARE_FILES = {"kvstore/system/files/disk.py"}
 
 
 def test_writes_backups_and_secrets_get_a_full_sync(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -54,7 +54,6 @@ def test_writes_backups_and_secrets_get_a_full_sync(tmp_path: Path, monkeypatch:
 
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(disk, "_FULL_SYNC", F_FULLFSYNC)
-    monkeypatch.setattr(fcntl, "F_FULLFSYNC", F_FULLFSYNC, raising=False)
     monkeypatch.setattr(fcntl, "fcntl", full_sync)
     for name in ("fsync", "fdatasync", "posix_fallocate", "posix_fadvise"):
         monkeypatch.delattr(os, name)
@@ -97,7 +96,7 @@ def test_only_platform_aware_files_use_fsync_or_linux_only_calls() -> None:
                 )
 
 
-@pytest.mark.parametrize("sync", [disk.sync, disk.sync_data, sync_file])
+@pytest.mark.parametrize("sync", [disk.sync, disk.sync_data])
 def test_full_sync_falls_back_to_fsync_only_if_unsupported(sync: object, monkeypatch: pytest.MonkeyPatch) -> None:
     assert callable(sync)
     errors = [errno.EIO, errno.ENOTSUP]
@@ -107,7 +106,6 @@ def test_full_sync_falls_back_to_fsync_only_if_unsupported(sync: object, monkeyp
         raise OSError(errors.pop(0), "failed")
 
     monkeypatch.setattr(disk, "_FULL_SYNC", F_FULLFSYNC)
-    monkeypatch.setattr(fcntl, "F_FULLFSYNC", F_FULLFSYNC, raising=False)
     monkeypatch.setattr(fcntl, "fcntl", fail)
     monkeypatch.setattr(os, "fsync", synced.append)
     with pytest.raises(OSError, match="failed"):

@@ -42,7 +42,7 @@ from kvstore.protocol.errors import KvError, Refused, StartupError
 from kvstore.protocol.limits import is_node_name
 from kvstore.protocol.model import ANYBODY
 from kvstore.system.files import disk
-from kvstore.system.files.private import make_private_directories, private_opener
+from kvstore.system.files.private import make_private_directory, private_opener
 from kvstore.system.tls.transport import HANDSHAKE_TIMEOUT_S
 from kvstore.system.tls.x509 import BACKDATE_PERIOD_S, OWN_CA_PREFIX, infer_purpose
 
@@ -283,7 +283,7 @@ def init(days: int, directory: str) -> None:
     If there is a CA in the directory, it is renewed. Everything that it has signed stays valid.
     """
     path = Path(directory)
-    make_private_directories(directory)
+    make_private_directory(directory)
     key = path / "ca.key"
     if not key.exists() and (path / "ca.pem").exists():
         raise StartupError(

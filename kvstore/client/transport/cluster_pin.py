@@ -14,7 +14,7 @@ from pathlib import Path
 
 from kvstore.system.files import disk
 from kvstore.system.files.paths import absolute_path
-from kvstore.system.files.private import make_private_directories, private_opener
+from kvstore.system.files.private import make_private_directory, private_opener
 
 # An id is 32 characters long. The limit protects against a path that points to a large file by mistake.
 _FILE_BYTES_MAX = 100
@@ -113,7 +113,7 @@ class ClusterFile(ClusterPin):
 
     def _write(self, cluster_id: str) -> None:
         directory = self._path.parent
-        make_private_directories(str(directory))
+        make_private_directory(str(directory))
         temp_path = directory / f".{self._path.name}.{secrets.token_hex(4)}"  # other processes may write concurrently
         try:
             with open(temp_path, "x", opener=private_opener) as file:

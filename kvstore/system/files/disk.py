@@ -44,7 +44,7 @@ def sync_data(fd: int) -> None:
         sync(fd)
 
 
-def sync_directory(path: str) -> None:
+def sync_directory(path: str | os.PathLike[str]) -> None:
     """Make a directory's entries durable. An empty path means the working directory."""
     if not hasattr(os, "O_DIRECTORY"):  # Windows cannot open a directory
         return

@@ -1,7 +1,7 @@
 """Files and directories that only their owner can access, for data, backups and keys.
 
 Permissions are set at creation, because another user could open the file before a later `chmod`. The umask can only
-restrict them further. (The services may not import this module, and use services/shared/private_files.py instead.)
+restrict them further.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ import os
 import shlex
 import stat
 from contextlib import ExitStack
-from pathlib import PurePath
+from pathlib import Path, PurePath
 
 from kvstore.protocol.errors import StartupError
 
@@ -61,27 +61,29 @@ def open_directory_nofollow(path: str) -> int:
         return os.open(".", os.O_RDONLY, dir_fd=fd)
 
 
-def make_private_directories(path: str) -> None:
+def make_private_directory(path: str | Path) -> None:
     """Create a directory and any missing parents, unless it already exists. Raises OSError."""
-    parent = os.path.dirname(path.rstrip("/"))
-    if parent and not os.path.isdir(parent):
-        make_private_directories(parent)
-    try:
-        os.mkdir(path, 0o700)
-    except FileExistsError:
-        if not os.path.isdir(path):
-            raise
+    for directory in (*reversed(Path(path).parents), Path(path)):
+        if not directory.is_dir():
+            directory.mkdir(mode=0o700, exist_ok=True)
+
+
+def is_private(info: os.stat_result) -> bool:
+    """Return whether other users can neither read nor modify a file.
+
+    A file owned by root may be group-readable, which is the usual way to share a key with a service.
+    """
+    forbidden_bits = 0o037 if info.st_uid == 0 else 0o077
+    return not info.st_mode & forbidden_bits
 
 
 def check_private(path: str) -> None:
-    """Check that other users can neither read nor modify a secret file. Call this before reading it.
+    """Check that a secret file `is_private`. Call this before reading it.
 
-    A file owned by root may be group-readable, which is the usual way to share a key with a service. Pipes and devices
-    are not checked. Raises `StartupError` (`file_not_private`) or OSError.
+    Pipes and devices are not checked. Raises `StartupError` (`file_not_private`) or OSError.
     """
     info = os.stat(path)
-    forbidden_bits = 0o037 if info.st_uid == 0 else 0o077
-    if os.name == "posix" and stat.S_ISREG(info.st_mode) and info.st_mode & forbidden_bits:
+    if os.name == "posix" and stat.S_ISREG(info.st_mode) and not is_private(info):
         raise StartupError(
             f"other users of this machine can read or change {path}: run `chmod 600 {shlex.quote(path)}`. If they may "
             "have read it, replace the secrets that it contains",

@@ -17,6 +17,7 @@ import aiohttp
 import click
 
 import kvstore
+from kvstore.unstable import make_private_directory, private_opener
 from services.admin.check_overlay import validate_overlay
 from services.admin.own_shop.archive import ERASURES, ensure_keys
 from services.admin.own_shop.backup import require_disk
@@ -47,7 +48,7 @@ from services.shared.http.cors import parse_origin
 from services.shared.language import check_shop_language
 from services.shared.local_shop import MAIN_STORE, LocalStore
 from services.shared.overlay import Overlay
-from services.shared.private_files import ADMIN, access_key, make_private_directory, private_opener
+from services.shared.private_files import ADMIN, access_key
 from services.shared.serving.serve import CannotServe, is_loopback
 from services.shared.time_zone import shop_zone
 from services.shared.transfer_image import transfer_image_url

@@ -27,6 +27,7 @@ from msgspec.structs import replace
 
 import kvstore
 from kvstore import unstable
+from kvstore.unstable import make_private_directory
 from services.admin.own_shop.archive import (
     ERASURES,
     SAVED_AT,
@@ -49,7 +50,7 @@ from services.admin.own_shop.rollback import arm, backup_directory, disarm, take
 from services.orders.records.backups import BACKUP_KEY, StoredBackup, decode_backup, is_nearly_full, use_backup_reserve
 from services.orders.records.rollbacks import UNCHECKED_STARTS, Answer, FoundRollback, UncheckedStart, unchecked_starts
 from services.shared.command_line import Command
-from services.shared.private_files import SECRETS, make_private_directory, replace_file
+from services.shared.private_files import SECRETS, replace_file
 from services.shared.store.connecting import connect_service
 from services.shared.store.ids import now_ms
 from services.shared.store.master_keys import KEY_SERVICE, MASTER_KEY

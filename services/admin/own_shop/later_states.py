@@ -20,10 +20,11 @@ from typing import Final
 
 import kvstore
 from kvstore import unstable
+from kvstore.unstable import make_private_directory
 from services.admin.own_shop.archive import Chain, Generation, is_marked_lost
 from services.admin.own_shop.layout import ARMED_MARKER, KEYS_FILE, KVSTORE_COMMAND
 from services.orders.lost_period.copying import copy_lost_period, is_same_shop
-from services.shared.private_files import copy_directory, make_private_directory, replace_file
+from services.shared.private_files import copy_directory, replace_file
 from services.users.erasure.erased_list import report_undone
 
 # Each directory is named `{time}-{node name}`, and `.part` marks one that is incomplete.

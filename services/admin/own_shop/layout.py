@@ -27,8 +27,9 @@ from typing import BinaryIO, Final
 import click
 
 import kvstore
+from kvstore.unstable import make_private_directory, private_opener
 from services.shared.local_shop import MAIN_STORE, STORE_VARIABLES
-from services.shared.private_files import create_private_file, make_private_directory, private_opener, replace_file
+from services.shared.private_files import create_private_file, replace_file
 
 SETTINGS: Final = Path("settings.env")
 KEYS_FILE: Final = Path("backup-keys")

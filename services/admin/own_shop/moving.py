@@ -21,6 +21,7 @@ from typing import Final
 import click
 
 import kvstore
+from kvstore.unstable import sync_directory
 from services.admin.own_shop.archive import Generation, Keys, read_untrusted
 from services.admin.own_shop.comparison import is_hanging
 from services.admin.own_shop.layout import (
@@ -40,7 +41,7 @@ from services.admin.own_shop.layout import (
     read_settings,
 )
 from services.shared.command_line import Command
-from services.shared.private_files import replace_file, sync_directory
+from services.shared.private_files import replace_file
 
 _MACHINE_ID: Final = Path("/etc/machine-id")  # every server has one, but macOS does not
 

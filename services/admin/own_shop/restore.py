@@ -27,7 +27,7 @@ from typing import Any
 import click
 
 import kvstore
-from kvstore.unstable import format_time, parse_time
+from kvstore.unstable import format_time, make_private_directory, parse_time, sync_directory
 from services.admin.own_shop.archive import (
     ERASURES,
     MASTER_KEYS,
@@ -65,7 +65,7 @@ from services.admin.own_shop.layout import (
 from services.admin.own_shop.moving import only_copy_option, require_backups_not_retired, require_not_retired
 from services.admin.own_shop.rollback import read_rollback, restore_command
 from services.shared.command_line import Command
-from services.shared.private_files import SECRETS, make_private_directory, replace_file, sync_directory
+from services.shared.private_files import SECRETS, replace_file
 from services.shared.store.master_keys import KEY_CHARS_MIN
 
 _CLOCK_SKEW_S = 60  # the same tolerance as `kvstore restore`

@@ -32,13 +32,14 @@ from msgspec.structs import replace
 
 import kvstore
 from kvstore import unstable
+from kvstore.unstable import make_private_directory, sync_directory
 from services.admin.own_shop.archive import Keys
 from services.admin.own_shop.comparison import Comparer, Comparison, describe_start
 from services.admin.own_shop.later_states import copy_later_states, list_later_states
 from services.admin.own_shop.layout import ARMED_MARKER, CLOSED_MARKER, KEYS_FILE, SERVER_DIR, local_backups
 from services.orders.records.backups import use_backup_reserve
 from services.orders.records.rollbacks import Answer, FoundRollback, UncheckedStart
-from services.shared.private_files import make_private_directory, replace_file, sync_directory
+from services.shared.private_files import replace_file
 from services.shared.untrusted_files import read_inside
 
 _STORE_TIMEOUT_S: Final = 300.0  # for a slow start, during which the services could not work either

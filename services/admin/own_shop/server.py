@@ -32,6 +32,7 @@ from typing import Any, Final
 import click
 
 import kvstore
+from kvstore.unstable import make_private_directory
 from services.admin.access_keys import DEFAULT_PROGRAMS
 from services.admin.own_shop import restore as restoring
 from services.admin.own_shop import shares
@@ -72,15 +73,7 @@ from services.shared.command_line import Command
 from services.shared.emails.smtp import SmtpMailer
 from services.shared.local_shop import MAIN_STORE, ORDERS_URL, USERS_URL, LocalStore
 from services.shared.overlay import overlay_files
-from services.shared.private_files import (
-    ADMIN,
-    SECRETS,
-    access_key,
-    copy_directory,
-    load_secret,
-    make_private_directory,
-    replace_file,
-)
+from services.shared.private_files import ADMIN, SECRETS, access_key, copy_directory, load_secret, replace_file
 from services.shared.untrusted_files import open_inside, read_inside
 
 _STORE: Final = LocalStore(SERVER_DIR / MAIN_STORE.directory, MAIN_STORE.endpoints)

@@ -13,8 +13,9 @@ from operator import attrgetter
 from pathlib import Path
 from typing import Any, Final, TextIO
 
+from kvstore.unstable import private_opener, sync_directory, sync_file
 from services.admin.sql_export.tables import TABLES, Column, Sensitive, Table
-from services.shared.private_files import private_opener, replace_file, sync_directory, sync_file
+from services.shared.private_files import replace_file
 from services.shared.store.ids import timestamp
 
 # Before version 18, psql stops reading at a line that contains only `\.`, even within quotes.

@@ -16,7 +16,8 @@ import msgspec
 from msgspec import Struct
 
 from kvstore import Again, Park
-from services.shared.private_files import create_private_file, make_private_directory
+from kvstore.unstable import make_private_directory
+from services.shared.private_files import create_private_file
 
 EMAIL_DIRECTORY: Final = "data/mail"
 

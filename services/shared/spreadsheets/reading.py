@@ -18,7 +18,7 @@ from zipfile import ZIP_DEFLATED, ZIP_STORED, BadZipFile, ZipFile
 
 import msgspec
 
-from services.shared.private_files import private_opener
+from kvstore.unstable import private_opener
 from services.shared.problems import Problem
 from services.shared.spreadsheets import converter
 from services.shared.spreadsheets.cells import Number

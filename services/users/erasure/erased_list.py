@@ -29,8 +29,8 @@ import structlog
 from msgspec import Struct
 
 import kvstore
+from kvstore.unstable import make_private_directory, private_opener, sync_file
 from services.contracts.events import ContactCorrected
-from services.shared.private_files import make_private_directory, private_opener, sync_file
 from services.shared.problems import Problem
 from services.shared.store.ids import Id
 from services.shared.store.owners import Service
