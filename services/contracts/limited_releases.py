@@ -35,4 +35,4 @@ class PlaceBody(Struct, frozen=True):
     number: int
     position: int
     expires_at: Timestamp
-    pay_within_s: int | None = None  # version 3.3.0 omits it
+    pay_within_s: int

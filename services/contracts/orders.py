@@ -303,7 +303,7 @@ class WaitsFor(StrEnum):
 class ExportStatus(StrEnum):
     """Whether an order's next parcel has been in a shipping export.
 
-    It is `unknown` after a restore, and for a handover that preceded `finish-upgrade` to 3.2.0.
+    It is `unknown` after a restore, and for a handover that was recorded in the format of 3.1.0.
     """
 
     NEW = "new"
@@ -823,7 +823,7 @@ class OrderPageBody(OverviewBody, frozen=True, kw_only=True):
     - `pictures`: image hashes by SKU.
     - `last_event`: send it as `Last-Event-ID` to stream subsequent changes.
     - `strict_version`: like `version`, but a command also fails if the order has since expired or been handed over.
-      Null for customers, and until the upgrade to 3.2.0 is finished.
+      Null for customers.
 
     For admins, `stuck_refunds` maps each refund that allows `record-outcome` to the provider's id of its payment.
     """

@@ -38,11 +38,6 @@ from services.orders.records.products import (
 )
 from services.orders.records.software_releases import (
     ORDER_MIGRATIONS,
-    RELEASE_3_2,
-    RELEASE_3_3,
-    RELEASE_3_4,
-    RELEASE_3_5,
-    RELEASE_3_6,
     RELEASE_4_0,
 )
 from services.orders.records.unpaid_counts import LONG_RESERVATION_LINES_MAX, reservation_counts
@@ -51,7 +46,7 @@ from services.orders.records.withdrawals import DECLARATIONS
 from services.orders.rules import refund_rules
 from services.orders.rules.draft import REFUND_JOB, Draft
 from services.shared.store.ids import ID_MAX, now_ms
-from services.shared.store.migrations import Conversion, Migration, Migrations
+from services.shared.store.migrations import Conversion, EmptyStep, Migration, Migrations
 from services.shared.store.owners import Service
 from services.shared.store.records import encode, read_ranges
 from services.shared.work.jobs import queue_of
@@ -260,13 +255,13 @@ MIGRATIONS: Final = Migrations(
     Migration(11, "delete the shop-wide count of reserved units", b"orders/unpaid/count/shop", lambda _: True, _delete),
     Migration(12, "delete the index of unreserved orders", b"orders/unpaid/unreserved/", lambda _: True, _delete),
     Migration(13, "mark handovers as unknown", b"orders/order/", _is_confirmed, _mark_handover_unknown),
-    RELEASE_3_2,
-    RELEASE_3_3,
+    EmptyStep(14),
+    EmptyStep(15),
     Migration(16, "resume polling pending refunds", _REFUND_DEAD_LETTERS, _has_pending_code, _resume_polling),
     Migration(17, "clear the flags of slow refunds", ATTENTION_INDEX, _has_pending_code, _clear_pending_flag),
-    RELEASE_3_4,
-    RELEASE_3_5,
-    RELEASE_3_6,
+    EmptyStep(18),
+    EmptyStep(19),
+    EmptyStep(20),
     RELEASE_4_0,
     Migration(22, "count and index unreserved orders", b"orders/order/", _is_unreserved, _adopt_unreserved),
     Migration(23, "keep unmatched withdrawals", DECLARATIONS, _expires, _remove_expiry),

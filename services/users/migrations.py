@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 import kvstore
-from services.shared.store.migrations import Conversion, Migration, Migrations, Release
+from services.shared.store.migrations import Conversion, EmptyStep, Migration, Migrations, Release
 from services.shared.store.owners import Service
 from services.shared.store.personal_data import personal_data
 from services.users.public_events import block_event
@@ -23,20 +23,15 @@ async def _publish_block(store: kvstore.Client, record: kvstore.Record) -> Conve
     return Conversion([EVENTS.append(block_event(user, await codec.shop_key()))])
 
 
-RELEASE_3_2: Final = Release(Service.USERS, 2, "3.2.0")
-RELEASE_3_3: Final = Release(Service.USERS, 3, "3.3.0")
-RELEASE_3_4: Final = Release(Service.USERS, 4, "3.4.0")
-RELEASE_3_5: Final = Release(Service.USERS, 5, "3.5.0")
-RELEASE_3_6: Final = Release(Service.USERS, 6, "3.6.0")
 RELEASE_4_0: Final = Release(Service.USERS, 7, "4.0.0")
 
 MIGRATIONS: Final = Migrations(
     Service.USERS,
     Migration(1, "publish the mailboxes of blocked accounts", USERS, _is_blocked, _publish_block),
-    RELEASE_3_2,
-    RELEASE_3_3,
-    RELEASE_3_4,
-    RELEASE_3_5,
-    RELEASE_3_6,
+    EmptyStep(2),
+    EmptyStep(3),
+    EmptyStep(4),
+    EmptyStep(5),
+    EmptyStep(6),
     RELEASE_4_0,
 )

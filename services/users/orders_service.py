@@ -26,7 +26,6 @@ from services.shared.store.alarms import REPEAT_INTERVAL_S
 from services.shared.store.ids import now_ms
 from services.shared.store.owners import Service, use_reserve
 from services.shared.store.records import body_of, read_values
-from services.users.migrations import RELEASE_3_3
 from services.users.public_events import unsealed
 from services.users.records import ERASURES, EVENTS, decode_erased, erased_key
 
@@ -74,8 +73,7 @@ class IncidentRelay:
 
     async def publish(self) -> None:
         for incident in await read_incidents(self._store, Service.USERS):
-            is_due = time.monotonic() >= self._repeat_at_s.get(incident.kind, -math.inf)
-            if is_due and await RELEASE_3_3.is_enabled(self._store):
+            if time.monotonic() >= self._repeat_at_s.get(incident.kind, -math.inf):
                 event = EVENTS.append((events.SERVICE_INCIDENT, events.ALL_ACCOUNTS, {"kind": incident.kind}))
                 await self._store.txn(success=[event, use_reserve(Service.USERS)])
                 self._repeat_at_s[incident.kind] = time.monotonic() + REPEAT_INTERVAL_S

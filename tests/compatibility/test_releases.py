@@ -36,7 +36,7 @@ from services.orders.prices.pricing import Pricing
 from services.orders.records.orders import decode_order
 from services.orders.records.products import adjustments_prefix, on_hand_key
 from services.orders.records.settings import STORE_ALARMS, read_owner
-from services.orders.records.software_releases import RELEASE_3_2
+from services.orders.records.software_releases import RELEASE_4_0
 from services.shared.queue.counters import Counters
 from services.shared.store.owners import Service
 from services.shared.store.records import revision_of
@@ -106,8 +106,9 @@ async def test_archived_shop_keeps_its_data_and_takes_orders(
         assert devices == {("devices", device_id): name for device_id, name in manifest.devices.items()}
         stock = manifest.stock or await _read_v1_stock(store)
         await MIGRATIONS.run(store)
-        is_new = (await Pricing(store).read()).tables.policy.is_new
-        assert is_new is (int(archive.stem.partition(".")[0]) >= 4)  # or an upgraded shop could stop selling
+        is_new = int(archive.stem.partition(".")[0]) >= 4
+        assert (await Pricing(store).read()).tables.policy.is_new is is_new  # or an upgraded shop could stop selling
+        assert await RELEASE_4_0.is_enabled(store) is is_new
         assert (await audit(store)).violations == []
         assert await _find_unknown_fields(store) == {}
         await sync_erased_list(store, tmp_path / "erased-accounts")
@@ -284,8 +285,6 @@ async def _check_archived_data(paid_shop: PaidShop, manifest: Manifest, *, has_o
 async def _check_records_since_3_2_0(paid_shop: PaidShop, manifest: Manifest) -> None:
     """Check the records that 3.2.0 added. Confirm a restore first, because the packing list is empty until then."""
     store = paid_shop.shop.store
-    assert await RELEASE_3_2.is_enabled(store)
-    assert await store.get(RELEASE_3_2.approval_key)
     packing_list = await paid_shop.get("/v1/staff-orders?waits_for=shipment", paid_shop.staff)
     exported = [entry["order"]["id"] for entry in packing_list["data"] if entry["export_status"] == "exported"]
     assert exported == [manifest.orders["exported"]]

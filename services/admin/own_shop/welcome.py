@@ -51,7 +51,7 @@ async def welcome(endpoints: str, email: str, marker_path: str, pages_url: str, 
     except kvstore.KvError as error:  # the shop can sell without this
         print(f"Warning: cannot check whether a restore erased accounts again: {error}", file=sys.stderr)
     if email:
-        from services.orders.records.settings import StoredOwner, default_owner_language, owner_write
+        from services.orders.records.settings import StoredOwner, owner_write
         from services.shared.events.records import Grant
         from services.shared.store.ids import now_ms
         from services.users.service import create_staff
@@ -61,7 +61,7 @@ async def welcome(endpoints: str, email: str, marker_path: str, pages_url: str, 
             # The account may already exist if an earlier run exited before printing the password.
             admin = await create_staff(client, email, password, "Owner", 0, Role.ADMIN, replace=True)
         async with kvstore.connect(store.url("orders")) as client:
-            owner = StoredOwner(email, await default_owner_language(client), grant=Grant(admin.id, now_ms()))
+            owner = StoredOwner(email, language="", grant=Grant(admin.id, now_ms()))
             await client.txn(success=[await owner_write(client, owner)])
         print(f"\nSign in as {email} with the password {password}")
         print("It will not be shown again. You can change it under Account.", flush=True)

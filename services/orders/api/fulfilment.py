@@ -30,7 +30,7 @@ from services.orders.providers.offline import BankTransfer
 from services.orders.providers.provider import AMOUNT_MAX
 from services.orders.records.orders import Order, Return, Shipment
 from services.orders.records.restores import Restore, read_restore
-from services.orders.records.software_releases import RELEASE_3_2, RELEASE_4_0
+from services.orders.records.software_releases import RELEASE_4_0
 from services.orders.rules import fulfilment_rules, payment_rules
 from services.orders.rules.actions import lines_to_pack
 from services.orders.rules.bodies import encode_order_body, part_body, redact_part
@@ -216,12 +216,11 @@ class FulfilmentEndpoints:
         effect.
         """
         restore = await read_restore(self._store)
-        is_export = False if await RELEASE_3_2.is_enabled(self._store) else None
 
         def hand_over(draft: Draft) -> Response:
             if not (lines := lines_to_pack(draft.before, draft.now_ms, restore)):
                 raise Problem("order_state", "This order cannot be shipped at the moment: do not pack it")
-            fulfilment_rules.hand_over(draft, is_export=is_export)
+            fulfilment_rules.hand_over(draft)
             return Response(200, encode(HandoverBody(lines)))
 
         return await self._orders.change(call.command, call.caller, id, hand_over)

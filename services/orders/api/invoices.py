@@ -49,7 +49,6 @@ from services.orders.records.invoices import (
 )
 from services.orders.records.lost_period import lost_document_key
 from services.orders.records.prices import BUMP_PRICE_VERSION
-from services.orders.records.software_releases import RELEASE_3_3
 from services.orders.rules.draft import Draft
 from services.shared.api.endpoints import Access, Call, Condition, Query, get, post, put
 from services.shared.api.etags import check_match, etag, etag_response
@@ -152,7 +151,7 @@ class InvoiceApi:
         {200: SeriesBody},
         access=Access.ADMIN,
         idempotent=True,
-        problems=("series_not_ahead", "upgrade_unfinished"),
+        problems=("series_not_ahead",),
     )
     async def start_invoice_series(self, call: Call) -> Response:
         """Start a new series of document numbers with the true date
@@ -160,7 +159,6 @@ class InvoiceApi:
         Dates never decrease within a series, so a clock that was once ahead affects all later documents. This is
         allowed only while the series is dated over a day ahead. Existing documents do not change.
         """
-        await RELEASE_3_3.require(self._store)  # the export of 3.2.0 omits documents if dates decrease
 
         async def prepare(_: Sequence[kvstore.RangeResult]) -> Attempt:
             record = await self._store.get(COUNTER_KEY)

@@ -73,7 +73,6 @@ from services.orders.records.orders import (
 )
 from services.orders.records.products import decode_item, item_key
 from services.orders.records.restores import Restore, read_restore, read_seen_restore
-from services.orders.records.software_releases import RELEASE_3_2
 from services.orders.records.texts import decrypt_strings
 from services.orders.rules import cancellation_rules, contact_rules, fulfilment_rules, withdrawal_rules
 from services.orders.rules.actions import build_overview
@@ -361,7 +360,6 @@ class OrderEndpoints:
         items = await decode_intact(self._store, records, decode_item)
         include_contact = full_order.address and order.user_id == call.caller.user_id  # staff reads need auditing
         issued_documents = summaries.get(id, [])
-        has_strict_version = call.caller.is_staff and await RELEASE_3_2.is_enabled(self._store)
         body = OrderPageBody(
             **asdict(overview),
             contact=contact_body(id, await self._personal.decode(ShipTo, full_order.address))
@@ -372,7 +370,7 @@ class OrderEndpoints:
             waiting_documents=max(0, order.documents - len(issued_documents)),
             pictures={item.sku: item.picture for item in items if item.is_active and item.picture},
             last_event=order.events,  # `events` is read later, and may be ahead of the overview
-            strict_version=order.strict_version if has_strict_version else None,
+            strict_version=order.strict_version if call.caller.is_staff else None,
             stuck_refunds=stuck_refunds(full_order) if call.caller.role is Role.ADMIN else {},
         )
         return json_response(encode(body))

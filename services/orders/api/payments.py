@@ -48,7 +48,7 @@ from services.orders.providers.provider import AMOUNT_MAX, InvalidWebhook, News,
 from services.orders.records.orders import Grant, Payment, Refund, Reservation, part_key
 from services.orders.records.products import Currency
 from services.orders.records.restores import read_restore
-from services.orders.records.software_releases import RELEASE_3_4, RELEASE_4_0
+from services.orders.records.software_releases import RELEASE_4_0
 from services.orders.records.unpaid_counts import ReservationLimitExceeded
 from services.orders.rules import payment_rules, refund_rules
 from services.orders.rules.bodies import part_body, redact_part
@@ -520,7 +520,7 @@ class PaymentEndpoints:
         access=Access.ADMIN,
         idempotent=True,
         condition=Condition.REQUIRED,
-        problems=("order_state", "upgrade_unfinished"),
+        problems=("order_state",),
     )
     async def record_refund_outcome(self, call: Call, id: Id, number: Number, body: OutcomeInput) -> Response:
         """Record the outcome of a refund whose job is parked
@@ -528,7 +528,6 @@ class PaymentEndpoints:
         First check the provider account that took the payment, because the refund may have succeeded with a lost reply.
         This deletes the job and sends no money. After `failed`, the grant stays open until staff pay or withdraw it.
         """
-        await RELEASE_3_4.require(self._store)
         return await self._orders.change(
             call.command,
             call.caller,

@@ -71,9 +71,7 @@ from services.shared.store.records import body_of, encode
 
 _WEBP_TYPE: Final = "image/webp"
 _CACHE_FOREVER: Final = "public, max-age=31536000, immutable"  # one year
-_WRITE_PROBLEMS: Final = (
-    "sku_taken", "handle_taken", "product_too_large", "invalid_release", "unusable_value", "upgrade_unfinished",
-)  # fmt: skip
+_WRITE_PROBLEMS: Final = ("sku_taken", "handle_taken", "product_too_large", "invalid_release", "unusable_value")
 _CATEGORY_PROBLEMS: Final = ("category_taken", "too_many_categories")
 
 

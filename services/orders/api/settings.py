@@ -70,7 +70,6 @@ from services.orders.records.settings import (
     alert_key,
     decode_test_email,
     decode_text,
-    default_owner_language,
     owner_from_record,
     owner_write,
     read_shop,
@@ -305,8 +304,7 @@ class ShopApi:
         The audit log records `kinds`, but not the address. The address is removed if you lose the admin role.
         """
         email = "" if body.email is None else clean_email(body.email)
-        language = body.language or await default_owner_language(self._store)
-        new = StoredOwner(email, language, body.kinds, Grant(call.staff.user_id, now_ms()))
+        new = StoredOwner(email, body.language, body.kinds, Grant(call.staff.user_id, now_ms()))
         change = Change(target="shop/owner-mails", after={"kinds": " ".join(new.kinds if new.email else ())})
         write = await owner_write(self._store, new)
 

@@ -26,7 +26,6 @@ from services.orders.order.order_store import OrderStore
 from services.orders.records.damage import report_damage
 from services.orders.records.orders import order_key
 from services.orders.records.restores import Restore, read_restore
-from services.orders.records.software_releases import RELEASE_3_2
 from services.orders.rules import fulfilment_rules
 from services.orders.rules.actions import build_packing_slip, lines_to_pack
 from services.orders.rules.draft import Draft, FullOrder
@@ -242,11 +241,10 @@ class BackOfficeEndpoints:
     ) -> list[FullOrder]:
         """Hand over each order for which `select_units` returns any units, and return all readable orders."""
         orders: dict[int, FullOrder | None] = dict.fromkeys(ids)
-        records_exports = await RELEASE_3_2.is_enabled(self._store)
 
         def hand_over(draft: Draft) -> None:
             if select_units(draft.before, draft.now_ms, restore):
-                fulfilment_rules.hand_over(draft, is_export=is_export if records_exports else None)
+                fulfilment_rules.hand_over(draft, is_export=is_export)
             orders[draft.order.id] = replace(draft.before, order=draft.order)
 
         async def update_order(order_id: int) -> None:

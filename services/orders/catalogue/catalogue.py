@@ -50,7 +50,6 @@ from services.orders.records.products import (
     total_key,
     unescape_sku,
 )
-from services.orders.records.software_releases import RELEASE_3_3, RELEASE_3_4
 from services.orders.records.stock import read_in_flight
 from services.shared.api.etags import etag
 from services.shared.api.paging import Page, PageQuery, read_page
@@ -180,16 +179,12 @@ class Catalogue:
 
         `stock` maps SKUs to on-hand adjustments, which are recorded with `reason` and guarded by `stock_guards`.
         `files` are images that may not be stored yet. Raises `Problem`: `invalid_body`, `handle_taken`, `sku_taken`,
-        `product_too_large`, `invalid_release`, `unusable_value`, `upgrade_unfinished`.
+        `product_too_large`, `invalid_release`, `unusable_value`.
         """
         old = before.product if before else None
         now = now_ms()
         user_id = staff.user_id if staff else 0
         product = build_product(data, old, self._ids.next(), now, user_id, is_imported=is_imported)
-        if product.is_limited_release:
-            await RELEASE_3_3.require(self._store)
-        if product.starts_at:
-            await RELEASE_3_4.require(self._store)
         assert stock.keys() <= {variant.sku for variant in product.variants}
         if old is None or old.handle != product.handle:
             product = replace(product, handle=await self._unique_handle(product, is_explicit=bool(data.handle)))

@@ -39,7 +39,6 @@ from services.orders.records.orders import Order, ShipTo, address_key, decode_or
 from services.orders.records.public_events import DueEmail
 from services.orders.records.restores import RESTORE_RETRY_DELAY_MS, Restore, read_restore, read_seen_restore
 from services.orders.records.settings import read_owner
-from services.orders.records.software_releases import RELEASE_3_3
 from services.orders.records.texts import decrypt_text
 from services.orders.rules.contact_rules import flag_rejected_email, has_link
 from services.orders.rules.draft import FullOrder, build_full_order
@@ -171,8 +170,6 @@ class OrderEmails:
         try:
             await self._render_and_send(job, snapshot, notice, contact, await self._link(order))
         except UnknownRecipient:
-            if not await RELEASE_3_3.is_enabled(self._store):
-                raise
             await self._orders.apply(order_id, partial(flag_rejected_email, email_changed_ms=order.email_changed_ms))
             log.warning("email dropped because the mailbox does not exist", email_id=job.subject)
         return []

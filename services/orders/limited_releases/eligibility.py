@@ -24,7 +24,6 @@ from services.orders.records.limited_releases import (
 )
 from services.orders.records.orders import LimitedRelease, Order
 from services.orders.records.products import Item
-from services.orders.records.software_releases import RELEASE_3_4
 from services.shared.auth.tokens import Caller
 from services.shared.problems import Problem
 from services.shared.store.ids import now_ms, parse_timestamp
@@ -127,8 +126,6 @@ class LimitedReleases:
             return None
         if not caller.is_email_verified:
             raise Problem("release_needs_verified_email", f"Verify your email address before you order {release.sku}")
-        if not await RELEASE_3_4.is_enabled(self._store):
-            return None
         mailbox = await read_mailbox(self._store, caller.mailbox, release)
         if sum(mailbox.units.values()) + quantity > release.limit:
             raise limit_exceeded(release)

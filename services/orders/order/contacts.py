@@ -37,7 +37,6 @@ from services.orders.records.restores import (
     read_stored_restore,
     restore_from_record,
 )
-from services.orders.records.software_releases import RELEASE_3_6
 from services.orders.rules.bodies import contact_body
 from services.orders.rules.contact_rules import has_link
 from services.orders.rules.draft import Draft
@@ -118,8 +117,7 @@ def token_version(order: Order, restore: Restore) -> int:
 
 
 async def replace_link_key(store: kvstore.Client) -> None:
-    """Invalidate all guest tokens and confirmation codes. Raises `KvError`, or `Problem` `upgrade_unfinished`."""
-    await RELEASE_3_6.require(store)
+    """Invalidate all guest tokens and confirmation codes. Raises `KvError`."""
     while True:  # repeats only after a concurrent write, and the record rarely changes
         restore, unchanged = await read_stored_restore(store)
         put = kvstore.Put(RESTORE_KEY, encode(restore.with_new_link_key(now_ms())))

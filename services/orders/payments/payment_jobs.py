@@ -72,7 +72,7 @@ from services.orders.providers.provider import (
 from services.orders.providers.rate_limit import RateLimiter
 from services.orders.records.orders import Payment
 from services.orders.records.restores import LIST_PAYMENTS_JOB, RESTORE_RETRY_DELAY_MS, read_restore
-from services.orders.records.software_releases import RELEASE_3_3, RELEASE_4_0
+from services.orders.records.software_releases import RELEASE_4_0
 from services.orders.rules import cancellation_rules, payment_rules, reconciliation_rules, refund_rules
 from services.orders.rules.draft import (
     EXPIRY_JOB,
@@ -429,7 +429,6 @@ class PaymentJobs:
                 run, payment, self._provider(payment).refund, request, lookup, force_lookup=True
             )
         is_slow = abs(now_ms() - refund.created_ms) >= _REFUND_BACKOFF_AGE_MAX_MS
-        should_poll_daily = is_slow and await RELEASE_3_3.is_enabled(self._store)
 
         def apply_result(draft: Draft) -> None:
             match result:
@@ -448,7 +447,7 @@ class PaymentJobs:
                     refund_rules.refund_failed(draft, number, result.code)
                 case ProviderRefused():
                     refund_rules.refund_failed(draft, number, PROVIDER_REFUSED)
-                case Pending() if should_poll_daily:
+                case Pending() if is_slow:
                     refund_rules.refund_still_pending(draft, number)
                 case _:
                     raise Again(PROVIDER_PENDING)

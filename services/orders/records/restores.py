@@ -48,7 +48,6 @@ from services.orders.records.rollbacks import (
     awaited_starts,
     decode_rollback,
 )
-from services.orders.records.software_releases import RELEASE_3_6
 from services.shared.store.alarms import REPEAT_INTERVAL_S, ROLLBACK_UNCHECKED, has_new_rollback
 from services.shared.store.ids import first_id, now_ms
 from services.shared.store.owners import Service, use_reserve
@@ -173,8 +172,7 @@ async def read_stored_restore(store: kvstore.Client) -> tuple[Restore, kvstore.C
             counter_unchanged, start_series = await _prepare_new_series(store)
             compare += [kvstore.unchanged(ROLLBACK_KEY, rollback.records[0].mod_revision), counter_unchanged]
             writes += [list_payments, start_series, kvstore.Delete(ROLLBACK_KEY)]
-        # A backup of an earlier release gets its new key if the upgrade is finished again during the review.
-        if restore.orders is not None and not restore.link_key and await RELEASE_3_6.is_enabled(store):
+        if restore.orders is not None and not restore.link_key:
             restore = restore.with_new_link_key(now_ms())
         if record is not None and restore == restore_from_record(record):
             return restore, unchanged

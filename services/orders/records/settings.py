@@ -28,7 +28,6 @@ from services.contracts.addresses import EU_COUNTRIES
 from services.contracts.shop import AlertKind, OwnerMailsBody, PageLink, ShopBody, TextBody
 from services.orders.records.invoices import SETTINGS_KEY, decode_settings
 from services.orders.records.prices import TABLES_KEY, StoredTables, decode_tables
-from services.orders.records.software_releases import RELEASE_3_2
 from services.shared.events.records import UNKNOWN_GRANT, Grant
 from services.shared.language import shop_language
 from services.shared.store.ids import now_ms, timestamp
@@ -120,11 +119,6 @@ async def read_text(store: kvstore.Client, name: str, language: str) -> tuple[Te
     record = (exact or default or fallback)[0]
     body = TextBody(record.key.removeprefix(prefix).decode(), *astuple(decode_text(record.value)))
     return body, record.mod_revision if exact else 0
-
-
-async def default_owner_language(store: kvstore.Client) -> str:
-    """Return the `StoredOwner.language` of an owner who has not chosen one."""
-    return "" if await RELEASE_3_2.is_enabled(store) else shop_language()
 
 
 async def read_owner(store: kvstore.Client) -> StoredOwner:

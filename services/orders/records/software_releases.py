@@ -39,11 +39,6 @@ class OrderMigration(Struct, frozen=True):
         return Conversion([] if converted == order else [kvstore.Put(record.key, encode(converted))])
 
 
-RELEASE_3_2: Final = Release(Service.ORDERS, 14, "3.2.0")
-RELEASE_3_3: Final = Release(Service.ORDERS, 15, "3.3.0")
-RELEASE_3_4: Final = Release(Service.ORDERS, 18, "3.4.0")
-RELEASE_3_5: Final = Release(Service.ORDERS, 19, "3.5.0")
-RELEASE_3_6: Final = Release(Service.ORDERS, 20, "3.6.0")
 RELEASE_4_0: Final = Release(Service.ORDERS, 21, "4.0.0")
 
 ORDER_MIGRATIONS: Final[list[OrderMigration]] = []

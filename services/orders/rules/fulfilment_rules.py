@@ -142,10 +142,10 @@ def _check_dispatch(draft: Draft, *, has_left: bool = False) -> None:
         raise Problem("no_delivery_address", _missing_address_advice(draft))
 
 
-def hand_over(draft: Draft, *, is_export: bool | None = None) -> None:
+def hand_over(draft: Draft, *, is_export: bool = False) -> None:
     """Record that the warehouse has been told to ship the order. The caller checks that it can be shipped.
 
-    `is_export` says whether the shipping export told it. It must be None until `RELEASE_3_2` is enabled.
+    `is_export` says whether the shipping export told it.
     """
     if is_export != draft.order.is_exported and (is_export or not draft.order.may_have_left):
         draft.set(is_exported=is_export)

@@ -100,7 +100,7 @@ async def has_new_rollback(store: kvstore.Client, handled_ms: int) -> bool:
 
 def without_repaired_backup(alarms: set[str], statistics: dict[str, float]) -> set[str]:
     """Return `alarms` without `backup_failed` if backups work again, because the store keeps that alarm for an hour."""
-    failure_age_s = statistics.get("backup_failure_age_seconds", 0)  # nodes of 3.3.0 do not report it
+    failure_age_s = statistics.get("backup_failure_age_seconds", 0)  # absent if no backup has failed
     has_newer_backup = statistics.get("backup_age_seconds", math.inf) < failure_age_s
     return alarms - {"backup_failed"} if has_newer_backup and failure_age_s > _BACKUP_FAILURE_VISIBLE_S else alarms
 

@@ -1,14 +1,14 @@
 """Upgrades a service's records in numbered steps, which its `migrations.py` lists (see CONTRIBUTING.md).
 
-A step is a `Migration` or a `Release`. The migrations before the first release convert data older than 3.1.0. They run
-at startup, and the service returns 503 until they finish. Later steps wait for the operator's `finish-upgrade`, and
-run while the service is open. For a release with the number 14:
+A step is a `Migration`, a `Release` or an `EmptyStep`. The steps before the first `Release` bring data of any age to
+the format of the previous release. They run at startup, and the service returns 503 until they finish. Later steps wait
+for the operator's `finish-upgrade`, and run while the service is open. For a release with the number 21:
 
 | position | meaning | ends |
 |---|---|---|
-| 13 | Only the previous format is written, so the service can be rolled back | with `finish-upgrade` |
-| 13, fenced | Processes of the previous release stop themselves | after three polls |
-| 14 | New writes are enabled, and the last requests that write the previous format complete | after three polls |
+| 20 | Only the previous format is written, so the service can be rolled back | with `finish-upgrade` |
+| 20, fenced | Processes of the previous release stop themselves | after three polls |
+| 21 | New writes are enabled, and the last requests that write the previous format complete | after three polls |
 | beyond | One process runs the release's migrations, if it has any | at the next release |
 
 | key, under the service's prefix | value |
@@ -22,7 +22,8 @@ run while the service is open. For a release with the number 14:
 2. These keys are included in backups and polled, so a restored shop continues from the backup's position. Other code
    must tolerate old records, which it can encounter during a migration, after a restore or after a skip.
 3. Damaged records are reported and skipped, then retried hourly and at each startup.
-4. A position beyond the last known step was written by a newer version, and the process refuses to run.
+4. A position beyond the last known step was written by a newer version, and the process refuses to run. The
+   startup steps therefore stop any process older than the previous release, at its next poll.
 """
 
 from __future__ import annotations
@@ -81,6 +82,13 @@ class Migration(Struct, frozen=True):
     convert: Callable[[kvstore.Client, kvstore.Record], Awaitable[Conversion]]
 
 
+class EmptyStep(Struct, frozen=True):
+    """Keeps the number of a `Release` whose gate has been removed, because stored positions count it."""
+
+    number: int
+    name: str = "nothing to convert"
+
+
 class Release:
     """The step that ends compatibility with the previous release, and the gate for writes that it would misread."""
 
@@ -111,6 +119,9 @@ class Release:
                 f"`python -m services {self.service} finish-upgrade`",
                 is_stored=False,
             )
+
+
+Step = Migration | Release | EmptyStep
 
 
 class UpgradeState(StrEnum):
@@ -195,7 +206,7 @@ class Migrations:
     def __init__(
         self,
         service: Service,
-        *steps: Migration | Release,
+        *steps: Step,
         report: Callable[[kvstore.Client, bytes], Awaitable[None]] | None = None,
         new_shop_writes: Callable[[kvstore.Client], Awaitable[list[kvstore.Operation]]] | None = None,
     ) -> None:
@@ -203,7 +214,7 @@ class Migrations:
         self.steps = sorted(steps, key=lambda step: step.number)
         assert [step.number for step in self.steps] == list(range(1, len(steps) + 1))
         self.position_key = _position_key(service)
-        self._startup_steps = len(list(takewhile(lambda step: isinstance(step, Migration), self.steps)))
+        self._startup_steps = len(list(takewhile(lambda step: not isinstance(step, Release), self.steps)))
         self._skipped_prefix = service.prefix + b"migration/skipped/"
         self._report = report
         self._new_shop_writes = new_shop_writes
@@ -348,7 +359,7 @@ class Migrations:
             cursor.idle_polls += 1
             return POLL_INTERVAL_S
         step = self.steps[cursor.position.done]
-        if isinstance(step, Migration):
+        if not isinstance(step, Release):
             await _require_space(store)
             started_at_s = time.monotonic()
             await self._migrate_page(store, cursor)
@@ -377,6 +388,8 @@ class Migrations:
         """Convert the next page of records. Return False on a conflict."""
         position = cursor.position
         step = self.steps[position.done]
+        if isinstance(step, EmptyStep):
+            return await self._commit(store, cursor, Position(step.number), _Batch())
         assert isinstance(step, Migration)
         start = position.after + b"\0" if position.after else step.prefix
         page = await store.range(start, kvstore.prefix_end(step.prefix), limit=cursor.page_size)
@@ -471,7 +484,7 @@ async def _require_space(store: kvstore.Client) -> None:
         )
 
 
-async def _first_needed(store: kvstore.Client, steps: Sequence[Migration | Release]) -> Migration | None:
+async def _first_needed(store: kvstore.Client, steps: Sequence[Step]) -> Migration | None:
     """Return the first of these migrations that has a record to convert."""
     for step in steps:
         if isinstance(step, Migration):

@@ -18,7 +18,6 @@ import kvstore
 from services.contracts.email_addresses import clean_email
 from services.shared.auth.tokens import Caller, Role
 from services.shared.events.records import suspend_subscriptions
-from services.shared.language import shop_language
 from services.shared.problems import Problem
 from services.shared.store.audit_log import OPERATOR, AuditLog, Origin
 from services.shared.store.ids import IdGenerator
@@ -42,7 +41,6 @@ from services.users.authentication.second_factor import SecondFactors, remove_se
 from services.users.authentication.sessions import SessionGrant, Sessions
 from services.users.email_index import email_key, read_email_owner
 from services.users.email_jobs import NOTICE_PASSWORD, queue_email
-from services.users.migrations import RELEASE_3_2
 from services.users.public_events import account_created
 from services.users.records import (
     EVENTS,
@@ -108,8 +106,6 @@ class Accounts:
         # Hash the password even if the email is taken, so that timing does not reveal whether an account exists.
         password_hash = await self._passwords.hash_new(password, email)
         details = {} if role is Role.CUSTOMER else {"role": role.value}
-        if not language and not await RELEASE_3_2.is_enabled(self._store):
-            language = shop_language()
         for _ in range(_ATTEMPTS_MAX):
             now = self._clock_ms()
             user = User(

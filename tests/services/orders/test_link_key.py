@@ -18,9 +18,7 @@ from services.orders.order import contacts
 from services.orders.records.orders import decode_order, order_key
 from services.orders.records.restores import read_restore
 from services.shared.auth.tokens import TOKEN_TTL_S
-from services.shared.problems import Problem
 from services.shared.store.ids import now_ms
-from services.shared.store.migrations import Release
 from services.shared.store.owners import Service
 from services.shared.store.personal_data import personal_data
 from tests.services.orders.checkout.shopping import order_as_guest, submit_order
@@ -153,13 +151,6 @@ async def test_old_key_cannot_confirm_an_email_address(paid_shop: PaidShop, outb
     assert decode_order((await store.get(order_key(id_in(path)))).value).is_proved
 
 
-async def test_key_stays_while_the_previous_release_may_run(paid_shop: PaidShop) -> None:
-    guest, path = await order_as_guest(paid_shop)
-    with patch.object(Release, "is_enabled", AsyncMock(return_value=False)), pytest.raises(Problem, match="finish"):
-        await contacts.replace_link_key(paid_shop.shop.store)
-    await paid_shop.get(path, guest)
-
-
 @pytest.fixture
 async def backed_up_order(tmp_path: Path, cheap_hashes: None) -> tuple[Person, str]:
     async with (
@@ -183,16 +174,6 @@ async def test_restore_does_not_bring_back_a_stolen_key(
         await contacts.replace_link_key(paid_shop.shop.store)  # while the email with the new link awaits the review
         await confirm_restore(paid_shop, await paid_shop.shop.admin())
         await paid_shop.get(path, await emailed_link(outbox, guest))
-
-
-async def test_restored_earlier_release_gets_its_key_when_the_upgrade_is_finished(
-    backed_up_order: tuple[Person, str], tmp_path: Path
-) -> None:
-    with patch.object(Release, "is_enabled", is_enabled := AsyncMock(return_value=False)):
-        async with restored_shop(tmp_path / "backup") as paid_shop:
-            assert not (await read_restore(paid_shop.shop.store)).link_key
-            is_enabled.return_value = True
-            assert (await read_restore(paid_shop.shop.store)).link_key
 
 
 async def test_only_staff_change_an_address_during_the_review(

@@ -81,7 +81,6 @@ _REJECTIONS: Final[dict[str, RemarkCode]] = {
     "invalid_body": "invalid_value",
     "stock_too_large": "invalid_value",
     "invalid_release": "invalid_value",
-    "upgrade_unfinished": "invalid_value",
 }
 
 

@@ -2,7 +2,6 @@ from __future__ import annotations
 
 import asyncio
 from pathlib import Path
-from unittest.mock import AsyncMock
 
 import pytest
 
@@ -13,7 +12,6 @@ from services.orders.records.alerts import raise_alert
 from services.orders.records.public_events import EVENT_LOG, shop_notice_entries
 from services.orders.records.settings import StoredOwner, alert_key, owner_write
 from services.shared.auth.tokens import Role
-from services.shared.store.migrations import Release
 from services.shared.store.owners import Service
 from services.shared.work import jobs
 from services.users.records import USERS
@@ -107,21 +105,13 @@ async def test_repeated_alert_is_stored_and_emailed_only_once(store: kvstore.Cli
     assert await pop_summaries(store) == []
 
 
-@pytest.mark.parametrize(
-    ("choice", "is_upgraded", "expected"), [({}, True, "zh"), ({}, False, "en"), ({"language": "en"}, True, "en")]
-)
+@pytest.mark.parametrize(("choice", "expected"), [({}, "zh"), ({"language": "en"}, "en")])
 async def test_summary_follows_the_shop_language_unless_one_was_chosen(
-    store: kvstore.Client,
-    tmp_path: Path,
-    monkeypatch: pytest.MonkeyPatch,
-    choice: dict[str, str],
-    is_upgraded: bool,
-    expected: str,
+    store: kvstore.Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, choice: dict[str, str], expected: str
 ) -> None:
     monkeypatch.setattr(follower, "POLL_INTERVAL_S", 0.02)
     outbox = Outbox()
     async with PaidShop(store, tmp_path, mailer=outbox) as paid_shop:
-        monkeypatch.setattr(Release, "is_enabled", AsyncMock(return_value=is_upgraded))
         admin = await paid_shop.shop.admin()
         settings = {"email": "owner@example.com", **choice}
         await paid_shop.shop.orders.put("/v1/shop/owner-mails", json=settings, headers=admin.headers)
@@ -131,13 +121,9 @@ async def test_summary_follows_the_shop_language_unless_one_was_chosen(
         assert (await paid_shop.get("/v1/shop/owner-mails", admin))["language"] == expected
 
 
-@pytest.mark.parametrize(("is_upgraded", "expected"), [(True, "zh"), (False, "en")])
-async def test_owner_account_follows_the_shop_language(
-    store: kvstore.Client, monkeypatch: pytest.MonkeyPatch, is_upgraded: bool, expected: str
-) -> None:
-    monkeypatch.setattr(Release, "is_enabled", AsyncMock(return_value=is_upgraded))
+async def test_owner_account_follows_the_shop_language(store: kvstore.Client, monkeypatch: pytest.MonkeyPatch) -> None:
     admin = await create_staff(store, "owner@example.com", PASSWORD, "Owner", 0, Role.ADMIN, replace=True)
     monkeypatch.setenv("SHOP_LANGUAGE", "zh")
-    assert admin.language == expected
+    assert admin.language == "zh"
     (record,) = (await store.range(prefix=USERS)).records
-    assert (b'"language":""' in record.value) == is_upgraded
+    assert b'"language":""' in record.value

@@ -12,11 +12,8 @@ import kvstore
 from bench.rig.cluster import until
 from bench.rig.patience import PATIENCE_S
 from kvstore import unstable
-from services.orders.migrations import MIGRATIONS
-from services.orders.records.software_releases import RELEASE_3_2
 from services.shared.emails.mailers import EmailMessage
 from services.shared.emails.smtp import SmtpMailer
-from services.shared.store import migrations
 from services.shared.store.records import encode
 from tests.services.orders.emails.mailing import QUEUE, drain_emails, place_guest_order
 from tests.services.orders.ordering import CARD
@@ -35,10 +32,7 @@ async def server() -> AsyncIterator[EmailServer]:
 
 
 @pytest.fixture
-async def paid_shop(
-    store: kvstore.Client, tmp_path: Path, server: EmailServer, monkeypatch: pytest.MonkeyPatch
-) -> AsyncIterator[PaidShop]:
-    monkeypatch.setattr(migrations, "GATE_CACHE_S", 0)
+async def paid_shop(store: kvstore.Client, tmp_path: Path, server: EmailServer) -> AsyncIterator[PaidShop]:
     async with PaidShop(store, tmp_path, mailer=SmtpMailer(server.url)) as paid_shop:
         await paid_shop.shop.stock(paid_shop.staff, "cup", 10)
         yield paid_shop
@@ -118,14 +112,15 @@ async def test_flag_is_cleared_when_the_order_ends_unpaid(paid_shop: PaidShop) -
     await paid_shop.assert_audit_clean()
 
 
-async def test_dead_letter_from_before_the_upgrade_becomes_a_flag_when_retried(
-    store: kvstore.Client, paid_shop: PaidShop
+async def test_retried_dead_letter_becomes_a_flag_if_the_mailbox_does_not_exist(
+    store: kvstore.Client, paid_shop: PaidShop, server: EmailServer
 ) -> None:
-    await store.put(MIGRATIONS.position_key, encode(migrations.Position(RELEASE_3_2.number)))
+    no_such_user = server.rcpt_reply
+    server.rcpt_reply = lambda: "550 address rejected"
     order = await buy(paid_shop)
     (job,) = await dead_letters(paid_shop)
     assert (job["code"], await paid_shop.attention_codes(order)) == ("mail_refused", [])
-    await store.put(MIGRATIONS.position_key, encode(migrations.Position(len(MIGRATIONS.steps))))
+    server.rcpt_reply = no_such_user
     await paid_shop.post_ok(paid_shop.staff, f"/v1/parked-jobs/{job['kind']}/{job['subject']}/retry")
     await drain_emails(store)
     assert await paid_shop.attention_codes(order) == ["email_rejected"]

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from unittest.mock import AsyncMock, patch
+from unittest.mock import patch
 
 import pytest
 from msgspec.structs import replace
@@ -12,7 +12,6 @@ from services.contracts.invoices import format_document_number, is_series_start,
 from services.orders.invoices.issuing import issue_all
 from services.orders.records.invoices import PENDING_DOCUMENTS, decode_cause, summary_key
 from services.shared.store.ids import now_ms, timestamp
-from services.shared.store.migrations import Release
 from services.shared.store.records import encode
 from tests.services.clocks import DAY_S, YEAR_S
 from tests.services.orders.invoices.invoicing import export_rows, paid_shop, record_sale
@@ -72,13 +71,11 @@ async def test_new_series_has_the_true_date_and_every_series_is_exported(paid_sh
     assert await exported_numbers(paid_shop, YEAR_S) == next_year
 
 
-async def test_series_needs_an_admin_a_wrong_date_and_a_finished_upgrade(paid_shop: PaidShop) -> None:
+async def test_series_needs_an_admin_and_a_wrong_date(paid_shop: PaidShop) -> None:
     admin = await paid_shop.shop.admin()
     await problem(await paid_shop.post(admin, START_SERIES), 409, "series_not_ahead")
     await issue_next_year(paid_shop, "ch_1")
     await problem(await paid_shop.post(paid_shop.staff, START_SERIES), 403, "forbidden")
-    with patch.object(Release, "is_enabled", AsyncMock(return_value=False)):
-        await problem(await paid_shop.post(admin, START_SERIES), 409, "upgrade_unfinished")
     await paid_shop.post_ok(admin, START_SERIES)
     await problem(await paid_shop.post(admin, START_SERIES), 409, "series_not_ahead")
 

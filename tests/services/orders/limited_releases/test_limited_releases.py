@@ -8,7 +8,6 @@ from collections.abc import AsyncIterator
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
-from unittest.mock import AsyncMock
 
 import pytest
 from aiohttp import ClientResponse
@@ -21,7 +20,6 @@ from services.orders.catalogue.import_export.export import export
 from services.orders.limited_releases import mailbox_limits, waitlist_rules, waitlists
 from services.orders.records import limited_releases
 from services.shared.auth.tokens import Role
-from services.shared.store.migrations import Release
 from tests.services.orders.catalogue.import_export.files import read_products, remark_codes, run_import
 from tests.services.restoring import restored_shop
 from tests.support.shop.limited_releases import lapse_oldest_place, read_places, release_shoe, shoe
@@ -64,16 +62,6 @@ async def wait_for_places(store: kvstore.Client, *statuses: str) -> None:
         return tuple(place.status for place in await read_places(store)) == statuses
 
     await until(matches, PATIENCE_S, f"the places {statuses}")
-
-
-async def test_switch_needs_a_finished_upgrade(paid_shop: PaidShop, monkeypatch: pytest.MonkeyPatch) -> None:
-    await release_shoe(paid_shop, 1, is_limited=False)
-    with monkeypatch.context() as patch:
-        patch.setattr(Release, "is_enabled", AsyncMock(return_value=False))
-        await problem(await update(paid_shop, shoe(is_limited_release=True)), 409, "upgrade_unfinished")
-        report = await run_import(paid_shop.shop.store, "Handle,Title,Variant SKU,Limited Release\nshoe,Shoe,S,true\n")
-        assert remark_codes(report) == {(2, "invalid_value")}
-        assert await ask(paid_shop, paid_shop.buyer) == "not_found"
 
 
 async def test_updates_and_imports_preserve_the_switch(paid_shop: PaidShop, store: kvstore.Client) -> None:
@@ -175,16 +163,12 @@ async def test_mailbox_has_one_place_at_a_time(
     assert await order(paid_shop, other, "M", key="same") == "placed"
 
 
-async def test_mailbox_limits_concurrent_orders_once_the_upgrade_is_finished(
-    paid_shop: PaidShop, store: kvstore.Client, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_mailbox_limits_concurrent_orders(paid_shop: PaidShop, store: kvstore.Client) -> None:
     await release_shoe(paid_shop, 9)
     people = await aliases(paid_shop)
-    with monkeypatch.context() as patch:
-        patch.setattr(Release, "is_enabled", AsyncMock(return_value=False))
-        assert {await ask(paid_shop, person) for person in people} == {"held 1"}
-        assert await order(paid_shop, paid_shop.buyer) == "placed"
-        assert not (await store.range(prefix=b"orders/limited/mailbox/")).records
+    for person in people:  # 3.3.0 gave out places without claiming the mailbox
+        assert await ask(paid_shop, person) == "held 1"
+        await store.delete_prefix(b"orders/limited/mailbox/")
     results = await asyncio.gather(*(order(paid_shop, person) for person in people))
     assert Counter(results) == {"placed": 1, "release_limit": 2}
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
@@ -14,7 +15,6 @@ from services.orders.migrations import MIGRATIONS
 from services.orders.order import order_store
 from services.orders.payments import payment_jobs
 from services.orders.providers.provider import DeclineCode, Declined, Pending
-from services.orders.records.software_releases import RELEASE_3_2
 from services.shared.store import migrations
 from services.shared.store.ids import now_ms
 from services.shared.store.owners import Service
@@ -22,6 +22,7 @@ from services.shared.store.records import encode
 from services.shared.work import jobs
 from tests.support.shop.job_runs import create_job_run, decode_job
 from tests.support.shop.paid_shop import PaidShop
+from tests.support.shop.programs import client_for
 
 pytestmark = pytest.mark.integration
 
@@ -61,7 +62,6 @@ class SlowRefund:
 
 @pytest.fixture
 async def refund(store: kvstore.Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[SlowRefund]:
-    monkeypatch.setattr(migrations, "GATE_CACHE_S", 0)
     async with PaidShop(store, tmp_path, webhooks=False) as paid_shop:
         await paid_shop.shop.stock(paid_shop.staff, "cup", 10)
         order = await paid_shop.place_paid_order()
@@ -101,21 +101,23 @@ async def test_refund_is_polled_daily_and_flagged_only_while_overdue(refund: Slo
 
 
 @pytest.mark.parametrize("has_succeeded", [True, False])
-async def test_finishing_the_upgrade_removes_old_dead_letters_and_flags(
+async def test_startup_removes_old_dead_letters_and_flags(
     store: kvstore.Client, refund: SlowRefund, monkeypatch: pytest.MonkeyPatch, has_succeeded: bool
 ) -> None:
     unpaid = await refund.paid_shop.place_order()
     await refund.paid_shop.pay(unpaid)
     await order_store.OrderStore(store).apply(unpaid["id"], lambda draft: draft.add_attention_code("provider_pending"))
-    await store.put(MIGRATIONS.position_key, encode(migrations.Position(RELEASE_3_2.number)))
-    await refund.advance(days=11)
+    await store.put(MIGRATIONS.position_key, encode(migrations.Position(14)))
+    with monkeypatch.context() as patch:  # 3.2.0 never switched to daily polls
+        patch.setattr(payment_jobs, "_REFUND_BACKOFF_AGE_MAX_MS", 365 * DAY_MS)
+        await refund.advance(days=11)
     assert await refund.problems() == (["provider_pending"], 1)
     if has_succeeded:
         refund.find.side_effect = refund.paid_shop.books.find
         await refund.receive_webhook()
 
-    monkeypatch.setattr(migrations, "POLL_INTERVAL_S", 0.01)
-    assert await MIGRATIONS.finish(store, lambda _: None) == 0
+    await asyncio.gather(*(MIGRATIONS.run(client_for(store, name)) for name in ("orders", "worker")))
+    assert not (await store.range(prefix=b"orders/migration/skipped/")).records
     await refund.advance(days=0)
     assert await refund.problems() == ([] if has_succeeded else ["refund_overdue"], 0)
     assert await refund.paid_shop.attention_codes(unpaid) == ["provider_pending"]

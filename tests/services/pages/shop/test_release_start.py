@@ -12,12 +12,10 @@ from aiohttp import ClientResponse
 
 from bench.rig.patience import until
 from services.orders.app import Settings
-from services.orders.records.software_releases import RELEASE_3_4
 from services.shared.http.client_addresses import PROXIES, Proxies
 from services.shared.http.limits import Allowance
 from services.shared.queue.member import QUEUE
 from services.shared.store.ids import now_ms, timestamp
-from services.shared.store.migrations import Release
 from tests.services.orders.catalogue.import_export.files import run_import
 from tests.services.pages.browsing import ADDRESS, Visitor
 from tests.services.pages.conftest import Pages
@@ -114,13 +112,7 @@ async def test_early_attempts_get_no_ticket(pages: Pages, queue: ManualQueue) ->
 
 
 @pytest.mark.integration
-async def test_start_is_gated_and_preserved(pages: Pages, monkeypatch: pytest.MonkeyPatch) -> None:
-    async def is_enabled(release: Release, _: object) -> bool:
-        return release is not RELEASE_3_4
-
-    with monkeypatch.context() as patch:
-        patch.setattr(Release, "is_enabled", is_enabled)
-        await problem(await update(pages, starts_at=LATER), 409, "upgrade_unfinished")
+async def test_start_is_preserved(pages: Pages) -> None:
     await update(pages, starts_at="2100-07-01T10:00:30+02:00")
     assert (await update(pages, brand="Acme")).ok
     await run_import(pages.store, "Handle,Title,Variant SKU,Variant Price\nshoe,Shoe,S,12\n")

@@ -14,7 +14,7 @@ from services.orders import command
 from services.orders.app import Settings
 from services.orders.migrations import MIGRATIONS
 from services.orders.prices.pricing import Pricing
-from services.orders.records.software_releases import RELEASE_3_6
+from services.orders.records.software_releases import RELEASE_4_0
 from services.shared.auth.tokens import Role
 from services.shared.emails.rendering import Templates
 from services.shared.store.ids import now_ms, timestamp
@@ -54,7 +54,7 @@ async def deployment(store: kvstore.Client, options: str, is_upgraded: bool, mon
     assert captured, result.output
     monkeypatch.setattr(paid_shop, "Settings", partial(replace, captured[0], templates=Templates(), allowance=None))
     if is_upgraded:
-        await store.put(MIGRATIONS.position_key, encode(Position(RELEASE_3_6.number)))
+        await store.put(MIGRATIONS.position_key, encode(Position(RELEASE_4_0.number - 1)))
 
 
 async def put(pages: Pages, path: str, body: dict[str, Any]) -> None:

@@ -13,7 +13,7 @@ from services.orders.payments.unknown_payments import UNKNOWN_PAYMENTS
 from services.orders.records.alerts import ALERT_VISIBLE_MS, put_alert
 from services.orders.records.restores import RESTORE_KEY, LostInterval, Restore
 from services.orders.records.settings import StoredAlert, alert_key
-from services.orders.records.software_releases import RELEASE_3_6
+from services.orders.records.software_releases import RELEASE_4_0
 from services.orders.records.withdrawals import DECLARATIONS, declaration_key
 from services.shared.auth.tokens import Role
 from services.shared.store import migrations
@@ -74,7 +74,7 @@ async def test_upgrade_keeps_withdrawals_that_would_have_expired(pages: Pages, m
     (declaration,) = (await pages.store.range(prefix=DECLARATIONS)).records
     await pages.store.put(declaration.key, declaration.value, lease=kvstore.lease_for(90 * 24 * 3600))
     await age_alert(pages.store, AlertKind.UNMATCHED_WITHDRAWAL)
-    await pages.store.put(MIGRATIONS.position_key, encode(migrations.Position(RELEASE_3_6.number)))
+    await pages.store.put(MIGRATIONS.position_key, encode(migrations.Position(RELEASE_4_0.number - 1)))
     monkeypatch.setattr(migrations, "POLL_INTERVAL_S", 0.01)
     await MIGRATIONS.finish(pages.store, lambda _: None)
     assert [record.lease async for record in pages.store.scan(prefix=DECLARATIONS)] == [0]
@@ -86,7 +86,7 @@ async def test_upgrade_keeps_payments_that_would_have_expired(pages: Pages, monk
     payment = encode(UnknownPaymentBody(77, "77", 1, "sandbox", "ch_1", 700, "EUR"))
     await pages.store.put(key, payment, lease=kvstore.lease_for(90 * 24 * 3600))
     await age_alert(pages.store, AlertKind.UNKNOWN_PAYMENT)
-    await pages.store.put(MIGRATIONS.position_key, encode(migrations.Position(RELEASE_3_6.number)))
+    await pages.store.put(MIGRATIONS.position_key, encode(migrations.Position(RELEASE_4_0.number - 1)))
     monkeypatch.setattr(migrations, "POLL_INTERVAL_S", 0.01)
     await MIGRATIONS.finish(pages.store, lambda _: None)
     records = (await pages.store.range(prefix=UNKNOWN_PAYMENTS)).records

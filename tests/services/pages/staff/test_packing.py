@@ -7,14 +7,10 @@ import pytest
 
 from services.admin.audit.run import audit
 from services.orders.fulfilment.restore_confirmation import advance_confirmation
-from services.orders.migrations import MIGRATIONS
 from services.orders.order.order_store import OrderStore
-from services.orders.records.orders import order_key
 from services.orders.records.restores import RESTORE_KEY, LostInterval, Restore
-from services.orders.records.software_releases import RELEASE_3_2
 from services.pages.visitor.visit import Visit
 from services.shared.auth.tokens import Role, Scope
-from services.shared.store import migrations
 from services.shared.store.ids import now_ms
 from services.shared.store.records import encode
 from tests.services.orders.staff.api_keys import new_key
@@ -182,22 +178,14 @@ async def test_rejected_email_does_not_delay_shipping(pages: Pages) -> None:
     await pages.paid_shop.wait_for_order(order, fulfilment_status="shipped")
 
 
-async def test_export_during_an_upgrade_is_not_repeated(pages: Pages, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(migrations, "GATE_CACHE_S", 0.0)
-    RELEASE_3_2._cache.clear()
-    await pages.store.delete(RELEASE_3_2.approval_key)
-    await pages.store.put(MIGRATIONS.position_key, encode(migrations.Position(RELEASE_3_2.number - 1)))
+async def test_export_that_3_1_0_did_not_record_is_not_repeated(pages: Pages) -> None:
     staff = await pages.staff()
     order = await pages.paid_shop.place_paid_order(ship_to=ADDRESS)
     await (await staff.open("/staff/packing/export")).wait_for_text(order["number"])
     assert order["number"] in (await staff.submit("export")).html
-    record = await pages.store.get(order_key(order["id"]))
-    assert record is not None
-    assert b"is_handed_over" in record.value
-    assert b"is_exported" not in record.value
+    await OrderStore(pages.store).apply(order["id"], lambda draft: draft.set(is_exported=None))
     assert await preselected_ids(staff) == []
 
-    await pages.store.put(MIGRATIONS.position_key, encode(migrations.Position(RELEASE_3_2.number)))
     await staff.open(f"/staff/packing/slips?order={order['id']}")
     assert await preselected_ids(staff) == []
     assert "May have been exported" in staff.text()

@@ -3,11 +3,9 @@
 from __future__ import annotations
 
 from copy import copy
-from unittest.mock import AsyncMock
 
 import pytest
 
-from services.orders.records.software_releases import RELEASE_3_2
 from tests.services.pages.browsing import ADDRESS
 from tests.services.pages.conftest import Pages
 from tests.services.pages.purchases import open_paid_order
@@ -75,15 +73,6 @@ async def test_marking_as_paid_just_after_expiry_warns_first(pages: Pages) -> No
     assert "it must be refunded" in staff.text("details[open] #mark-paid-1")
     await staff.submit("accept-late-1", {"reference": "statement 9"})
     assert "ship" in staff.forms()
-
-
-async def test_forms_use_the_plain_version_until_the_upgrade_is_finished(
-    pages: Pages, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(RELEASE_3_2, "is_enabled", AsyncMock(return_value=False))
-    _, staff = await open_paid_order(pages)
-    assert staff.fields("cancel")["seen"] == staff.fields("ship")["seen"]
-    await staff.submit("cancel")
 
 
 async def test_staff_are_warned_on_the_customers_order_page_too(pages: Pages) -> None:

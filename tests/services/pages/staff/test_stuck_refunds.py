@@ -12,15 +12,11 @@ import pytest
 from aiohttp import ClientResponse
 
 import kvstore
-from services.orders.migrations import MIGRATIONS
 from services.orders.order.order_store import OrderStore
 from services.orders.providers.credit import StoreCredit
 from services.orders.providers.provider import ProviderUnknown, Refund
-from services.orders.records.software_releases import RELEASE_3_3
 from services.shared.auth.tokens import Role
-from services.shared.store import migrations
 from services.shared.store.owners import Service
-from services.shared.store.records import encode
 from services.shared.work import jobs
 from tests.services.pages.conftest import Pages
 from tests.support.fakes.fake_stripe import RETURN_URL, FakeStripe, fake_stripe
@@ -118,14 +114,11 @@ async def send_with_lost_reply(sale: Sale) -> None:
         await sale.cancel()
 
 
-async def test_requires_an_admin_and_a_finished_upgrade(sale: Sale, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_requires_an_admin(sale: Sale) -> None:
     await sale.cancel()
     for person in (sale.shop.buyer, sale.shop.staff):
         await problem(await sale.record_failure(person), 403, "forbidden")
         assert not (await sale.shop.get(f"{sale.path}/page", person))["stuck_refunds"]
-    monkeypatch.setattr(migrations, "GATE_CACHE_S", 0)
-    await sale.store.put(MIGRATIONS.position_key, encode(migrations.Position(RELEASE_3_3.number)))
-    await problem(await sale.record_failure(), 409, "upgrade_unfinished")
 
 
 async def test_retry_just_before_the_commit_wins(sale: Sale, monkeypatch: pytest.MonkeyPatch) -> None:

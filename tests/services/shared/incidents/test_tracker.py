@@ -34,7 +34,6 @@ from services.shared.serving.uptime import add_uptime_route
 from services.shared.store.ids import now_ms
 from services.shared.store.owners import Service
 from services.shared.work import jobs
-from services.users.migrations import RELEASE_3_3
 from services.users.orders_service import IncidentRelay
 from services.users.records import EVENTS
 from tests.services.event_delivery import post_event
@@ -190,15 +189,12 @@ async def test_certificates_are_reported_until_they_are_renewed(
             assert not await save_and_read(store, incident_tracker(client))
 
 
-async def test_incident_is_relayed_once_after_the_upgrade(
-    store: kvstore.Client, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_incident_is_relayed_once(store: kvstore.Client) -> None:
     await store.txn(success=[put_incident(Service.USERS, Incident(_KIND))])
     relay = IncidentRelay(store)
-    for is_upgraded, count in ((False, 0), (True, 1), (True, 1)):
-        monkeypatch.setattr(RELEASE_3_3, "is_enabled", AsyncMock(return_value=is_upgraded))
+    for _ in range(2):
         await relay.publish()
-        assert len((await store.range(prefix=EVENTS.prefix)).records) == count
+        assert len((await store.range(prefix=EVENTS.prefix)).records) == 1
 
 
 async def test_user_service_cannot_choose_the_text_of_an_email(store: kvstore.Client) -> None:
