@@ -1,6 +1,6 @@
 """The software releases, which gate new writes, and the migrations of orders that run while the shop sells.
 
-They are separate from `services/orders/migrations.py`, because that module imports the code that needs them.
+They are separate from `services/orders/migrations/`, because that package imports the code that needs them.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Upgrades a service's records in numbered steps, which its `migrations.py` lists (see CONTRIBUTING.md).
+"""Upgrades a service's records in numbered steps, which its `migrations` package lists (see CONTRIBUTING.md).
 
 A step is a `Migration`, a `Release` or an `EmptyStep`. The steps before the first `Release` bring data of any age to
 the format of the previous release. They run at startup, and the service returns 503 until they finish. Later steps wait

@@ -39,7 +39,7 @@ from tests.support.imports import sources
 INTERNAL: Final = (
     "admin",  # reads the services' records, but defines none
     "contracts.orders.OrderBody",  # only a response, which the service also decodes
-    "orders.payments.old_refunds",  # reads the records of 2.0.0
+    "orders.migrations.old_refunds",  # reads the records of 2.0.0
     "orders.providers.provider.Ability",
     "orders.providers.stripe",  # Stripe's formats
     "shared.api.endpoints",

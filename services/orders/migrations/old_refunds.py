@@ -4,6 +4,8 @@
    refund has no credit note, so its grant starts out withdrawn.
 
 2. `record_debts` opens the grants that the shop clearly owes, and flags the order if a debt is ambiguous.
+
+3. `review_refunds` flags the orders, including those from 3.0.0, whose grants may be too small.
 """
 
 from __future__ import annotations
@@ -12,12 +14,14 @@ import re
 from typing import Final
 
 import msgspec
+import structlog
 from msgspec.structs import replace
 
 import kvstore
-from services.contracts.orders import GrantOrigin, RefundLine, RefundOrigin
+from services.contracts.orders import GrantOrigin, HoldReason, RefundLine, RefundOrigin
 from services.contracts.prices import Taxed
 from services.contracts.states import GrantEvent, GrantState, OrderState, RefundEvent, RefundState
+from services.orders.order.order_store import OrderStore
 from services.orders.records.orders import (
     DECODERS,
     MIGRATED_TO_GRANT,
@@ -40,6 +44,8 @@ from services.shared.store.records import encode
 
 _SOLD_STATES: Final = (OrderState.CONFIRMED, OrderState.COMPLETED)
 _CANCELLED_OR_RETURNED: Final = re.compile(rb'"(cancelled|returned)":|"state":"(cancelling|cancelled|expired)"')
+
+log = structlog.get_logger("services.orders")
 
 
 class _OldRefund(Refund, frozen=True):
@@ -212,3 +218,30 @@ def _grant_unpaid(draft: Draft) -> None:
         if not is_paused:
             draft.transition_part(grant, GrantEvent.OPEN)
             draft.flag_for_review(Attention.REFUND_BY_HAND)
+
+
+def has_grants_or_returns(record: kvstore.Record) -> bool:
+    return b'"grants":' in record.value or b'"returns":' in record.value
+
+
+async def review_refunds(store: kvstore.Client, record: kvstore.Record) -> Conversion:
+    """Flag open orders that may be under-refunded, and accept the balance of closed ones.
+
+    Up to 3.0.0, the shop guessed which units an earlier refund covered.
+    """
+    stored = await OrderStore(store).read(decode_order(record.value).id)
+    assert stored is not None  # orders are never deleted
+    draft = Draft(stored, now_ms())
+    order = draft.order
+    totals = refund_rules.grant_totals(draft)
+    if order.is_unmigrated:
+        raise LookupError("the order's refunds have not been migrated")
+    is_open = order.state in (OrderState.PENDING_PAYMENT, OrderState.CONFIRMED, OrderState.CANCELLING)
+    if is_open or order.owes_refund or any(line.returning for line in order.lines):
+        refund_rules.flag_if_underpaid(draft)
+    elif totals.is_underpaid and Attention.REFUND_INCOMPLETE not in order.attention:
+        log.warning("a closed order may not be fully refunded", order=order.number)
+        refund_rules.deduct(draft, totals.unpaid())
+    if is_open and stored.has_lost_goods and any(line.open and totals.needs_decision(line) for line in order.lines):
+        draft.hold(HoldReason.LOST_AFTER_REFUND)
+    return Conversion(draft.finalise(), [draft.unchanged])
