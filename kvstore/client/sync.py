@@ -558,8 +558,6 @@ class SyncTypedQueue(Generic[T]):
 
     def dead_letters(self) -> Iterator[DeadLetter[T]]:
         """Yield the jobs that have failed permanently. See `TypedQueue.dead_letters`."""
-        thread, queue = self._unwrap()
-        thread.run(queue._upgrade)
         for record in self._kv.scan(prefix=self._layout.queue.parked_prefix):
             yield self._layout.decode_dead_letter(record)
 

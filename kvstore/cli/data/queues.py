@@ -4,14 +4,17 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from datetime import UTC, datetime, timedelta
-from typing import Any
+from typing import Any, TypeVar
 
 import click
 
-from kvstore import Client, DeadLetter, Key, TypedQueue, key_parts
+from kvstore import Client, DeadLetter, Key, Refused, TypedQueue, key_parts
 from kvstore.cli.data.records import EXIT_NOT_FOUND
 from kvstore.cli.shared.options import Connection, connection_options, output_option
 from kvstore.cli.shared.text import echo, format_bytes, is_output_lost, print_json, print_result, to_key, to_text
+from kvstore.client.queue.upgrade import move_old_jobs
+
+_T = TypeVar("_T")
 
 ids_argument = click.argument("ids", metavar="ID...", nargs=-1, required=True)
 
@@ -44,7 +47,7 @@ def counts(name: str, output: str, connection: Connection) -> None:
 
     Due jobs are running or waiting for a worker. Delayed jobs are scheduled for later, and include retries.
     """
-    jobs = connection.call(lambda client: _open_queue(client, name).counts())
+    jobs = _call_queue(connection, name, TypedQueue.counts)
     print_result(output, jobs._asdict(), f"{jobs.due} due, {jobs.delayed} delayed, {jobs.dead} dead")
 
 
@@ -62,13 +65,13 @@ def dead_letters(name: str, output: str, connection: Connection) -> None:
     JSON output has one object per line, whose `value` is a string with the job's JSON exactly as it is stored.
     """
 
-    async def print_letters(client: Client) -> None:
-        async for letter in _open_queue(client, name).dead_letters():
+    async def print_letters(queue: TypedQueue[Any]) -> None:
+        async for letter in queue.dead_letters():
             _print_letter(letter, output)
             if is_output_lost():
                 return
 
-    connection.call(print_letters)
+    _call_queue(connection, name, print_letters)
 
 
 @group.command()
@@ -85,7 +88,7 @@ def retry(name: str, ids: tuple[str, ...], output: str, connection: Connection) 
     Each id is handled separately and reported on its own line, so an error does not undo earlier ones. A missing or
     damaged dead letter is skipped, and the exit code is then 6. Put -- before ids that may start with a dash.
     """
-    return connection.call(lambda client: _apply_to_each(_open_queue(client, name).retry, ids, "requeued", output))
+    return _call_queue(connection, name, lambda queue: _apply_to_each(queue.retry, ids, "requeued", output))
 
 
 @group.command()
@@ -101,7 +104,23 @@ def drop(name: str, ids: tuple[str, ...], output: str, connection: Connection) -
 
     Each id is handled separately, as with `retry`. If a dead letter is missing, the exit code is 6.
     """
-    return connection.call(lambda client: _apply_to_each(_open_queue(client, name).drop, ids, "dropped", output))
+    return _call_queue(connection, name, lambda queue: _apply_to_each(queue.drop, ids, "dropped", output))
+
+
+def _call_queue(connection: Connection, name: str, use: Callable[[TypedQueue[Any]], Awaitable[_T]]) -> _T:
+    """Return `use(queue)`, after moving any jobs that release 1.0.0 stored, so that an operator sees them too."""
+
+    async def move_and_use(client: Client) -> _T:
+        queue = _open_queue(client, name)
+        try:
+            await move_old_jobs(client, queue._layout.name, queue._layout.queue)
+        except Refused as error:
+            # With a read-only key or a full store, leave the migration to the workers.
+            if error.code not in ("access_denied", "quota_exceeded"):
+                raise
+        return await use(queue)
+
+    return connection.call(move_and_use)
 
 
 def _open_queue(client: Client, text: str) -> TypedQueue[Any]:

@@ -58,7 +58,7 @@ async def member_status(
         raise Unavailable(f"{member.name} has not advertised a client address")
     try:
         status = await client.status(member.client_address, digest=digest, timeout=timeout)
-    except ValueError as error:  # earlier versions did not validate addresses
+    except ValueError as error:  # a stored configuration may contain a malformed address
         raise Refused(f"cannot query {member.name}: {error}") from None
     if status.name != member.name:
         raise Refused(

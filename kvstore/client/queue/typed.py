@@ -8,7 +8,6 @@ a single write, and is indexed only when it is retried.
 from __future__ import annotations
 
 import asyncio
-import logging
 import math
 import re
 import secrets
@@ -24,11 +23,11 @@ from kvstore.client.collections.values import ValueCodec
 from kvstore.client.queue.attempts import DELAY_MAX_S, JobRun, Park
 from kvstore.client.queue.jobs import Job, Queue, position_after
 from kvstore.client.queue.store import Store
-from kvstore.client.queue.upgrade import move_old_jobs, move_with_retries
+from kvstore.client.queue.upgrade import move_with_retries
 from kvstore.client.queue.worker import LEASE_TTL_S, STOP_TIMEOUT_S, Worker
 from kvstore.client.tracing import Tracing
 from kvstore.client.transactions.transaction import Transaction, check_not_in_transaction
-from kvstore.protocol.errors import KvError, RecordMismatch, Refused
+from kvstore.protocol.errors import KvError, RecordMismatch
 from kvstore.protocol.keys import QUEUES_PREFIX, Key, KeyPart, key_bytes, key_parts, show_key
 from kvstore.protocol.model import VALUE_BYTES_MAX, Put, Record
 from kvstore.system.cancellation import clean_up
@@ -117,8 +116,7 @@ class QueueLayout(Generic[T]):
         self, name: Key, kind: object, attempts_max: int, pause_min_s: float, pause_max_s: float, tracing: Tracing
     ) -> None:
         prefix = name if isinstance(name, bytes) else queue_prefix(name)
-        # Where version 1.0.0 kept this queue.
-        self.old_prefix = None if isinstance(name, bytes) else key_bytes((name,) if isinstance(name, str) else name)
+        self.name = name
         self.queue = _Queue(prefix, attempts_max=attempts_max, pause_min_s=pause_min_s, pause_max_s=pause_max_s)
         self._values: ValueCodec[T] = ValueCodec(kind)
         self._tracing = tracing
@@ -299,19 +297,15 @@ class TypedQueue(Generic[T]):
     async def _run_worker(self, worker: Worker) -> None:
         store = self._store
         queue = self._queue
-        old_prefix = self._layout.old_prefix
-        if old_prefix is None:
+        name = self._layout.name
+        if isinstance(name, bytes):
             return await worker.run()
         try:
             await store.delete(queue.prefix)  # a no-op that checks both read and write permission
         except KvError as error:
             if error.code == "access_denied":  # the worker logs and retries all other errors
                 raise
-
-        def warn(error: KvError) -> None:
-            worker.log(logging.WARNING, "cannot migrate jobs from version 1.0.0; retrying", why=str(error))
-
-        migration = asyncio.create_task(move_with_retries(store, old_prefix, queue.prefix, warn))
+        migration = asyncio.create_task(move_with_retries(store, name, queue, worker))
         try:
             await worker.run()
         finally:
@@ -322,7 +316,6 @@ class TypedQueue(Generic[T]):
 
     async def counts(self) -> JobCounts:
         """Count the jobs in one snapshot. This takes time proportional to their number."""
-        await self._upgrade()
         store = self._store
         queue = self._queue
         dead_letters = await store.range(prefix=queue.parked_prefix, count_only=True)
@@ -339,33 +332,19 @@ class TypedQueue(Generic[T]):
 
     async def dead_letters(self) -> AsyncIterator[DeadLetter[T]]:
         """Yield the jobs that have failed permanently, sorted by id. They are kept until `retry` or `drop`."""
-        await self._upgrade()
         async for record in self._store.scan(prefix=self._queue.parked_prefix):
             yield self._layout.decode_dead_letter(record)
 
     async def retry(self, id: str) -> bool:
         """Requeue a dead letter and reset its attempt count. Return False if it does not exist or is damaged."""
         check_not_in_transaction(self._store)
-        await self._upgrade()
         record = await self._store.get(self._parked_key(id))
         change = None if record is None else self._queue.unpark(record)
         return change is not None and (await self._store.txn(*change[1:])).succeeded
 
     async def drop(self, id: str) -> bool:
         """Delete a dead letter. Return False if there is none with this id."""
-        await self._upgrade()
         return (await self._store.delete(self._parked_key(id))).deleted > 0
-
-    async def _upgrade(self) -> None:
-        """Migrate any jobs written by version 1.0.0, so that the caller sees them. Raises `KvError`."""
-        if self._layout.old_prefix is not None:
-            await self._store.range(self._queue.prefix)  # checks read permission
-            try:
-                await move_old_jobs(self._store, self._layout.old_prefix, self._queue.prefix)
-            except Refused as error:
-                # With a read-only key or a full store, leave the migration to the workers.
-                if error.code not in ("access_denied", "quota_exceeded"):
-                    raise
 
     def _parked_key(self, id: str) -> bytes:
         if not isinstance(id, str):
@@ -416,7 +395,7 @@ class QueueInTransaction(Generic[T]):
             raise ValueError(f"id must have 1 to {_ID_CHARS_MAX} characters, not {len(id)}")
         queue = self._layout.queue
         keys = [queue.parked_key(_KIND, id)]
-        # The index entry may be stale, because workers running 3.0.0 do not delete it.
+        # A stored index entry may have outlived its job, so only the job's own record counts.
         if (entry := await self._txn.get(queue.index_key(_KIND, id))) is not None:
             keys.append(queue.key(_KIND, id, int(entry.value)))
         if issued := _ISSUED_ID.fullmatch(id):

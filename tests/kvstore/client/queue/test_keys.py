@@ -13,7 +13,7 @@ from kvstore import Transaction, TypedJob, unstable
 from kvstore.client.queue.jobs import encode
 from kvstore.client.transport.url import Credentials
 from kvstore.embedded import EmbeddedClient, EmbeddedConnector
-from tests.kvstore.client.queue.workers import count_keys, run_typed_worker, wait_for_counts, wait_for_key_count
+from tests.kvstore.client.queue.workers import run_typed_worker, wait_for_counts, wait_for_key_count
 
 LEGACY_PREFIX = kvstore.key_bytes(("mails",))
 """The prefix that 1.0.0 used for the queue `mails`. A queue name given as bytes is used verbatim as the prefix."""
@@ -76,10 +76,3 @@ async def test_access_error_names_missing_queue_permission(store: EmbeddedClient
             async with run_typed_worker(queue, mark_sent):
                 await wait_for_key_count(store, b"sent/", expected_count)
             await queue.put(2)
-
-
-async def test_counts_migrates_legacy_jobs_despite_stale_worker_record(store: kvstore.Client) -> None:
-    await store.put(LEGACY_PREFIX + b"worker/member/1", b"")
-    await store.queue(LEGACY_PREFIX, int).put(1)
-    assert await store.queue("mails", int).counts() == (1, 0, 0)
-    assert await count_keys(store, LEGACY_PREFIX) == 1
