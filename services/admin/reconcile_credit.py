@@ -21,8 +21,8 @@ from services.contracts.currencies import format_amount
 from services.contracts.states import PaymentState, RefundState
 from services.orders.migrations import MIGRATIONS as ORDER_MIGRATIONS
 from services.orders.order.order_store import OrderStore
+from services.orders.records.full_order import FullOrder
 from services.orders.records.orders import PAYMENTS, decode_payment, decode_refund
-from services.orders.rules.draft import FullOrder
 from services.orders.rules.payment_rules import HOLD_LOST
 from services.shared.store.connecting import connect_service
 from services.shared.store.ids import now_ms, order_number

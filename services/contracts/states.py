@@ -1,7 +1,7 @@
 """State machines for orders, payments, grants, refunds, shipments and returns.
 
 An event with no transition from the current state raises `Problem` (`order_state`). Guards and effects are only
-documentation of what the transaction checks and writes (`draft.py`). `docs/reference/order-states.md` is generated
+documentation of what the transaction checks and writes (`writes.py`). `docs/reference/order-states.md` is generated
 from this module.
 """
 

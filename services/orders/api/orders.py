@@ -54,6 +54,7 @@ from services.orders.privacy.erasure_reports import ErasureReports
 from services.orders.providers.methods import PaymentMethods
 from services.orders.providers.provider import AMOUNT_MAX
 from services.orders.records.damage import decode_intact
+from services.orders.records.full_order import FullOrder
 from services.orders.records.invoices import Buyer
 from services.orders.records.orders import (
     Order,
@@ -77,7 +78,7 @@ from services.orders.records.texts import decrypt_strings
 from services.orders.rules import cancellation_rules, contact_rules, fulfilment_rules, withdrawal_rules
 from services.orders.rules.actions import build_overview
 from services.orders.rules.bodies import build_order_body, contact_body, encode_order_body, event_body, paid_body
-from services.orders.rules.draft import Draft, FullOrder
+from services.orders.rules.draft import Draft
 from services.orders.rules.payment_rules import dismiss_flags
 from services.orders.rules.refund_rules import stuck_refunds
 from services.orders.staff.notes import forget_notes

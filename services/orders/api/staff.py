@@ -24,11 +24,12 @@ from services.contracts.shipping import EXPORT_ORDERS_MAX, EXPORT_SELECTION_MAX,
 from services.orders.order.contacts import read_contacts
 from services.orders.order.order_store import OrderStore
 from services.orders.records.damage import report_damage
+from services.orders.records.full_order import FullOrder
 from services.orders.records.orders import order_key
 from services.orders.records.restores import Restore, read_restore
 from services.orders.rules import fulfilment_rules
 from services.orders.rules.actions import build_packing_slip, lines_to_pack
-from services.orders.rules.draft import Draft, FullOrder
+from services.orders.rules.draft import Draft
 from services.orders.staff.notes import OrderNotes
 from services.orders.staff.pick_list import build_pick_list, find_orders_to_pick
 from services.orders.staff.search import OrderSearch, StaffQuery

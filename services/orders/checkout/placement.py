@@ -53,14 +53,7 @@ from services.contracts.orders import LINES_MAX, NOTE_CHARS_MAX, HoldReason, is_
 from services.contracts.states import ORDER, OrderEvent
 from services.orders.catalogue.catalogue import Catalogue, StoredItem
 from services.orders.catalogue.limits import Limits
-from services.orders.checkout.carts import (
-    CartLine,
-    StoredCart,
-    cart_operations,
-    check_active,
-    mark_ordered,
-    read_cart,
-)
+from services.orders.checkout.carts import CartLine, StoredCart, cart_operations, check_active, mark_ordered, read_cart
 from services.orders.checkout.customer_limit import CustomerLimits
 from services.orders.checkout.guest_carts import GuestCart
 from services.orders.checkout.unpaid_budget import reservation_for, reservation_limits
@@ -73,6 +66,7 @@ from services.orders.limited_releases.eligibility import (
     limited_release_of,
 )
 from services.orders.order.contacts import token_version, uses_verified_email
+from services.orders.order.writes import new_order_writes
 from services.orders.prices.pricing import Code, MethodId, Pricing, Shopper
 from services.orders.prices.tables_and_coupons import Terms, coupon_exhausted, coupon_needs_online_payment
 from services.orders.providers.methods import PaymentMethods
@@ -100,7 +94,6 @@ from services.orders.records.texts import with_metadata
 from services.orders.records.unpaid_counts import ReservationLimitExceeded, coupon_count_key, coupon_share
 from services.orders.records.unreserved import waiting_entry, waiting_key
 from services.orders.rules.bodies import placed_body
-from services.orders.rules.draft import new_order_writes
 from services.orders.rules.payment_rules import new_payment
 from services.shared.auth.tokens import Caller
 from services.shared.http.bodies import MULTILINE, Name, RequestBody

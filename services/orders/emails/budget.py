@@ -27,8 +27,8 @@ from services.contracts.email_addresses import base_address
 from services.contracts.states import OrderState
 from services.orders.checkout.unpaid_budget import BUDGET_KEY, budget_from_record
 from services.orders.records.alerts import AlertKind, raise_alert
+from services.orders.records.full_order import FullOrder
 from services.orders.records.orders import Order
-from services.orders.rules.draft import FullOrder
 from services.orders.rules.notifications import OrderEmail
 from services.shared.store.ids import now_ms
 from services.shared.store.owners import Service

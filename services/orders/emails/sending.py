@@ -35,13 +35,13 @@ from services.orders.emails.seller import LegalInfoCache
 from services.orders.emails.template_values import OWNER_SUMMARY, REFUND_EMAILS, email_values
 from services.orders.order.contacts import confirmation_code, signed_token, token_version
 from services.orders.order.order_store import OrderStore
+from services.orders.records.full_order import FullOrder, build_full_order
 from services.orders.records.orders import Order, ShipTo, address_key, decode_order, first_events, order_key
 from services.orders.records.public_events import DueEmail
 from services.orders.records.restores import RESTORE_RETRY_DELAY_MS, Restore, read_restore, read_seen_restore
 from services.orders.records.settings import read_owner
 from services.orders.records.texts import decrypt_text
 from services.orders.rules.contact_rules import flag_rejected_email, has_link
-from services.orders.rules.draft import FullOrder, build_full_order
 from services.orders.rules.notifications import CONFIRMATIONS, Notice, OrderEmail, is_outdated
 from services.orders.rules.refund_rules import SYSTEM_REASONS
 from services.shared.emails.incidents import send_tracked

@@ -19,9 +19,9 @@ from services.contracts.shipping import tracking_link
 from services.contracts.states import ReturnState, ShipmentState
 from services.contracts.withdrawals import WithdrawalSource, WithdrawalState
 from services.orders.emails.seller import LegalInfo
+from services.orders.records.full_order import FullOrder
 from services.orders.records.orders import Order, OrderLine, Payment, Return, Shipment
 from services.orders.rules.bodies import needs_shipping, withdrawal_body
-from services.orders.rules.draft import FullOrder
 from services.orders.rules.notifications import CONFIRMATIONS, Notice, OrderEmail, cancelled_units
 from services.shared.time_zone import shop_zone
 from services.shared.transfer_image import transfer_image_name

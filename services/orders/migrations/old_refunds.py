@@ -22,6 +22,8 @@ from services.contracts.orders import GrantOrigin, HoldReason, RefundLine, Refun
 from services.contracts.prices import Taxed
 from services.contracts.states import GrantEvent, GrantState, OrderState, RefundEvent, RefundState
 from services.orders.order.order_store import OrderStore
+from services.orders.order.writes import finalise
+from services.orders.records.full_order import build_full_order
 from services.orders.records.orders import (
     DECODERS,
     MIGRATED_TO_GRANT,
@@ -35,7 +37,7 @@ from services.orders.records.orders import (
     part_prefix,
 )
 from services.orders.rules import refund_rules
-from services.orders.rules.draft import Draft, build_full_order, reconcile_soon, settle
+from services.orders.rules.draft import Draft, reconcile_soon, settle
 from services.orders.rules.reconciliation_rules import reverse, set_disputes
 from services.orders.rules.refund_parts import Purpose
 from services.shared.store.ids import now_ms
@@ -125,7 +127,7 @@ async def record_debts(store: kvstore.Client, record: kvstore.Record) -> Convers
     _grant_unpaid(draft)
     refund_rules.rebalance(draft)  # pays nothing, because every outstanding grant is open or awaits a dispute
     settle(draft)
-    return Conversion(draft.finalise(), [draft.unchanged])
+    return Conversion(finalise(draft), [draft.before.unchanged])
 
 
 def _chargebacks_to_disputes(draft: Draft) -> None:
@@ -244,4 +246,4 @@ async def review_refunds(store: kvstore.Client, record: kvstore.Record) -> Conve
         refund_rules.deduct(draft, totals.unpaid())
     if is_open and stored.has_lost_goods and any(line.open and totals.needs_decision(line) for line in order.lines):
         draft.hold(HoldReason.LOST_AFTER_REFUND)
-    return Conversion(draft.finalise(), [draft.unchanged])
+    return Conversion(finalise(draft), [draft.before.unchanged])

@@ -7,6 +7,7 @@ from typing import Final
 import kvstore
 from services.contracts.states import IN_FLIGHT_STATES
 from services.orders.order.order_store import OrderStore
+from services.orders.order.writes import finalise
 from services.orders.payments.payment_jobs import PROVIDER_PENDING
 from services.orders.records.orders import ATTENTION_INDEX
 from services.orders.rules.draft import REFUND_JOB, Draft
@@ -39,4 +40,4 @@ async def clear_pending_flag(store: kvstore.Client, record: kvstore.Record) -> C
     draft = Draft(stored, now_ms())
     if not any(payment.state in IN_FLIGHT_STATES for payment in stored.payments.values()):
         draft.clear_flags(PROVIDER_PENDING)
-    return Conversion(draft.finalise(), [draft.unchanged])
+    return Conversion(finalise(draft), [draft.before.unchanged])

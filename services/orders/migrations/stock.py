@@ -9,6 +9,7 @@ from msgspec.structs import replace
 
 import kvstore
 from services.orders.order.order_store import OrderStore
+from services.orders.order.writes import finalise
 from services.orders.records.orders import CouponClaim, Reservation, decode_order
 from services.orders.records.products import (
     STOCK,
@@ -96,4 +97,6 @@ async def adopt_unreserved(store: kvstore.Client, record: kvstore.Record) -> Con
     draft = Draft(stored, now_ms())
     if stored.order.has_uncounted_coupon:
         draft.set(coupon_claim=CouponClaim.HONOURED)
-    return Conversion([*draft.finalise(), kvstore.Put(waiting_key(entry.order_id), encode(entry))], [draft.unchanged])
+    return Conversion(
+        [*finalise(draft), kvstore.Put(waiting_key(entry.order_id), encode(entry))], [draft.before.unchanged]
+    )

@@ -26,7 +26,9 @@ from services.contracts.email_addresses import base_address
 from services.contracts.states import OrderState, RefundState
 from services.orders.catalogue.discarded_stock import write_off_discarded
 from services.orders.order.contacts import read_ship_to
+from services.orders.order.writes import finalise
 from services.orders.prices.tables_and_coupons import coupon_needs_online_payment
+from services.orders.records.full_order import FullOrder, base_reads, build_full_order, extra_part_prefixes
 from services.orders.records.limited_releases import read_demand, waitlist_write
 from services.orders.records.orders import (
     DECODERS,
@@ -60,16 +62,7 @@ from services.orders.records.unreserved import (
 )
 from services.orders.rules import fulfilment_rules, staff_permissions
 from services.orders.rules.bodies import encode_order_body, part_body, redact_part
-from services.orders.rules.draft import (
-    REFUND_JOB,
-    Draft,
-    FullOrder,
-    base_reads,
-    build_full_order,
-    extra_part_prefixes,
-    job_subject,
-    parts_of,
-)
+from services.orders.rules.draft import REFUND_JOB, Draft, job_subject, parts_of
 from services.shared.api.etags import etag
 from services.shared.auth.tokens import Caller, Scope
 from services.shared.problems import Problem
@@ -278,10 +271,10 @@ class OrderStore:
 
         A late payment or a replacement takes stock without a place, so it may take only a limited release's free units.
         """
-        compare = [draft.unchanged, *await self._apply_coupon_limits(draft)]
+        compare = [draft.before.unchanged, *await self._apply_coupon_limits(draft)]
         if await self._confirms_restored_order(draft):
             fulfilment_rules.ask_if_shipped(draft)
-        operations = draft.finalise()
+        operations = finalise(draft)
         operations += await self._waiting_index_writes(draft)
         compare += await write_off_discarded(self._store, draft.order, operations)
         for number, record in draft.before.dead_letters.items():
@@ -320,7 +313,7 @@ class OrderStore:
         if order.has_uncounted_coupon and order.is_waiting_unreserved and (order.coupon_max or order.coupon_limit):
             raise coupon_needs_online_payment()  # it would release its use and keep the discount
         starts_waiting = holds_coupon_unpaid(order) and not holds_coupon_unpaid(before)
-        if not (starts_waiting or draft.reclaims_coupon):
+        if not (starts_waiting or _reclaims_coupon(draft)):
             return []
         record = await self._store.get(coupon_key(order.quote.coupon))
         assert record is not None, "coupons are never deleted"
@@ -339,6 +332,12 @@ class OrderStore:
         if entry is None:
             return [kvstore.Delete(key)]
         return [kvstore.Put(key, encode(entry))] if await RELEASE_4_0.is_enabled(self._store) else []
+
+
+def _reclaims_coupon(draft: Draft) -> bool:
+    """Return whether the draft reopens an order that had released its coupon."""
+    had_ended = draft.before.order.state in (OrderState.EXPIRED, OrderState.CANCELLED)
+    return had_ended and bool(draft.order.quote.coupon) and draft.order.state is OrderState.CONFIRMED
 
 
 def _response(before: FullOrder, order: Order, part: Part | None) -> Response:

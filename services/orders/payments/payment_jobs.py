@@ -13,7 +13,7 @@ They follow the rules for callers in `services/orders/providers/provider.py`:
   be the same money. Reconciliation then offsets it against the grant.
 
 A typical payment takes one provider request, one transaction and no reads, because the job carries a copy of the order
-(`draft.py`). The transaction commits only if the order is unchanged.
+(`order/writes.py`). The transaction commits only if the order is unchanged.
 
 Only one worker at a time runs a payment's job, but the order can still change, for example if the customer cancels
 during the provider call. If the payment's state has changed, the handler writes nothing and the job is retried
@@ -39,6 +39,7 @@ from services.contracts.orders import CaptureMode, HoldReason
 from services.contracts.states import CAPTURED_STATES, OrderState, PaymentState, RefundState
 from services.orders.order.contacts import read_contacts
 from services.orders.order.order_store import OrderStore
+from services.orders.order.writes import finalise, snapshot_from_job
 from services.orders.payments.inbox import Inbox
 from services.orders.payments.incidents import record_accepted_write, track_provider
 from services.orders.payments.lost_webhooks import CHANGES_JOB, read_changes
@@ -70,20 +71,12 @@ from services.orders.providers.provider import (
     request_key,
 )
 from services.orders.providers.rate_limit import RateLimiter
+from services.orders.records.full_order import FullOrder
 from services.orders.records.orders import Payment
 from services.orders.records.restores import LIST_PAYMENTS_JOB, RESTORE_RETRY_DELAY_MS, read_restore
 from services.orders.records.software_releases import RELEASE_4_0
 from services.orders.rules import cancellation_rules, payment_rules, reconciliation_rules, refund_rules
-from services.orders.rules.draft import (
-    EXPIRY_JOB,
-    PAYMENT_JOB,
-    PROVIDER_REFUSED,
-    REFUND_JOB,
-    Draft,
-    FullOrder,
-    reconcile_soon,
-    snapshot_from_job,
-)
+from services.orders.rules.draft import EXPIRY_JOB, PAYMENT_JOB, PROVIDER_REFUSED, REFUND_JOB, Draft, reconcile_soon
 from services.shared.store.ids import now_ms, order_number
 from services.shared.store.owners import Service
 from services.shared.telemetry.tracing import client_span, join, traceparent
@@ -151,7 +144,7 @@ class PaymentJobs:
             return [], []
         draft = Draft(full_order, now_ms())
         draft.add_attention_code(code)
-        return [draft.unchanged], draft.finalise()
+        return [draft.before.unchanged], finalise(draft)
 
     async def handle_expiry(self, run: JobRun) -> None:
         if not await self._postpone_after_restore(run, int(run.job.subject)):

@@ -40,6 +40,7 @@ from services.orders.lost_period.contacts import find_by_account, find_by_contac
 from services.orders.lost_period.orders import read_lost_orders
 from services.orders.order.order_store import OrderStore
 from services.orders.records.damage import decode_intact, report_damage
+from services.orders.records.full_order import FullOrder
 from services.orders.records.invoices import decode_document, documents_prefix
 from services.orders.records.lost_period import lost_documents_prefix
 from services.orders.records.orders import (
@@ -57,7 +58,6 @@ from services.orders.records.orders import (
     user_orders_prefix,
 )
 from services.orders.rules.bodies import build_order_body, contact_body, event_body, payment_body, withdrawal_body
-from services.orders.rules.draft import FullOrder
 from services.shared.api.endpoints import Access, Call, get
 from services.shared.api.paging import Page, PageQuery, encode_cursor, key_after_cursor, read_page
 from services.shared.auth.tokens import Role

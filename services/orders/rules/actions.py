@@ -28,6 +28,7 @@ from services.contracts.orders import (
 )
 from services.contracts.states import OrderState
 from services.orders.providers.provider import Ability, Method
+from services.orders.records.full_order import FullOrder
 from services.orders.records.restores import Restore
 from services.orders.rules import (
     cancellation_rules,
@@ -38,7 +39,7 @@ from services.orders.rules import (
     staff_permissions,
 )
 from services.orders.rules.bodies import awaits_pickup, build_order_body, payment_body, redact_part, withdrawal_body
-from services.orders.rules.draft import Draft, FullOrder
+from services.orders.rules.draft import Draft
 from services.orders.rules.next_steps import pending_steps
 from services.orders.rules.refund_parts import GrantTotals
 from services.orders.rules.withdrawal_rules import withdrawable

@@ -37,9 +37,10 @@ from services.contracts.orders import (
 )
 from services.contracts.states import GRANT, REFUND, GrantEvent, GrantState, OrderState, RefundEvent, RefundState
 from services.orders.providers.provider import DeclineCode, Operation, request_key
+from services.orders.records.full_order import FullOrder
 from services.orders.records.orders import Attention, Grant, Order, Refund
 from services.orders.rules.bodies import awaits_pickup
-from services.orders.rules.draft import REFUND_JOB, Draft, FullOrder, job_subject, reconcile_soon, settle
+from services.orders.rules.draft import REFUND_JOB, Draft, job_subject, reconcile_soon, settle
 from services.orders.rules.refund_parts import NO_PURPOSE, GrantTotals, Purpose
 from services.shared.problems import Problem, field_problem
 from services.shared.store.owners import Service

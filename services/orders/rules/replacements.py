@@ -20,7 +20,8 @@ from collections.abc import Collection
 from msgspec.structs import replace
 
 from services.contracts.orders import LineItem
-from services.orders.rules.draft import Draft, FullOrder
+from services.orders.records.full_order import FullOrder
+from services.orders.rules.draft import Draft
 from services.orders.rules.refund_parts import GrantTotals
 from services.orders.rules.refund_rules import flag_if_underpaid
 

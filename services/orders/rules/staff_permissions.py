@@ -17,8 +17,9 @@ from __future__ import annotations
 from typing import Final
 
 from services.contracts.states import OrderState
+from services.orders.records.full_order import FullOrder
 from services.orders.records.orders import Attention, Order
-from services.orders.rules.draft import Draft, FullOrder
+from services.orders.rules.draft import Draft
 from services.shared.auth.tokens import Role
 from services.shared.problems import Problem
 

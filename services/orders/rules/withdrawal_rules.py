@@ -20,10 +20,11 @@ from msgspec.structs import replace
 from services.contracts.orders import LINES_MAX, HoldReason, LineItem
 from services.contracts.states import OrderState, ReturnState
 from services.contracts.withdrawals import WithdrawalSource, WithdrawalState
+from services.orders.records.full_order import FullOrder
 from services.orders.records.orders import Attention, Withdrawal
 from services.orders.rules import cancellation_rules, fulfilment_rules, replacements
 from services.orders.rules.bodies import awaits_pickup
-from services.orders.rules.draft import Draft, FullOrder
+from services.orders.rules.draft import Draft
 from services.shared.problems import Problem, field_problem
 
 # Each withdrawal sends an email, and together they add up to 75 KB to the order record. Limits are per source, so an

@@ -14,10 +14,10 @@ from services.contracts.orders import SLIPS_MAX, WaitsFor
 from services.contracts.shipping import PICK_ORDERS_MAX, PickLine, PickListBody
 from services.orders.order.order_store import OrderStore
 from services.orders.records.damage import report_damage
+from services.orders.records.full_order import FullOrder
 from services.orders.records.orders import order_key
 from services.orders.records.restores import read_restore
 from services.orders.rules.actions import lines_to_pack
-from services.orders.rules.draft import FullOrder
 from services.orders.staff.search import OrderSearch, StaffQuery
 from services.orders.staff.shipping_export import needs_review
 from services.shared.auth.tokens import Caller

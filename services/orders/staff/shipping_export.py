@@ -11,11 +11,11 @@ from services.contracts.currencies import format_decimal
 from services.contracts.orders import ExportStatus, LineItem
 from services.orders.order.contacts import read_contacts
 from services.orders.records.damage import decode_intact
+from services.orders.records.full_order import FullOrder
 from services.orders.records.orders import Attention, Order
 from services.orders.records.products import decode_item, item_key
 from services.orders.records.restores import Restore
 from services.orders.rules.actions import lines_to_pack
-from services.orders.rules.draft import FullOrder
 from services.shared.spreadsheets.cells import Number
 from services.shared.spreadsheets.writing import BYTE_ORDER_MARK, encode_csv, encode_workbook
 from services.shared.store.ids import now_ms

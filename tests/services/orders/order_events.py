@@ -10,6 +10,7 @@ import kvstore
 from kvstore import unstable
 from services.contracts.events import ORDER_TYPES
 from services.contracts.orders import EventDetails
+from services.orders.order.writes import finalise
 from services.orders.records.orders import DECODERS, Part
 from services.orders.records.public_events import EVENT_LOG
 from services.orders.rules.bodies import build_order_body, part_body
@@ -22,7 +23,7 @@ COUNTERS = {"on_hand": ["on_hand"], "reserved": ["reserved"], "total": ["on_hand
 
 def checked_operations(draft: Draft) -> list[kvstore.Operation]:
     """Return a draft's operations, asserting that each visible change to the order or its parts has an event."""
-    operations = draft.finalise()
+    operations = finalise(draft)
     before = draft.before
     records = (
         kvstore.Record(unstable.append_key(operation.prefix, 1), operation.value, 1, 1, 1)
@@ -32,7 +33,7 @@ def checked_operations(draft: Draft) -> list[kvstore.Operation]:
     events = [event for record in records for event in EVENT_LOG.events_of(record)]
     for event in events:
         assert_has_type(event.data, ORDER_TYPES[event.type])
-    for entry in draft._events:
+    for entry in draft.events:
         assert_has_type(entry.data, EventDetails)
     assert not any("reason" in event.data for event in events)
     if build_order_body(draft.order) != build_order_body(before.order):

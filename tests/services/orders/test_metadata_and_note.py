@@ -8,9 +8,9 @@ from jsonschema import Draft202012Validator
 import kvstore
 from services.contracts.orders import CaptureMode
 from services.contracts.states import OrderState, PaymentState
+from services.orders.order.writes import new_order_writes
 from services.orders.records.orders import Order, Payment, order_key
 from services.orders.records.texts import with_metadata
-from services.orders.rules.draft import new_order_writes
 from services.shared.store.sealing import DataKey
 from tests.services.orders.catalogue.import_export.files import run_import
 from tests.support.shop.paid_shop import ADDRESS, PaidShop

@@ -17,10 +17,12 @@ from services.contracts.shop import AlertKind, Budget
 from services.orders.checkout import placement
 from services.orders.migrations import MIGRATIONS
 from services.orders.order.order_store import OrderStore
+from services.orders.order.writes import finalise
 from services.orders.providers.offline import BankTransfer, CashOnDelivery
 from services.orders.records.alerts import recent_alerts
+from services.orders.records.full_order import FullOrder
 from services.orders.rules import cancellation_rules, payment_rules
-from services.orders.rules.draft import Draft, FullOrder
+from services.orders.rules.draft import Draft
 from services.shared.store.owners import Service
 from services.shared.work import jobs
 from tests.services.orders.checkout.unpaid_orders import mark_paid, place_order, set_budget, submit_order
@@ -118,7 +120,7 @@ async def test_transfer_awaiting_stock_cannot_be_dismissed_or_expire(
     overdue = Draft(stored, stored.order.expires_ms + 1)
     cancellation_rules.expire(overdue)
     payment_rules.wait_for_customer(overdue, 1)
-    assert not overdue.finalise()
+    assert not finalise(overdue)
     assert not (await audit(store)).violations
     await paid_shop.shop.stock(paid_shop.staff, "mug", 1, price=100)
     assert (await mark_paid(paid_shop, order))["state"] == "confirmed"

@@ -24,6 +24,7 @@ from services.contracts.withdrawals import WithdrawalSource, WithdrawalState
 from services.orders.emails.owner import PendingDigest, collect
 from services.orders.emails.seller import LegalInfo
 from services.orders.emails.template_values import EXAMPLES, email_values
+from services.orders.records.full_order import FullOrder
 from services.orders.records.orders import (
     Grant,
     LimitedRelease,
@@ -35,7 +36,6 @@ from services.orders.records.orders import (
     Shipment,
     Withdrawal,
 )
-from services.orders.rules.draft import FullOrder
 from services.orders.rules.next_steps import pending_steps
 from services.orders.rules.notifications import Notice, OrderEmail, new_customer_notices, new_shop_notices
 from services.shared.emails.rendering import Templates

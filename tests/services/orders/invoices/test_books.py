@@ -17,11 +17,13 @@ from services.contracts.invoices import Document, Invoicing, Reference
 from services.contracts.orders import CaptureMode
 from services.contracts.prices import Taxed, sum_by_rate
 from services.orders.invoices.contents import build_document
+from services.orders.order.writes import finalise
 from services.orders.prices.calculation import Item, calculate
 from services.orders.records.invoices import ISSUE_JOB, PENDING_DOCUMENTS, Counter, decode_cause
 from services.orders.records.orders import OrderLine, order_key
 from services.orders.rules.draft import Draft
 from services.shared.store.records import encode
+from tests.services.orders import order_events
 from tests.services.orders.invoices.random_sales import SELLERS
 from tests.services.orders.rules.order_rules import ORDER_ID, SKUS, OrderRules
 from tests.support.length import length
@@ -35,7 +37,6 @@ class InvoicedRules(OrderRules):
     def __init__(self) -> None:
         super().__init__()
         self.documents: list[Document] = []
-        finalise = Draft.finalise
 
         def issue_immediately(draft: Draft) -> list[kvstore.Operation]:
             remaining = []
@@ -46,7 +47,7 @@ class InvoicedRules(OrderRules):
                     remaining.append(operation)
             return remaining
 
-        self.patcher = patch.object(Draft, "finalise", issue_immediately)
+        self.patcher = patch.object(order_events, "finalise", issue_immediately)
         self.patcher.start()
 
     def teardown(self) -> None:

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections import Counter
 from dataclasses import dataclass, field
 
-from services.orders.rules.draft import FullOrder
+from services.orders.records.full_order import FullOrder
 
 
 @dataclass

@@ -16,13 +16,7 @@ from typing import Final
 from unittest.mock import patch
 
 from hypothesis import strategies as st
-from hypothesis.stateful import (
-    RuleBasedStateMachine,
-    initialize,
-    invariant,
-    precondition,
-    rule,
-)
+from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
 import kvstore
 from demo.sandbox.adapter import CARD
@@ -39,6 +33,7 @@ from services.orders.prices.calculation import Item, calculate
 from services.orders.privacy import erasure
 from services.orders.privacy.erasure import FORGET_CUSTOMER_JOB
 from services.orders.providers.provider import RequiresAction
+from services.orders.records.full_order import FullOrder
 from services.orders.records.orders import EventRecord, Order, OrderLine, Payment, ShipTo, StockHeld, decode_event
 from services.orders.records.restores import Restore
 from services.orders.rules import (
@@ -49,7 +44,7 @@ from services.orders.rules import (
     refund_rules,
 )
 from services.orders.rules.actions import build_overview, lines_to_pack
-from services.orders.rules.draft import Draft, FullOrder
+from services.orders.rules.draft import Draft
 from services.shared.problems import Problem
 from services.shared.store.owners import Service
 from services.shared.store.records import encode

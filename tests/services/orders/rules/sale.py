@@ -16,6 +16,7 @@ from services.contracts.invoices import Document, Invoicing
 from services.contracts.orders import Balance, CaptureMode, LineItem, RefundLine
 from services.contracts.prices import PriceMode
 from services.orders.invoices.contents import build_document
+from services.orders.order.writes import finalise
 from services.orders.prices.calculation import Discount, Item, calculate
 from services.orders.providers.offline import BankTransfer, CashOnDelivery
 from services.orders.providers.provider import Charge, RequiresAction
@@ -67,7 +68,7 @@ class Sale:
         draft = Draft(self.full_order, self._rules.now_ms)
         writes = []
         rule(draft, *arguments, **options)
-        for operation in draft.finalise():
+        for operation in finalise(draft):
             if isinstance(operation, kvstore.Append) and operation.prefix == PENDING_DOCUMENTS:
                 cause = decode_cause(operation.value)
                 earlier = [document.summary for document in self.documents]

@@ -6,8 +6,8 @@ from typing import Any
 
 import kvstore
 from services.contracts.states import OrderState
+from services.orders.order.writes import new_order_writes
 from services.orders.records.orders import Order, OrderLine, ShipTo, order_key, order_state_key, user_order_key
-from services.orders.rules.draft import new_order_writes
 from services.shared.store.ids import first_id, order_number, parse_timestamp
 from services.shared.store.owners import Service
 from services.shared.store.personal_data import SHOP, personal_data

@@ -12,8 +12,10 @@ from services.admin.audit.run import audit
 from services.contracts.orders import HoldReason
 from services.contracts.states import OrderState
 from services.orders.order.order_store import OrderStore
+from services.orders.order.writes import finalise
+from services.orders.records.full_order import FullOrder
 from services.orders.records.orders import ATTENTION_CODES_MAX, Attention, Order, attention_key, order_key
-from services.orders.rules.draft import Draft, FullOrder
+from services.orders.rules.draft import Draft
 from tests.services.orders.staff.searching import Search
 from tests.support.shop.shop import Person, Shop, problem
 
@@ -30,7 +32,7 @@ def draft() -> Draft:
 def draft_writes(draft: Draft) -> dict[bytes, bytes | None]:
     """Return the draft's writes by key, with None for a deletion."""
     writes: dict[bytes, bytes | None] = {}
-    for write in draft.finalise():
+    for write in finalise(draft):
         if isinstance(write, kvstore.Put):
             writes[write.key] = write.value
         elif isinstance(write, kvstore.Delete):

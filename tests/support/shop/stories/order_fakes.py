@@ -13,8 +13,8 @@ import msgspec
 import kvstore
 from kvstore import unstable
 from services.orders.providers.provider import Charge
+from services.orders.records.full_order import FullOrder, base_reads, build_full_order, extra_part_prefixes
 from services.orders.records.orders import Part, Payment, decode_order
-from services.orders.rules.draft import FullOrder, base_reads, build_full_order, extra_part_prefixes
 
 
 class DictStore:

@@ -17,11 +17,13 @@ from services.contracts.orders import CaptureMode
 from services.contracts.states import OrderState
 from services.orders.jobs import OrderJobs
 from services.orders.order.order_store import OrderStore
+from services.orders.order.writes import finalise, new_order_writes
 from services.orders.providers.provider import Ability, Charge, Succeeded
+from services.orders.records.full_order import FullOrder
 from services.orders.records.orders import DECODERS, EVENTS, Order, OrderLine, Payment, decode_event, order_key
 from services.orders.records.restores import RESTORE_KEY
 from services.orders.rules import payment_rules
-from services.orders.rules.draft import Draft, FullOrder, new_order_writes, parts_of
+from services.orders.rules.draft import Draft, parts_of
 from services.shared.auth.tokens import Caller, Role
 from services.shared.problems import Problem
 from services.shared.store.idempotency import Prepare, Response
@@ -176,7 +178,7 @@ class OrderStory(Transcript):
             self.effect("meanwhile:", response.__name__)
             draft = Draft(self._order(), self.now_ms)
             response(draft)
-            self.store.write(draft.finalise())
+            self.store.write(finalise(draft))
         self.effect("provider:", request, "->", repr(response))
         if isinstance(response, Exception):
             raise response
