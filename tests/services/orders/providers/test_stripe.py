@@ -35,7 +35,8 @@ from services.orders.providers.provider import (
     Succeeded,
     Void,
 )
-from services.orders.providers.stripe import RESPONSE_BYTES_MAX, STRIPE, StripeProvider, open_stripe
+from services.orders.providers.stripe import STRIPE, StripeProvider, open_stripe
+from services.orders.providers.stripe_transport import RESPONSE_BYTES_MAX
 from services.orders.records.orders import address_key
 from services.pages.visitor.localization import Reader
 from services.shared.store.ids import now_ms
