@@ -21,7 +21,7 @@ from msgspec import msgpack
 
 from kvstore.protocol.errors import Refused, StartupError
 
-# In a private key file, this line disables --allow-unauthenticated. It is a comment to age and to earlier releases.
+# In a private key file, this line disables --allow-unauthenticated. age ignores it as a comment.
 SIGNED_ONLY_LINE: Final = "# signed-backups-only"
 
 

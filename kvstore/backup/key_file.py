@@ -43,7 +43,7 @@ class KeyFile:
         )
 
     def encode(self) -> bytes:
-        """Return a file with these contents that age and every release can read."""
+        """Return a file with these contents that age can read too."""
         mark = [SIGNED_ONLY_LINE] if self.is_signed_only else []
         lines = [*mark, "# Keep a copy of these keys, separately from the backups.", *self.keys]
         return "".join(f"{line}\n" for line in lines).encode()

@@ -4,7 +4,7 @@ Python's limits on recursion and on the digits of an integer vary with its versi
 reach them. msgspec recurses without a bound only when it skips a value. Stored structs therefore set
 `forbid_unknown_fields` and contain no `Raw`, which limits a record to the depth of its type.
 
-Before cluster version 15, entries are applied without these bounds, as release 3.1.0 applies them.
+Entries from before cluster version 15 are applied without these bounds, so that a replay gives the original results.
 """
 
 from __future__ import annotations

@@ -139,7 +139,7 @@ class Backup:
         generation, which may reappear on a disk that seems to be empty.
         """
         target = self._target.resolve()
-        # The "signed" prefix leaves unsigned generations from 2.0.0 untouched until they expire.
+        # The "signed" prefix is part of the stored names, and keeps unsigned generations untouched until they expire.
         location = hashlib.sha256(b"signed" + bytes(_mount_point(target)) + bytes(target))
         while (name := f"{cluster_id}-{location.hexdigest()[:8]}") in self._unchecked:
             location.update(b"unchecked")
