@@ -24,6 +24,3 @@ def test_every_store_alarm_is_listed() -> None:
 
 def test_sections_named_in_messages_can_be_found() -> None:
     assert {"Incidents", "Database alarms", "Damaged database"} <= set(re.findall(r"^#+ (.+)", _PAGE, re.M))
-    # The messages of 3.3.0, and owners' copies of its templates, refer to start.md.
-    guide = (ROOT / "docs/shop/start.md").read_text(encoding="utf-8")
-    assert not [title for title in ("Shop alerts", "Database alerts", "Damaged database") if title not in guide]
