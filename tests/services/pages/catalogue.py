@@ -6,7 +6,6 @@ into the customer catalogue unless this module lists them as staff-only.
 
 from __future__ import annotations
 
-import json
 import re
 import sys
 from functools import cache
@@ -50,8 +49,20 @@ _STAFF_WORDING = {
     *(advice for _, advice in wording.LEGAL_TEXTS.values()),
     wording.OTHER_STORE_ALARM,
 }
-# Owners may have copied the email templates of an earlier release, which must keep their translations.
-_RETIRED_MESSAGES = json.loads(Path(__file__).with_name("retired_messages.json").read_text(encoding="utf-8"))
+# Owners may have copied these email templates of the previous release, 3.6.0. Emptied at each release.
+_PREVIOUS_MESSAGES = {
+    "Your order has been cancelled, so please do not pay for it. If you have already sent your payment, we will refund "
+    "it. If the order was cancelled only because the payment was late, we may accept it and ship your items "
+    "instead.": "order-cancelled.txt",
+    "These items will not be shipped.": "order-lines-cancelled.txt",
+    "The carrier could not deliver these items and has returned them to us. Please check your delivery "
+    "address.": "order-parcel-failed.txt",
+    "We will either resend or cancel them, and will keep you updated.": "order-parcel-failed.txt",
+    "Thank you for your order. Please pay %(total)s by %(pay_by)s. We will ship as soon as we receive your "
+    "payment.": "order-payment-due.txt",
+    "The server was rolled back to an earlier copy, so orders are missing and invoice numbers may repeat. Stop "
+    "shipping, and restore a backup today.": "owner-summary.txt",
+}
 
 
 def _extract_messages(directory: str) -> list[tuple[str, str]]:
@@ -66,7 +77,7 @@ def messages() -> dict[Path, dict[str, str]]:
     """Return the messages for each catalogue directory, each mapped to a file that uses it."""
     extracted = _extract_messages("services/pages") + _extract_messages("services/shared/emails/templates")
     extracted += [(f"{name}.txt", "the attachments of an email") for name in _ATTACHED_TEXTS]
-    extracted += [(text, file) for file, texts in _RETIRED_MESSAGES.items() for text in texts]
+    extracted += _PREVIOUS_MESSAGES.items()
     customer_messages = {
         text: file
         for text, file in extracted
