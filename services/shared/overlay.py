@@ -87,7 +87,7 @@ class Overlay:
 
     def _read(self, directory: Path, name: str) -> None:
         def read_text() -> str:
-            return read_inside(directory, name).decode("utf-8-sig").replace("\r\n", "\n")
+            return re.sub(r"\r\n?", "\n", read_inside(directory, name).decode("utf-8-sig"))
 
         part, _, subpath = name.partition("/")
         os.close(open_inside(directory, name))

@@ -14,8 +14,8 @@ from babel.messages import pofile
 
 CATALOGUES: Final = Path(__file__).parent / "locale"
 _STRING: Final = r'"(?:\\.|[^"\\\n])*"'
-# Babel's parser is unsuitable: it accepts any character as a quote, ignores duplicate entries, and rejects some
-# msgmerge comments.
+# Babel's `read_po` misreads typos even with `abort_invalid`: it takes any character for a quote, and gives a msgstr
+# without a msgid to the next entry. It also ignores an appended translation, and rejects msgmerge's `#~|` comments.
 _ITEM: Final = re.compile(rf"(#.*)|msgid\s*((?:{_STRING}\s*)+)msgstr\s*((?:{_STRING}\s*)+)|\S")
 _PLACEHOLDER: Final = re.compile(r"%(?:%|\(\w+\)s)?")
 # Translations may omit the total, because German law allows no extra words on this button (§ 312j BGB).

@@ -130,7 +130,10 @@ def test_copies_of_builtin_templates_are_valid(tmp_path: Path) -> None:
         (PAID_EMAIL, "Paid\n\n{{ carrier }}", "'carrier' is undefined"),
         (PAID_EMAIL, "Only one line", "needs a subject line"),
         (FRENCH_CATALOGUE, 'msgid "Cart"\nmsgstr Panier', "line 1: expected msgid"),
+        (FRENCH_CATALOGUE, 'msgid "Cart"\nmsgstr "Panier', "line 1: expected msgid"),
         (FRENCH_CATALOGUE, '"Panier"', "line 1: expected msgid"),
+        (FRENCH_CATALOGUE, "#" + po_entry("Free", "Gratuit") + po_entry("Cart", "Panier"), "line 2: expected msgid"),
+        (FRENCH_CATALOGUE, 'msgid "Cart"\nmsgid_plural "Carts"\nmsgstr[0] "Panier"', "line 1: expected msgid"),
         (FRENCH_CATALOGUE, po_entry("Cart", "Panier") + 'msgstr "Gratuit"', "line 3: expected msgid"),
         (FRENCH_CATALOGUE, po_entry("Order %(number)s", "Commande %(numero)s"), "needs %(number)s"),
         (FRENCH_CATALOGUE, po_entry("Order %(number)s", "Commande"), "needs %(number)s"),
@@ -225,6 +228,14 @@ def test_catalogue_skips_fuzzy_entries_and_uses_appended_translation(tmp_path: P
         )
     )
     assert [overlay.translated("fr", message) for message in ("Cart", "Free")] == ["Panier", "Free"]
+
+
+@pytest.mark.parametrize("newline", ["\n", "\r\n", "\r"])
+def test_catalogue_may_have_a_byte_order_mark_and_any_line_endings(tmp_path: Path, newline: str) -> None:
+    header = "\ufeff# French\n" + po_entry("", r"Plural-Forms: nplurals=2; plural=(n > 1);\n")
+    source = (header + po_entry("Cart", "Panier")).replace("\n", newline)
+    overlay = Overlay(write_files(tmp_path, {FRENCH_CATALOGUE: source}))
+    assert (overlay.translated("fr", "Cart"), overlay.errors) == ("Panier", [])
 
 
 async def test_back_office_explains_time_zone_setting_only_for_utc(pages: Pages) -> None:
