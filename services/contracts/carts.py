@@ -11,7 +11,7 @@ from services.contracts.price_tables import ShippingOption
 from services.contracts.prices import Quote
 from services.shared.store.ids import Timestamp
 
-# The secret id of a guest's cart. It is a header because 3.2.0 rejects unknown fields in a body.
+# The secret id of a guest's cart.
 GUEST_CART_HEADER: Final = "Guest-Cart-Id"
 
 

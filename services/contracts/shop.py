@@ -124,7 +124,7 @@ class Budget(Struct, frozen=True):
     """The limits for unpaid orders.
 
     - `stock_percent`: the share of stock that bank transfer and cash-on-delivery orders may reserve (100: no limit).
-    - `orders`: ignored since 3.1.0.
+    - `orders`: has no effect.
     - `emails_per_hour`: caps emails about these orders, because hundreds of unwanted ones a day look like spam.
     """
 

@@ -8,7 +8,7 @@ recorded a parcel since the restore, or were already asked because it was paid s
 hold if the lost period confirmed it. It then neither expires nor prompts for payment until staff answer.
 
 The admin's request marks orders for a few seconds. If some remain, it stores a `Confirmation`, which any process of the
-order service continues. This is not a job, because workers of 3.1.0 would dead-letter it.
+order service continues.
 
 Rules:
 

@@ -140,7 +140,7 @@ def adopt_cart_copy(visit: Visit) -> None:
     memory.guest_cart = memory.cart_copy | memory.guest_cart
     memory.cart_copy = {}
     units = sum(memory.guest_cart.values())
-    if units < memory.cart_units:  # the copy did not fit, or version 3.1.0 wrote the cookies
+    if units < memory.cart_units:  # the copy did not fit in the cookies
         visit.warn(N_("Some items could not be copied from your account's cart. Please add them again."))
     memory.cart_units = units
 

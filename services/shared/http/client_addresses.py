@@ -7,9 +7,8 @@ Each proxy appends an address, so the client is the rightmost entry that is not 
 `6.6.6.6, 203.0.113.9, 10.0.0.2` and the trusted proxy 10.0.0.2, the client is 203.0.113.9.
 
 The storefront also acts as a proxy. It appends `%pages=0` to the visitor's address to signal that it has already
-admitted the request (only version 3.1.0 uses the number). The marker is honoured only on a single-entry header, because
-an intermediate proxy would have appended another. A separate header would need a secret, because proxies would forward
-it.
+admitted the request. The number is ignored. The marker is honoured only on a single-entry header, because an
+intermediate proxy would have appended another. A separate header would need a secret, because proxies would forward it.
 """
 
 from __future__ import annotations
