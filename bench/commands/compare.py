@@ -153,9 +153,6 @@ def extract(commit: str, tree: Path) -> str:
     run_tool([*git, "archive", "--output", archive, short_hash], timeout_s=_TIMEOUT_S)
     tree.mkdir()
     run_tool(["tar", "-xf", archive, "-C", str(tree)], timeout_s=_TIMEOUT_S)
-    # Before 3.0.0 the distribution was named kvstore, and the services do not start without its metadata.
-    (tree / "kvstore-0.dist-info").mkdir()
-    (tree / "kvstore-0.dist-info/METADATA").write_text("Name: kvstore\nVersion: 0\n")
     return short_hash
 
 
