@@ -6,8 +6,8 @@ import argparse
 import asyncio
 import tempfile
 import time
-from collections import defaultdict
 from collections.abc import Callable, Iterator
+from contextlib import closing
 from functools import partial
 from itertools import islice
 from pathlib import Path
@@ -26,7 +26,8 @@ from bench.sale.connections import Connection
 from bench.sale.shop import ADMIN
 from bench.visit.browser import Browser
 from bench.visit.shop import ShopWithStorefront
-from bench.visit.visitors import OUR_STOREFRONT, PASSWORD, SEED, Catalogue, customer_email
+from bench.visit.steps import sign_in
+from bench.visit.visitors import PASSWORD, SEED, Catalogue, customer_email
 from demo.seed.assortment import CATEGORIES
 from demo.seed.load import load_prices
 from demo.seed.products import generate_product
@@ -75,13 +76,9 @@ class LargeShop(ShopWithStorefront):
         self._product_count = products
 
     async def measure(self, idle_s: float, log: _Log) -> None:
-        cookies: dict[bytes, bytes] = {}
-        connection = Connection()
-        await OUR_STOREFRONT.sign_in(
-            Browser(connection, self.port, _CLIENT_IP, cookies, defaultdict(list)), customer_email(0)
-        )
-        connection.close()
-        staff_headers = {"Cookie": b"; ".join(map(b"=".join, cookies.items())).decode()}
+        with closing(Browser(Connection(self.port))) as browser:
+            await sign_in(browser, customer_email(0), PASSWORD)
+        staff_headers = {"Cookie": b"; ".join(map(b"=".join, browser.cookies.items())).decode()}
         proxy_headers = {"X-Forwarded-For": _CLIENT_IP}
         async with aiohttp.ClientSession(headers=proxy_headers, timeout=aiohttp.ClientTimeout(_TIMEOUT_S)) as session:
             log(f"{self._product_count:,} products\n\n{await self._measure_restart(session)}\n")

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import re
 import secrets
 import time
 from typing import Any
@@ -11,11 +10,11 @@ from typing import Any
 import msgspec
 
 from bench.common.results import BenchError
-from bench.crowd.visitors import SOLD_OUT, Visitor
+from bench.crowd.visitors import BROKEN_CONNECTION, SOLD_OUT, Visitor
+from bench.sale.connections import Response
 from demo.sandbox.adapter import CARD
 
 _SHIP_TO = {"name": "Ben Roth", "line1": "Gartenweg 2", "postal_code": "10115", "city": "Berlin", "country": "DE"}
-_RETRY_AFTER = re.compile(rb"\r\nretry-after: *(\d+)", re.IGNORECASE)
 _NO_UNIT_CODES = (b'"insufficient_stock"', b'"release_waiting"', b'"release_full"')
 _RETRY_DELAY_S = 1.0  # after an error without `Retry-After`, and while the payment is pending
 
@@ -61,28 +60,22 @@ class ApiBot(Visitor):
                 headers = headers | {"Authorization": f"Bearer {self._account.new_token()}"}
             fields = "".join(f"{name}: {value}\r\n" for name, value in headers.items())
             request = f"{line} HTTP/1.1\r\n{fields}Content-Length: {len(body)}\r\n\r\n".encode() + body
-            status, head, content = await asyncio.wait_for(self._exchange(request), self._timing.patience_s)
+            response = await asyncio.wait_for(self._exchange(request), self._timing.patience_s)
             self._observations.count_attempt_if_early()
-            if status < 300:
-                return msgspec.json.decode(content)
-            is_unavailable = any(code in content for code in _NO_UNIT_CODES)
+            if response.status < 300:
+                return msgspec.json.decode(response.body)
+            is_unavailable = any(code in response.body for code in _NO_UNIT_CODES)
             if is_unavailable and not self._observations.may_units_return:
                 return None
-            retry_after = _RETRY_AFTER.search(head)
-            if status < 500 and not (retry_after or is_unavailable):
-                raise BenchError(f"{line} returned status {status}: {content[:400]!r}")
-            delay_s: float = int(retry_after[1]) if retry_after else _RETRY_DELAY_S
-            if self.is_aggressive:
-                delay_s = self._timing.retry_s
+            if response.status < 500 and response.retry_after_s is None and not is_unavailable:
+                raise BenchError(f"{line} returned status {response.status}: {response.body[:400]!r}")
+            delay_s = self._retry_delay_s(response, _RETRY_DELAY_S)
             await self._sleep(max(0, min(delay_s, gives_up_at - time.monotonic())))
         raise TimeoutError
 
-    async def _exchange(self, request: bytes) -> tuple[int, bytes, bytes]:
-        """Return the response's status, head and body. A broken connection counts as a 502."""
+    async def _exchange(self, request: bytes) -> Response:
         try:
-            if self._connection.transport is None:
-                await self._connection.open(self._port)
             return await self._connection.send(request)
         except OSError:
             self._connection.close()
-            return 502, b"", b""
+            return BROKEN_CONNECTION

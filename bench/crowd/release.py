@@ -6,8 +6,9 @@ import re
 import time
 from contextlib import closing
 
-from bench.crowd.visitors import ABANDONED, LOCATION, SOLD_OUT, VisitEnded, Visitor
+from bench.crowd.visitors import ABANDONED, SOLD_OUT, VisitEnded, Visitor
 from bench.sale.connections import Connection
+from bench.visit import steps
 from demo.sandbox.adapter import PAGE
 
 _PAYING_S = 10  # on the hosted page, with a saved card
@@ -32,8 +33,8 @@ class Fan(Visitor):
             self.started_at = time.monotonic()
             await self._press_buy()
 
-    async def _order_and_pay(self, fields: dict[str, str]) -> None:
-        await super()._order_and_pay(fields | {"way": PAGE.name})
+    async def _submit_order(self) -> None:
+        await steps.submit_order(self, self._email, {"way": PAGE.name})
         if not (order_path := _ORDER_PATH.match(self.path)):
             raise self._failure("is not an order's page")
         while not (url := _HOSTED_PAGE_URL.search(self.page)):  # the provider is slow; bounded by the caller's timeout
@@ -48,12 +49,11 @@ class Fan(Visitor):
     async def _approve_payment(self, port: int, path: bytes) -> str:
         """Submit the hosted page's form, and return the path in the shop that it redirects to."""
         request = b"POST %b HTTP/1.1\r\nHost: 127.0.0.1\r\nContent-Length: %d\r\n\r\n" % (path, len(_APPROVAL))
-        with closing(Connection()) as provider:
-            await provider.open(port)
-            status, head, _ = await provider.send(request + _APPROVAL)
-        if not (location := LOCATION.search(head)):
-            raise self._failure(f"led to a hosted page that returned status {status}")
-        return self._resolve_url(self.path, location[1].decode())
+        with closing(Connection(port)) as provider:
+            response = await provider.send(request + _APPROVAL)
+        if not response.location:
+            raise self._failure(f"led to a hosted page that returned status {response.status}")
+        return self._resolve_url(self.path, response.location)
 
 
 class PageBot(Visitor):

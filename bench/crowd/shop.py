@@ -15,7 +15,6 @@ from collections.abc import Mapping
 from contextlib import closing
 from datetime import UTC, datetime
 
-import msgspec
 from PIL import Image
 
 import kvstore
@@ -76,7 +75,7 @@ class ShopBehindProxy(OurShop):
         self._has_tls = has_tls
         self._has_hosted_page = has_hosted_page
         self._pay_within_minutes = pay_within_minutes
-        self._catalogue_paths: dict[str, bytes] = {}
+        self._catalogue_paths: dict[str, str] = {}
         self._pages_secret = secrets.token_urlsafe(24)
 
     @property
@@ -100,16 +99,12 @@ class ShopBehindProxy(OurShop):
 
     async def add_product(self, sku: str, units: int, photos: int = 0) -> str:
         """Create a product with this stock and number of photos, and return its page's path. Raises BenchError."""
-        product = msgspec.json.encode({"name": sku, "price": 2900, "currency": "EUR"})
-        delivery = msgspec.json.encode({"delta": units, "reason": "received"})
-        key = f"Idempotency-Key: {secrets.token_hex(16)}\r\n".encode()
+        variant = await self.request(f"PUT /v1/products/{sku}", {"name": sku, "price": 2900, "currency": "EUR"})
+        await self.request(f"POST /v1/products/{sku}/stock", {"delta": units, "reason": "received"})
+        self._catalogue_paths[sku] = path = f"/v1/catalogue/products/{variant['product_id']}"
         with closing(ConnectionPool(self._setup.port, 1)) as service:
-            variant = await service.send(f"PUT /v1/products/{sku}".encode(), self._staff_auth(), product)
-            await service.send(f"POST /v1/products/{sku}/stock".encode(), self._staff_auth() + key, delivery)
-            path = b"/v1/catalogue/products/%d" % msgspec.json.decode(variant)["product_id"]
-            self._catalogue_paths[sku] = path
             for number in range(photos):
-                await service.send(b"POST %b/pictures" % path, self._staff_auth(), _photo(number), b"image/jpeg")
+                await service.send(f"POST {path}/pictures".encode(), self._staff_auth(), _photo(number), b"image/jpeg")
         return f"/products/{sku}"
 
     async def announce_release(self, sku: str, starts_s: int) -> None:
@@ -121,8 +116,7 @@ class ShopBehindProxy(OurShop):
             "is_limited_release": True,
             "starts_at": datetime.fromtimestamp(starts_s, UTC),
         }
-        with closing(ConnectionPool(self._setup.port, 1)) as service:
-            await service.send(b"PUT " + self._catalogue_paths[sku], self._staff_auth(), msgspec.json.encode(release))
+        await self.request(f"PUT {self._catalogue_paths[sku]}", release)
 
     async def register(self, customers: int) -> None:
         async with kvstore.connect(self._url(ADMIN)) as store:

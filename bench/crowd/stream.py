@@ -11,13 +11,13 @@ from bench.sale.connections import Connection
 class StreamingConnection(Connection):
     _stream: asyncio.StreamReader | None = None
 
-    async def events(self, port: int, request: bytes) -> AsyncGenerator[bytes, None]:
+    async def events(self, request: bytes) -> AsyncGenerator[bytes, None]:
         """Send a request, yield each event that contains data, and close the connection.
 
         Raises OSError or EOFError if the stream is rejected or interrupted.
         """
         if self.transport is None:
-            await self.open(port)
+            await self.open()
         if self.transport is None:
             raise ConnectionError("the server closed the connection")
         self._stream = stream = asyncio.StreamReader()

@@ -11,11 +11,10 @@ import re
 import resource
 import ssl
 import time
-from collections import Counter, defaultdict
+from collections import Counter
 from collections.abc import Awaitable, Mapping
 from contextlib import aclosing, suppress
 from functools import lru_cache
-from html import unescape
 from urllib.parse import urlencode
 
 import msgspec
@@ -25,8 +24,9 @@ from bench.common.results import BenchError
 from bench.crowd import queue_script
 from bench.crowd.accounts import Account
 from bench.crowd.stream import StreamingConnection
-from bench.sale.connections import Connection, client_address
-from bench.visit.browser import PARSED_PAGES_MAX, Browser
+from bench.sale.connections import Connection, Response, client_address
+from bench.visit import steps
+from bench.visit.browser import PARSED_PAGES_MAX, Browser, Request
 from bench.visit.visitors import PASSWORD, Catalogue, customer_email, search_words
 from services.pages.presentation.wording import LINE_PROBLEMS, REFUSALS
 
@@ -38,20 +38,14 @@ TURNED_AWAY = "turned away"
 BROWSER_CONNECTIONS = 6  # per host over HTTP/1.1, in Chromium, Firefox and Safari
 _AGGRESSIVE_RETRY_DELAY_S = 0.2
 _RETRY_DELAY_S = 2.0  # time to read an error page and click its button
-_RELOAD_INTERVAL_S = 1.0  # for an order page without a live stream, while the payment is pending
 _RECONNECT_DELAYS_S = (0.5, 1, 2, 5)  # as in live.js
 # Reserved for requests in flight, at the expense of idle connections. 25,000 people a minute open this many in 3 s.
 _SPARE_DESCRIPTORS = 7500
 _LIVE_STREAM_MARKER = b"stream-lost"  # live.js opens a stream if the page contains this class
 _SHOWN_EVENT = re.compile(rb'data-shown-event="(\d+)"')
-_PAID_MARKER = b"<dt>Paid</dt>"
-_REDIRECTS_MAX = 5  # submitting a form takes one
-_ADDRESS = {"name": "Anna Weber", "line1": "Lindenstraße 1", "postal_code": "10115", "city": "Berlin"}
 _SORTS = ("", "name", "price", "newest")
-_RETRY_AFTER = re.compile(rb"\r\nretry-after: *(\d+)", re.IGNORECASE)
-_WAITING_HEADER = re.compile(rb"\r\nshop-queue:", re.IGNORECASE)
-LOCATION = re.compile(rb"\r\nlocation: *([^\r]+)", re.IGNORECASE)
 _NO_STOCK_TEXTS = ('class="badge">Sold out<', LINE_PROBLEMS["insufficient_stock"], REFUSALS["insufficient_stock"])
+BROKEN_CONNECTION = Response(502)
 # Only these tags affect what a form submits. Parsing the others would dominate the generator's CPU time.
 _FORM_CONTROLS = re.compile(rb"<(?:/?form|input|select|/?textarea|option [^>]*selected)\b[^>]*>|<button\b[^>]*>[^<]*")
 # Addresses are not reused across scenarios, so the shop's rate limits treat each visitor as a new client.
@@ -169,11 +163,8 @@ class Visitor(Browser):
     ) -> None:
         source = next(_source_addresses)
         tls = _TLS if has_tls else None
-        cookies = account.new_cookies() if account else {}
-        super().__init__(StreamingConnection(source, tls), port, source, cookies, defaultdict(list))
-        self._connections = [self._connection, *(Connection(source, tls) for _ in range(connections - 1))]
-        if has_tls:
-            self._origin = f"https://127.0.0.1:{port}"
+        super().__init__(StreamingConnection(port, source, tls), account.new_cookies() if account else None)
+        self._connections = [self._connection, *(Connection(port, source, tls) for _ in range(connections - 1))]
         self._via_cart = via_cart
         self._account = account
         self._turned_away_at = 0.0
@@ -199,8 +190,7 @@ class Visitor(Browser):
     async def prepare(self, other_path: str, product_path: str) -> None:
         """Prepare for a sale as a bot would: add another product to the cart, then open the target product's page."""
         async with asyncio.timeout(self._timing.patience_s):
-            await self.open("product", other_path)
-            await self.press("cart", "Add to cart")
+            await steps.add_to_cart(self, other_path)
             await self.open("product", product_path)
 
     async def buy(self, product_path: str) -> None:
@@ -208,7 +198,8 @@ class Visitor(Browser):
         await self._attempt(self._buy(product_path))
 
     async def sign_in(self) -> None:
-        await self._attempt(asyncio.wait_for(self._sign_in(), self._wait_timeout_s()))
+        signing_in = steps.sign_in(self, customer_email(self._number), PASSWORD)
+        await self._attempt(asyncio.wait_for(signing_in, self._wait_timeout_s()))
 
     async def crawl(self, catalogue: Catalogue) -> None:
         """Request one uncached product list, without retrying."""
@@ -220,33 +211,33 @@ class Visitor(Browser):
     async def open(self, kind: str, path: str, form: bytes | None = None) -> None:
         """Get a page or post a form, and follow redirects. Retry each request until the shop serves it."""
         is_early = time.monotonic() < self._observations.opens_at
-        for _ in range(_REDIRECTS_MAX):
-            status, head = await self._load(path, form)
-            while _is_unavailable(status) or _WAITING_HEADER.search(head):  # bounded by the caller's timeout
-                await self._load_files()
-                place = queue_script.read_place(self.page) if _WAITING_HEADER.search(head) else None
-                if place is not None and place.state == "sold-out":
-                    raise VisitEnded(SOLD_OUT)
-                if place is not None and not self.is_bot:
-                    await self._wait_in_queue(place)
-                    if place.number:  # otherwise the queue has reopened, and the visitor repeats their click
-                        path = place.url
-                        form = None
-                elif self.is_aggressive:
-                    await self._sleep(self._timing.retry_s)
-                else:
-                    retry_after = _RETRY_AFTER.search(head)
-                    await self._sleep(int(retry_after[1]) if retry_after else _RETRY_DELAY_S)
-                status, head = await self._load(path, form)
-            if not (location := LOCATION.search(head)):
-                break
-            path = self._resolve_url(path, location[1].decode())
-            form = form if status == 307 else None
+        _, response = await self._follow_redirects(Request(path, form))
         await self._load_files()
         if kind != "sign in" and _is_sold_out(self.page):  # signing in leads to a list of other products
             raise VisitEnded(SOLD_OUT)
-        if status != 200 and not (is_early and status == 409):
-            raise self._failure(f"returned status {status}")
+        if response.status != 200 and not (is_early and response.status == 409):
+            raise self._failure(f"returned status {response.status}")
+
+    async def _send_until_served(self, request: Request) -> tuple[Request, Response]:
+        while True:  # bounded by the caller's timeout
+            response, is_served = await self._load(request)
+            if is_served:
+                return request, response
+            await self._load_files()
+            place = queue_script.read_place(self.page) if response.is_waiting_page else None
+            if place is not None and place.state == "sold-out":
+                raise VisitEnded(SOLD_OUT)
+            if place is not None and not self.is_bot:
+                await self._wait_in_queue(place)
+                if place.number:  # otherwise the queue has reopened, and the visitor repeats their click
+                    request = Request(place.url)
+            else:
+                await self._sleep(self._retry_delay_s(response, _RETRY_DELAY_S))
+
+    def _retry_delay_s(self, response: Response, default_s: float) -> float:
+        if self.is_aggressive:
+            return self._timing.retry_s
+        return default_s if (delay_s := response.retry_after_s) is None else delay_s
 
     async def _load_files(self) -> None:
         """Load the page's uncached images and stylesheets in parallel. The visit continues even if some fail."""
@@ -266,10 +257,7 @@ class Visitor(Browser):
 
     async def _load_file(self, connection: Connection, kind: str, file: bytes) -> None:
         try:
-            if connection.transport is None:
-                await connection.open(self._port)
-            response = await connection.send(self._encode_request(unescape(file.decode()), "*/*", None))
-            self._store_file(kind, file, *response)
+            self._store_file(kind, file, await connection.send(self._encode(self._file_request(file))))
         except (OSError, BenchError) as error:
             self._count_missing_descriptor(error)
             self._observations.responses["file failed"] += 1
@@ -314,14 +302,9 @@ class Visitor(Browser):
 
     async def _fetch_queue_file(self, path: str) -> bytes:
         """Return the file, or an empty string after an error."""
-        try:
-            status, _, body = await self._request(path, "*/*", None)
-        except BenchError as error:
-            self._count_missing_descriptor(error)
-            self._connection.close()
-            status = 502
-        self._observations.responses["queue file" if status == 200 else "error"] += 1
-        return body if status == 200 else b""
+        response = await self._send(Request(path, accept="*/*"))
+        self._observations.responses["queue file" if response.status == 200 else "error"] += 1
+        return response.body if response.status == 200 else b""
 
     async def press(self, kind: str, button: str, values: Mapping[str, str] = {}, page: bytes = b"") -> None:
         await super().press(kind, button, values, _form_controls(page or self.page))
@@ -363,7 +346,7 @@ class Visitor(Browser):
         self.has_submitted = True
         self.ordered_at = time.monotonic()
         async with asyncio.timeout(self._timing.patience_s) as deadline:
-            await self._order_and_pay({**_ADDRESS, "email": self._email})
+            await self._submit_order()
             self._check_confirmation(deadline)
             while not (self.order_id or _LIVE_STREAM_MARKER in self.page):
                 await self._wait_to_reload()
@@ -378,22 +361,20 @@ class Visitor(Browser):
         await self._press_buy()
 
     async def _press_buy(self) -> None:
-        await self.press("cart", "Add to cart" if self._via_cart or b">Buy now<" not in self.page else "Buy now")
+        await self.press("cart", "Add to cart" if self._via_cart else "Buy now")
         if b">Go to checkout<" in self.page:  # also after "Buy now", if a bot's cart contains another product
             await self.press("checkout", "Go to checkout")
         self._observations.count_attempt_if_early()
 
-    async def _order_and_pay(self, fields: dict[str, str]) -> None:
-        await self.press("order", "Order and pay", fields)
+    async def _submit_order(self) -> None:
+        await steps.submit_order(self, self._email)
 
     async def _wait_to_reload(self) -> None:
-        await self._sleep(_AGGRESSIVE_RETRY_DELAY_S if self.is_aggressive else _RELOAD_INTERVAL_S)
+        await self._sleep(_AGGRESSIVE_RETRY_DELAY_S if self.is_aggressive else steps.RELOAD_INTERVAL_S)
 
     def _check_confirmation(self, deadline: asyncio.Timeout) -> None:
         """Record the first confirmation, and schedule the visitor to leave `reading_s` later."""
-        if _PAID_MARKER not in self.page:
-            self.expect(b'role="alert"', is_shown=False)
-        elif not self.order_id:
+        if steps.is_paid(self) and not self.order_id:
             self.order_id = int(self.path.removeprefix("/orders/").partition("?")[0])
             self._end(COMPLETED)
             deadline.reschedule(asyncio.get_running_loop().time() + self._timing.reading_s)
@@ -404,10 +385,10 @@ class Visitor(Browser):
         if match := _SHOWN_EVENT.search(self.page):
             path += f"{'&' if '?' in path else '?'}shown_event={match[1].decode()}"
         for delay_s in itertools.chain(_RECONNECT_DELAYS_S, itertools.repeat(_RECONNECT_DELAYS_S[-1])):
-            request = self._encode_request(path, "text/event-stream", None)
+            request = self._encode(Request(path, accept="text/event-stream"))
             path = self.path
             with suppress(OSError, EOFError):
-                async with aclosing(self._connection.events(self._port, request)) as events:
+                async with aclosing(self._connection.events(request)) as events:
                     async for event in events:
                         self.page = event
                         self._observations.responses["streamed page"] += 1
@@ -415,63 +396,53 @@ class Visitor(Browser):
             self._observations.responses["stream failed"] += 1
             await self._sleep(delay_s)
 
-    async def _sign_in(self) -> None:
-        await self.open("sign in", "/sign-in")
-        await self.press("sign in", "Sign in", {"email": customer_email(self._number), "password": PASSWORD})
-        self.expect(b'href="/account"')
-
     async def _crawl(self, path: str) -> None:
-        status, _ = await self._load(path, None)
-        if _is_unavailable(status):
+        response, _ = await self._load(Request(path))
+        if _is_unavailable(response.status):
             raise VisitEnded(GAVE_UP)
-        if status != 200:
-            raise self._failure(f"returned status {status}")
+        if response.status != 200:
+            raise self._failure(f"returned status {response.status}")
 
     async def _sleep(self, seconds: float) -> None:
         if seconds:
             self._close_if_short_of_descriptors(self._connection)
         await self._observations.sleep_until(time.monotonic() + seconds)
 
-    async def _request(self, path: str, accept: str, form: bytes | None) -> tuple[int, bytes, bytes]:
+    async def _send(self, request: Request) -> Response:
+        """Retry once if the proxy closes a reused connection, as browsers do. A broken connection counts as a 502."""
         started_at = time.monotonic()
         try:
-            return await self._request_with_retry(path, accept, form)
+            if self._connection.transport is not None:
+                try:
+                    return await super()._send(request)
+                except BenchError:
+                    if self._connection.transport is not None:
+                        raise
+            return await super()._send(request)
+        except BenchError as error:
+            self._count_missing_descriptor(error)
+            self._connection.close()
+            return BROKEN_CONNECTION
         finally:
-            if form is None and path.startswith("/checkout"):
+            if request.form is None and request.path.startswith("/checkout"):
                 self._observations.checkout_latencies_s.append(time.monotonic() - started_at)
 
-    async def _request_with_retry(self, path: str, accept: str, form: bytes | None) -> tuple[int, bytes, bytes]:
-        """Retry once if the proxy closes a reused connection, as browsers do."""
-        if self._connection.transport is not None:
-            try:
-                return await super()._request(path, accept, form)
-            except BenchError:
-                if self._connection.transport is not None:
-                    raise
-        return await super()._request(path, accept, form)
-
-    async def _load(self, path: str, form: bytes | None) -> tuple[int, bytes]:
-        """Send one request, update the page, and return the status and head. A broken connection counts as a 502."""
+    async def _load(self, request: Request) -> tuple[Response, bool]:
+        """Send one request and update the page. Return the response, and whether the shop served the request."""
         observations = self._observations
         started_at = time.monotonic()
         kind = ""
         try:
-            try:
-                status, head, body = await self._request(path, "text/html", form)
-            except BenchError as error:
-                self._count_missing_descriptor(error)
-                self._connection.close()
-                status = 502
-                head = b""
-                body = b""
-            if _is_unavailable(status) or _WAITING_HEADER.search(head):
-                kind = "waiting" if _WAITING_HEADER.search(head) else "limited" if status == 429 else "error"
+            response = await self._send(request)
+            body = response.body
+            if (is_waiting := response.is_waiting_page) or _is_unavailable(response.status):
+                kind = "waiting" if is_waiting else "limited" if response.status == 429 else "error"
                 observations.responses[kind] += 1
-                self.has_waited |= kind == "waiting"
-            elif b"\r\ncontent-encoding: gzip" in head.lower():
+                self.has_waited |= is_waiting
+            elif response.is_compressed:
                 body = _decompress(body)
-            self.path, self.page = path, body or self.page
-            return status, head
+            self.path, self.page = request.path, body or self.page
+            return response, not kind
         finally:
             if kind not in ("waiting", "limited"):
                 observations.latencies_s.append(time.monotonic() - started_at)

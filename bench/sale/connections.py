@@ -3,15 +3,21 @@
 from __future__ import annotations
 
 import asyncio
+import gzip
 import re
 import ssl
 from collections import Counter
 from ipaddress import IPv4Address
 from typing import cast
 
+from msgspec import Struct
+
 from bench.common.results import BenchError
 
 _CONTENT_LENGTH = re.compile(rb"\r\ncontent-length: *(\d+)", re.IGNORECASE)
+_LOCATION = re.compile(rb"\r\nlocation: *([^\r]+)", re.IGNORECASE)
+_RETRY_AFTER = re.compile(rb"\r\nretry-after: *(\d+)", re.IGNORECASE)
+_QUEUE_HEADER = re.compile(rb"\r\nshop-queue:", re.IGNORECASE)
 _PROBLEM_CODE = re.compile(rb'"code": *"(\w+)"')
 # Backoff after a 503, totalling about half a minute.
 _RETRY_DELAYS_S = tuple(0.05 * 1.5**attempt for attempt in range(14))
@@ -22,13 +28,42 @@ def client_address(number: int) -> str:
     return str(IPv4Address("127.1.0.1") + number % 2**22)
 
 
+class Response(Struct, frozen=True, gc=False):
+    """A response whose headers are parsed only on demand."""
+
+    status: int
+    head: bytes = b""
+    body: bytes = b""
+
+    @property
+    def is_compressed(self) -> bool:
+        return b"\r\ncontent-encoding: gzip" in self.head.lower()
+
+    @property
+    def content(self) -> bytes:
+        """The decompressed body."""
+        return gzip.decompress(self.body) if self.is_compressed else self.body
+
+    @property
+    def location(self) -> str:
+        return match[1].decode() if (match := _LOCATION.search(self.head)) else ""
+
+    @property
+    def retry_after_s(self) -> int | None:
+        return int(match[1]) if (match := _RETRY_AFTER.search(self.head)) else None
+
+    @property
+    def is_waiting_page(self) -> bool:
+        return _QUEUE_HEADER.search(self.head) is not None
+
+
 class ConnectionPool:
     """Up to `count` connections to a local port, each from its own address. Requests wait for a free connection."""
 
     def __init__(self, port: int, count: int) -> None:
         self.retries = Counter[str]()  # by problem code
         self._port = port
-        self._connections = [Connection(client_address(number)) for number in range(count)]
+        self._connections = [Connection(port, client_address(number)) for number in range(count)]
         self._idle_connections: asyncio.Queue[Connection] = asyncio.Queue()
         for connection in self._connections:
             self._idle_connections.put_nowait(connection)
@@ -37,7 +72,7 @@ class ConnectionPool:
         """Open all connections now instead of on first use. Raises BenchError."""
         try:
             for connection in self._connections:
-                await connection.open(self._port)
+                await connection.open()
         except OSError as error:
             raise BenchError(f"cannot open {len(self._connections):,} connections: {error}") from None
 
@@ -54,20 +89,18 @@ class ConnectionPool:
         for delay_s in _RETRY_DELAYS_S:
             connection = await self._idle_connections.get()
             try:
-                if connection.transport is None:
-                    await connection.open(self._port)
-                status, _, response = await connection.send(b"%b\r\n%b" % (request, body))
+                response = await connection.send(b"%b\r\n%b" % (request, body))
             except OSError as error:
                 raise BenchError(f"{line.decode()}: {error}") from None
             self._idle_connections.put_nowait(connection)
-            if status < 300:
-                return response
-            if status != 503:
+            if response.status < 300:
+                return response.body
+            if response.status != 503:
                 break
-            code = _PROBLEM_CODE.search(response)
+            code = _PROBLEM_CODE.search(response.body)
             self.retries[code[1].decode() if code else "503"] += 1
             await asyncio.sleep(delay_s)
-        raise BenchError(f"{line.decode()} returned status {status}: {response[:400]!r}")
+        raise BenchError(f"{line.decode()} returned status {response.status}: {response.body[:400]!r}")
 
     def close(self) -> None:
         for connection in self._connections:
@@ -75,33 +108,39 @@ class ConnectionPool:
 
 
 class Connection(asyncio.Protocol):
-    """An unpipelined connection from the address `source`. Responses must be chunked or have a Content-Length."""
+    """An unpipelined connection from the address `source` to a local port, which is opened whenever it is needed.
 
-    def __init__(self, source: str = "127.0.0.1", tls: ssl.SSLContext | None = None) -> None:
-        self._tls = tls
-        self._source = source
+    Responses must be chunked or have a Content-Length.
+    """
+
+    def __init__(self, port: int, source: str = "127.0.0.1", tls: ssl.SSLContext | None = None) -> None:
+        self.port = port
+        self.source = source
+        self.tls = tls
         self.transport: asyncio.Transport | None = None
         self._received = b""
-        self._response: asyncio.Future[tuple[int, bytes, bytes]] | None = None
+        self._response: asyncio.Future[Response] | None = None
 
     @property
     def is_idle(self) -> bool:
         """Whether the last request, if any, has received its complete response."""
         return self._response is None
 
-    async def open(self, port: int) -> None:
+    async def open(self) -> None:
         self._received = b""  # the previous connection may have closed mid-response
         await asyncio.get_running_loop().create_connection(
-            lambda: self, "127.0.0.1", port, local_addr=(self._source, 0), ssl=self._tls
+            lambda: self, "127.0.0.1", self.port, local_addr=(self.source, 0), ssl=self.tls
         )
 
-    def send(self, request: bytes) -> asyncio.Future[tuple[int, bytes, bytes]]:
-        """Send a request, and return a future for the response's (status, head, body). Raises ConnectionError."""
+    async def send(self, request: bytes) -> Response:
+        """Send a request once. Raises OSError."""
+        if self.transport is None:
+            await self.open()
         if self.transport is None:
             raise ConnectionError("the server closed the connection")
         self._response = asyncio.get_running_loop().create_future()
         self.transport.write(request)
-        return self._response
+        return await self._response
 
     def close(self) -> None:
         if self.transport is not None:
@@ -119,13 +158,13 @@ class Connection(asyncio.Protocol):
         if b"transfer-encoding: chunked" in head.lower():  # sent by proxies that compress
             if (content := _decode_chunked(body)) is not None:
                 self._received = b""
-                self._response.set_result((int(head[9:12]), head, content))
+                self._response.set_result(Response(int(head[9:12]), head, content))
                 self._response = None
         elif length is None:
             self._response.set_exception(ConnectionError(f"a response has no Content-Length: {head[:400]!r}"))
         elif len(body) >= int(length[1]):
             self._received = b""
-            self._response.set_result((int(head[9:12]), head, body))
+            self._response.set_result(Response(int(head[9:12]), head, body))
             self._response = None
 
     def connection_lost(self, exc: Exception | None) -> None:

@@ -15,6 +15,7 @@ import smtplib
 import subprocess
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
 from contextlib import ExitStack, asynccontextmanager, closing, suppress
+from typing import Any
 from urllib.parse import quote
 
 import msgspec
@@ -188,6 +189,14 @@ class OurShop:
     def stop(self) -> None:
         self._cleanup.close()
 
+    async def request(self, line: str, body: object = None, headers: bytes | None = None) -> Any:
+        """Call the order service, by default as an admin, and return the decoded response. Raises BenchError."""
+        headers = self._staff_auth() if headers is None else headers
+        headers += f"Idempotency-Key: {secrets.token_hex(16)}\r\n".encode()
+        with closing(ConnectionPool(self._setup.port, 1)) as service:
+            response = await service.send(line.encode(), headers, b"" if body is None else encode(body))
+        return msgspec.json.decode(response)
+
     def _url(self, key: str) -> str:
         secret_file = quote(str(self._setup.directory / "access" / key))
         return f"kvstore://{self._cluster.endpoints}?secret_file={secret_file}"
@@ -246,8 +255,7 @@ class OurShop:
             raise BenchError(f"the mail server received {email_count:,} emails for {order_count:,} orders")
 
     async def _put_invoicing(self) -> None:
-        with closing(ConnectionPool(self._setup.port, 1)) as service:
-            await service.send(b"PUT /v1/invoicing", self._staff_auth(), msgspec.json.encode(INVOICING))
+        await self.request("PUT /v1/invoicing", INVOICING)
 
     async def _prepare_store(self, secret: str, is_new: bool) -> None:
         if is_new:
@@ -273,9 +281,8 @@ class OurShop:
         return f"Authorization: Bearer {self._setup.ring.current.sign(1, Role.ADMIN, 'bench')}\r\n".encode()
 
     async def _put_prices(self) -> None:
-        with closing(ConnectionPool(self._setup.port, 1)) as service:
-            await service.send(b"PUT /v1/price-tables", self._staff_auth(), msgspec.json.encode(_PRICE_TABLES))
-            await service.send(b"PUT /v1/coupons/" + COUPON.encode(), self._staff_auth(), msgspec.json.encode(_COUPON))
+        await self.request("PUT /v1/price-tables", _PRICE_TABLES)
+        await self.request(f"PUT /v1/coupons/{COUPON}", _COUPON)
 
     async def _put_products(self) -> None:
         staff_auth = self._staff_auth()

@@ -5,27 +5,17 @@ from __future__ import annotations
 import asyncio
 import itertools
 import time
-from collections import defaultdict
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from enum import StrEnum
 
 from msgspec.structs import replace
 
-from bench.sale.connections import Connection, client_address
-from bench.visit.browser import Browser
+from bench.sale.connections import Connection, Response, client_address
+from bench.visit import steps
+from bench.visit.browser import Browser, Request
 from bench.visit.measure import with_timeout
-from bench.visit.visitors import (
-    OUR_STOREFRONT,
-    PASSWORD,
-    SEED,
-    Catalogue,
-    Plan,
-    customer_email,
-    order_and_pay,
-    plan_visit,
-    visit,
-)
+from bench.visit.visitors import OUR_STOREFRONT, PASSWORD, SEED, Catalogue, Plan, customer_email, plan_visit, visit
 from demo.seed.people import generate_user
 
 BROWSERS = 24  # fewer than the storefront's 32 slots for purchases, so that buyers need not queue
@@ -52,13 +42,11 @@ def _choose_accounts() -> list[int]:
 class _PatientBrowser(Browser):
     """Repeats each request that the shop does not admit, and counts these in `retries`."""
 
-    retries = 0
-
-    async def _request(self, path: str, accept: str, form: bytes | None) -> tuple[int, bytes, bytes]:
+    async def _send_until_served(self, request: Request) -> tuple[Request, Response]:
         while True:  # bounded by the caller's timeout
-            status, head, body = await super()._request(path, accept, form)
-            if status not in (429, 503) and b"\r\nshop-queue:" not in head.lower():
-                return status, head, body
+            response = await self._send(request)
+            if response.status not in (429, 503) and not response.is_waiting_page:
+                return request, response
             self.retries += 1
             await asyncio.sleep(_RETRY_DELAY_S)
 
@@ -78,10 +66,9 @@ class Traffic:
 
     async def sign_in(self) -> None:
         for account in _choose_accounts():
-            cookies: dict[bytes, bytes] = {}
-            with self._browser(account, cookies) as browser:
-                await with_timeout("a sign-in", OUR_STOREFRONT.sign_in(browser, customer_email(account)))
-            self._sessions.append(cookies)
+            with self._browser(account, {}) as browser:
+                await with_timeout("a sign-in", steps.sign_in(browser, customer_email(account), PASSWORD))
+            self._sessions.append(browser.cookies)
 
     async def run(self, workload: Workload, seconds: float) -> int:
         """Start operations for `seconds`, at least one per browser, and return their count once all are complete.
@@ -125,17 +112,14 @@ class Traffic:
         number = next(self._numbers[workload])
         product = self._catalogue.bestsellers[number % len(self._catalogue.bestsellers)]
         with self._browser(number, session if workload is Workload.CUSTOMERS else {}) as browser:
-            await browser.open("product", OUR_STOREFRONT.product(product, True))
-            await browser.press("cart", "Add to cart")  # 3.1.0 has no "Buy now"
+            await steps.add_to_cart(browser, OUR_STOREFRONT.product(product, True))
             await browser.press("checkout", "Go to checkout")
-            await order_and_pay(browser, number)
+            await steps.order_and_pay(browser, f"buyer-{number}@example.com")
             browser.expect(OUR_STOREFRONT.signed_in_marker, is_shown=workload is Workload.CUSTOMERS)
         self.sales += 1
 
     @contextmanager
     def _browser(self, number: int, cookies: dict[bytes, bytes]) -> Iterator[Browser]:
-        address = client_address(number)
-        with closing(Connection(address)) as connection:
-            browser = _PatientBrowser(connection, self._port, address, cookies, defaultdict(list))
+        with closing(_PatientBrowser(Connection(self._port, client_address(number)), cookies)) as browser:
             yield browser
         self.retries += browser.retries

@@ -7,7 +7,6 @@ working when the storefront changes how it tracks visitors.
 from __future__ import annotations
 
 import asyncio
-import gzip
 import math
 import re
 import time
@@ -18,8 +17,10 @@ from html import escape, unescape
 from html.parser import HTMLParser
 from urllib.parse import urlencode, urljoin
 
+from msgspec import Struct
+
 from bench.common.results import BenchError
-from bench.sale.connections import Connection
+from bench.sale.connections import Connection, Response
 
 IMAGE = "image"
 STYLESHEET = "stylesheet"
@@ -32,15 +33,21 @@ _CONTENT_TYPES = {IMAGE: b"\r\ncontent-type: image/", STYLESHEET: b"\r\ncontent-
 _CACHEABLE = re.compile(rb"\r\ncache-control:[^\r]*max-age=[1-9]")
 _COOKIE = re.compile(rb"\r\nset-cookie: *([^=]+)=([^;\r]*)([^\r]*)", re.IGNORECASE)
 _MAX_AGE = re.compile(rb"; *max-age=(-?\d+)", re.IGNORECASE)
-_LOCATION = re.compile(rb"\r\nlocation: *([^\r]+)", re.IGNORECASE)
-_RETRY_AFTER = re.compile(rb"\r\nretry-after: *(\d+)", re.IGNORECASE)
 _FORM = re.compile(rb"<form\b.*?</form>", re.DOTALL)
 _REDIRECTS_MAX = 5  # a form submission takes one, and a session renewal another
 _RETRIES_MAX = 5  # a saturated shop sheds the odd request, but this many in a row means too many visitors
 
 
+class Request(Struct, frozen=True, gc=False):
+    """A GET, or a POST if it has a `form`."""
+
+    path: str
+    form: bytes | None = None
+    accept: str = "text/html"
+
+
 class Browser:
-    """One visitor's browser, which sends `address` in X-Forwarded-For. `page` is the current HTML.
+    """One visitor's browser, which repeats its connection's address in X-Forwarded-For. `page` is the current HTML.
 
     Each step's latency is appended to `latencies`, in seconds. All methods raise BenchError on failure.
     """
@@ -48,38 +55,34 @@ class Browser:
     def __init__(
         self,
         connection: Connection,
-        port: int,
-        address: str,
-        cookies: dict[bytes, bytes],
-        latencies: defaultdict[str, list[float]],
+        cookies: dict[bytes, bytes] | None = None,
+        latencies: defaultdict[str, list[float]] | None = None,
     ) -> None:
         self.page = b""
         self.path = "/"
         self.retries = 0
+        self.cookies = {} if cookies is None else cookies
+        self.latencies = defaultdict[str, list[float]](list) if latencies is None else latencies
         self._connection = connection
-        self._port = port
-        self._cookies = cookies
-        self._latencies = latencies
-        self._origin = f"http://127.0.0.1:{port}"
+        host = f"127.0.0.1:{connection.port}"
+        self._origin = f"{'https' if connection.tls else 'http'}://{host}"
         self._headers = (
-            f"Host: 127.0.0.1:{port}\r\nX-Forwarded-For: {address}\r\nAccept-Language: en\r\nAccept-Encoding: gzip\r\n"
+            f"Host: {host}\r\nX-Forwarded-For: {connection.source}\r\nAccept-Language: en\r\nAccept-Encoding: gzip\r\n"
         )
         self._cache: set[bytes] = set()
         self._cookie_expiries_s: dict[bytes, float] = {}
 
+    def close(self) -> None:
+        self._connection.close()
+
     async def open(self, kind: str, path: str, form: bytes | None = None) -> None:
         """Get a page or post a form, follow redirects, and fetch any uncached images and stylesheets."""
         started_at = time.perf_counter()
-        for _ in range(_REDIRECTS_MAX):
-            status, head, body = await self._request_with_retries(path, "text/html", form)
-            if not (location := _LOCATION.search(head)):
-                break
-            path = self._resolve_url(path, location[1].decode())
-            form = form if status == 307 else None
-        self._latencies[kind].append(time.perf_counter() - started_at)
-        self.path, self.page = path, gzip.decompress(body) if b"\r\ncontent-encoding: gzip" in head.lower() else body
-        if status != 200:
-            raise self._failure(f"returned status {status}")
+        request, response = await self._follow_redirects(Request(path, form))
+        self.latencies[kind].append(time.perf_counter() - started_at)
+        self.path, self.page = request.path, response.content
+        if response.status != 200:
+            raise self._failure(f"returned status {response.status}")
         for file_kind, file in self._uncached_files():
             await self._fetch(file_kind, file)
 
@@ -124,58 +127,75 @@ class Browser:
 
     async def _fetch(self, kind: str, file: bytes) -> None:
         started_at = time.perf_counter()
-        status, head, body = await self._request_with_retries(unescape(file.decode()), "*/*", None)
-        self._latencies[kind].append(time.perf_counter() - started_at)
-        self._store_file(kind, file, status, head, body)
+        _, response = await self._send_until_served(self._file_request(file))
+        self.latencies[kind].append(time.perf_counter() - started_at)
+        self._store_file(kind, file, response)
 
-    def _store_file(self, kind: str, file: bytes, status: int, head: bytes, body: bytes) -> None:
-        head = head.lower()
-        if status != 200 or not body or _CONTENT_TYPES[kind] not in head:
+    @staticmethod
+    def _file_request(file: bytes) -> Request:
+        return Request(unescape(file.decode()), accept="*/*")
+
+    def _store_file(self, kind: str, file: bytes, response: Response) -> None:
+        head = response.head.lower()
+        if response.status != 200 or not response.body or _CONTENT_TYPES[kind] not in head:
             raise BenchError(f"{file.decode()} is not a valid {kind}: {head[:400]!r}")
         if _CACHEABLE.search(head):
             self._cache.add(file)
 
-    async def _request_with_retries(self, path: str, accept: str, form: bytes | None) -> tuple[int, bytes, bytes]:
-        """Send a request. If the shop sheds a GET with 503 and Retry-After, wait that long and repeat it."""
-        status, head, body = await self._request(path, accept, form)
+    async def _follow_redirects(self, request: Request) -> tuple[Request, Response]:
+        """Return the last request and its response."""
+        for _ in range(_REDIRECTS_MAX):
+            request, response = await self._send_until_served(request)
+            if not (location := response.location):
+                break
+            form = request.form if response.status == 307 else None
+            request = Request(self._resolve_url(request.path, location), form)
+        return request, response
+
+    async def _send_until_served(self, request: Request) -> tuple[Request, Response]:
+        """Repeat a GET that the shop sheds with 503 and Retry-After. Return the last request and its response.
+
+        Override this to react differently to an overloaded shop.
+        """
+        response = await self._send(request)
         for _ in range(_RETRIES_MAX):
-            if status != 503 or form is not None or not (retry_after := _RETRY_AFTER.search(head)):
+            if response.status != 503 or request.form is not None or (delay_s := response.retry_after_s) is None:
                 break
             self.retries += 1
-            await asyncio.sleep(int(retry_after[1]))
-            status, head, body = await self._request(path, accept, form)
-        return status, head, body
+            await asyncio.sleep(delay_s)
+            response = await self._send(request)
+        return request, response
 
     def _drop_expired_cookies(self) -> None:
         for name, expiry_s in self._cookie_expiries_s.items():
             if expiry_s <= time.monotonic():
-                self._cookies.pop(name, None)
+                self.cookies.pop(name, None)
 
-    def _encode_request(self, path: str, accept: str, form: bytes | None) -> bytes:
+    def _encode(self, request: Request) -> bytes:
         self._drop_expired_cookies()
-        line = f"{'GET' if form is None else 'POST'} {path}"
+        form = request.form
+        line = f"{'GET' if form is None else 'POST'} {request.path}"
         site = "same-origin" if self.page else "none"
-        request = f"{line} HTTP/1.1\r\n{self._headers}Accept: {accept}\r\nSec-Fetch-Site: {site}\r\n".encode()
-        if self._cookies:
-            request += b"Cookie: %b\r\n" % b"; ".join(map(b"=".join, self._cookies.items()))
+        head = f"{line} HTTP/1.1\r\n{self._headers}Accept: {request.accept}\r\nSec-Fetch-Site: {site}\r\n".encode()
+        if self.cookies:
+            head += b"Cookie: %b\r\n" % b"; ".join(map(b"=".join, self.cookies.items()))
         if form is not None:
-            request += f"Origin: {self._origin}\r\nContent-Length: {len(form)}\r\n".encode()
-            request += b"Content-Type: application/x-www-form-urlencoded\r\n"
-        return b"%b\r\n%b" % (request, form or b"")
+            head += f"Origin: {self._origin}\r\nContent-Length: {len(form)}\r\n".encode()
+            head += b"Content-Type: application/x-www-form-urlencoded\r\n"
+        return b"%b\r\n%b" % (head, form or b"")
 
-    async def _request(self, path: str, accept: str, form: bytes | None) -> tuple[int, bytes, bytes]:
+    async def _send(self, request: Request) -> Response:
+        """Send a request once, and store the response's cookies."""
         try:
-            if self._connection.transport is None:
-                await self._connection.open(self._port)
-            status, head, body = await self._connection.send(self._encode_request(path, accept, form))
+            response = await self._connection.send(self._encode(request))
         except OSError as error:
-            raise BenchError(f"{path}: {error}") from None
-        for name, value, attributes in _COOKIE.findall(head):
-            self._cookies[name] = value
+            raise BenchError(f"{request.path}: {error}") from None
+        for name, value, attributes in _COOKIE.findall(response.head):
+            self.cookies[name] = value
             age = _MAX_AGE.search(attributes)
             self._cookie_expiries_s[name] = time.monotonic() + int(age[1]) if age else math.inf
         self._drop_expired_cookies()
-        return status, head, body
+        return response
 
 
 @lru_cache(PARSED_PAGES_MAX)

@@ -10,8 +10,8 @@ import asyncio
 import tempfile
 import time
 from collections import defaultdict
-from collections.abc import Awaitable, Callable, Iterator, Sequence
-from contextlib import ExitStack, closing, contextmanager
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import ExitStack, closing
 from functools import partial
 from pathlib import Path
 
@@ -28,6 +28,7 @@ from bench.visit.browser import IMAGE, STYLESHEET, Browser
 from bench.visit.shop import ShopWithStorefront
 from bench.visit.visitors import (
     OUR_STOREFRONT,
+    PASSWORD,
     VISITS_PER_CYCLE,
     Catalogue,
     Storefront,
@@ -120,7 +121,7 @@ class Load:
     ) -> Measurement:
         for slot, cookies in enumerate(self._accounts):
             with self._browser(slot, slot, cookies) as browser:
-                await with_timeout("a sign-in", self._shop.sign_in(browser, customer_email(slot)))
+                await with_timeout("a sign-in", self._shop.sign_in(browser, customer_email(slot), PASSWORD))
         # Warm-up visits have negative numbers, so that the measured sequence does not depend on the shop's speed.
         await self._run_visits(-(10**6) * VISITS_PER_CYCLE, self._run.warmup_s, 0)
         await with_timeout("the background work", wait_until_idle())
@@ -183,12 +184,9 @@ class Load:
             raise failures.exceptions[0] from None  # the other visits were cancelled
         return count
 
-    @contextmanager
-    def _browser(self, slot: int, number: int, cookies: dict[bytes, bytes]) -> Iterator[Browser]:
-        address = client_address(number)
-        port = self._ports[slot % len(self._ports)]
-        with closing(Connection(address)) as connection:
-            yield Browser(connection, port, address, cookies, self._latencies)
+    def _browser(self, slot: int, number: int, cookies: dict[bytes, bytes]) -> closing[Browser]:
+        connection = Connection(self._ports[slot % len(self._ports)], client_address(number))
+        return closing(Browser(connection, cookies, self._latencies))
 
 
 async def with_timeout(description: str, work: Awaitable[None]) -> None:

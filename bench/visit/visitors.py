@@ -2,15 +2,15 @@
 
 from __future__ import annotations
 
-import asyncio
 import itertools
 import random
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable
 from urllib.parse import quote
 
 from markupsafe import escape
 from msgspec import Struct
 
+from bench.visit import steps
 from bench.visit.browser import Browser
 from demo.seed.people import generate_user
 from demo.seed.products import SeedProduct, generate_product
@@ -22,11 +22,7 @@ VISITS_PER_CYCLE = 100  # the mix of visit types repeats after this many
 _BESTSELLER_COUNT = 100
 # Ten pages: the home page, a category and its subcategory, two searches, and five products.
 _PRODUCT_ROUTES = ("category", "link", "search", "link", "search")
-_ADDRESS = {"name": "Anna Weber", "line1": "Lindenstraße 1", "postal_code": "10115", "city": "Berlin"}
 _CART_COUNT = b'<span class="count">'
-_ACCOUNT_LINK = b'href="/account"'
-_PAID_MARKER = b"<dt>Paid</dt>"
-_RELOAD_INTERVAL_S = 1.0  # rarely needed, because the checkout already waits for the payment
 
 
 class Plan(Struct, frozen=True):
@@ -96,15 +92,9 @@ class Storefront(Struct, frozen=True, kw_only=True):
     cart_marker: bytes
     added_marker: bytes
     signed_in_marker: bytes
-    sign_in: Callable[[Browser, str], Awaitable[None]]
+    sign_in: Callable[[Browser, str, str], Awaitable[None]]  # takes an email address and a password
     buy: Callable[[Browser, Plan], Awaitable[None]]
     empty_cart: Callable[[Browser], Awaitable[None]]
-
-
-async def _sign_in(browser: Browser, email: str) -> None:
-    await browser.open("sign in", "/sign-in")
-    await browser.press("sign in", "Sign in", {"email": email, "password": PASSWORD})
-    browser.expect(_ACCOUNT_LINK)
 
 
 async def visit(browser: Browser, shop: Storefront, catalogue: Catalogue, plan: Plan) -> None:
@@ -153,24 +143,10 @@ async def _empty_cart(browser: Browser) -> None:
 
 
 async def _buy(browser: Browser, plan: Plan) -> None:
-    await browser.open("cart", "/cart")
-    await browser.press("checkout", "Go to checkout", {"country": "DE"})
-    if b'name="quoted_country" value="DE"' not in browser.page:  # the checkout preselected a saved foreign address
-        await browser.press("checkout", "Use this country", {"address": "new", "country": "DE"})
+    await steps.open_checkout(browser)
     has_saved_address = plan.is_signed_in and b'name="address"' in browser.page
-    await order_and_pay(browser, plan.number, {"address": "new"} if has_saved_address else {})
-
-
-async def order_and_pay(browser: Browser, number: int, choices: Mapping[str, str] = {}) -> None:
-    """Submit the checkout form with these additional `choices`, and wait until the order is paid."""
-    # Use a new address for each order, because emails are rate-limited per recipient.
-    values = {**_ADDRESS, "email": f"buyer-{number}@example.com", **choices}
-    await browser.press("order and pay", "Order and pay", values)
-    while _PAID_MARKER not in browser.page:  # `measure.py` times out a visit that hangs
-        browser.expect(b'role="alert"', is_shown=False)
-        await asyncio.sleep(_RELOAD_INTERVAL_S)
-        await browser.open("order and pay", browser.path)
-    browser.expect(b"% tax<")
+    choices = {"address": "new"} if has_saved_address else {}
+    await steps.order_and_pay(browser, f"buyer-{plan.number}@example.com", choices)
 
 
 OUR_STOREFRONT = Storefront(
@@ -182,8 +158,8 @@ OUR_STOREFRONT = Storefront(
     search_marker="%b”</h1>".encode(),
     cart_marker=_CART_COUNT,
     added_marker=_CART_COUNT + b"1<",
-    signed_in_marker=_ACCOUNT_LINK,
-    sign_in=_sign_in,
+    signed_in_marker=steps.ACCOUNT_LINK,
+    sign_in=steps.sign_in,
     buy=_buy,
     empty_cart=_empty_cart,
 )

@@ -23,7 +23,7 @@ from bench.rig.patience import PATIENCE_S
 pytestmark = pytest.mark.slow
 
 _FIELDS = "".join(f'<input name="{name}">' for name in ("name", "line1", "postal_code", "city", "email"))
-_BUTTONS = {"/product": "Add to cart", "/cart": "Go to checkout", "/checkout": "Order and pay"}
+_BUTTONS = {"/product": "Buy now", "/cart": "Go to checkout", "/checkout": "Order and pay"}
 _NEXT_PATH = {"/product": "/cart", "/cart": "/checkout", "/checkout": "/orders/7"}
 _REQUESTS_PER_PURCHASE = 7  # four pages and three forms
 

@@ -181,9 +181,9 @@ def _product_path(seed: SeedProduct, for_cart: bool) -> str:
     return f"/catalogue/{seed.sku}_{_product_number(seed) * _IDS_PER_PRODUCT + is_variant}/"
 
 
-async def _sign_in(browser: Browser, email: str) -> None:
+async def _sign_in(browser: Browser, email: str, password: str) -> None:
     await browser.open("sign in", "/accounts/login/")
-    await browser.press("sign in", "Log In", {"login-username": email, "login-password": PASSWORD})
+    await browser.press("sign in", "Log In", {"login-username": email, "login-password": password})
     browser.expect(_STOREFRONT.signed_in_marker)
 
 

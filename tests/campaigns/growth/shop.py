@@ -4,11 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import random
-import secrets
 from collections.abc import Iterator, Mapping
-from contextlib import closing, contextmanager
+from contextlib import contextmanager
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 import msgspec
 
@@ -20,7 +19,6 @@ from bench.rig.patience import PATIENCE_S
 from bench.rig.process import Process, wait_until
 from bench.rig.shop import SandboxProcess, ServiceProcess
 from bench.sale import measure, orders
-from bench.sale.connections import ConnectionPool
 from bench.sale.shop import OurShop
 from bench.sale.system import COUPON, Setup
 from demo.seed.load import load_users
@@ -116,14 +114,6 @@ class GrowingShop(OurShop):
 
     def cpu_seconds(self) -> Mapping[str, float]:
         return {role: machine.cpu_seconds([process.pid]) for role, process in self.processes.items()}
-
-    async def request(self, line: str, body: object = None, headers: bytes | None = None) -> Any:
-        """Call the order service, by default as an admin, and return the decoded response. Raises BenchError."""
-        headers = self._staff_auth() if headers is None else headers
-        headers += f"Idempotency-Key: {secrets.token_hex(16)}\r\n".encode()
-        with closing(ConnectionPool(self._setup.port, 1)) as service:
-            response = await service.send(line.encode(), headers, b"" if body is None else encode(body))
-        return msgspec.json.decode(response)
 
     async def sell(self, window_s: float) -> Measurement:
         """Saturate the shop with purchases, which remain in it as open orders. Raises BenchError."""

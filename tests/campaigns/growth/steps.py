@@ -23,6 +23,7 @@ from bench.rig.cluster import CLI_MODULE, TOKEN, until
 from bench.rig.process import python
 from bench.sale.connections import Connection
 from bench.visit.browser import Browser
+from bench.visit.steps import sign_in
 from services.admin.audit.orders.orders import ORDERS
 from services.contracts.invoices import format_document_number
 from services.orders.records.orders import decode_order
@@ -109,17 +110,14 @@ def use_staff_pages(shop: GrowingShop, meter: Meter) -> None:
             "invoice list": "/staff/invoices",
             **{f"search: {name}": f"/staff/orders?q={quote(query)}" for name, query in searches.items()},
         }
-        latencies_s: defaultdict[str, list[float]] = defaultdict(list)
-        with closing(Connection()) as connection:
-            browser = Browser(connection, port, "127.0.0.1", {}, latencies_s)
-            await browser.open("sign in", "/sign-in")
-            await browser.press("sign in", "Sign in", {"email": _ADMIN_EMAIL, "password": PASSWORD})
+        with closing(Browser(Connection(port))) as browser:
+            await sign_in(browser, _ADMIN_EMAIL, PASSWORD)
             for name, path in paths.items():
                 for _ in range(_PAGE_LOADS):
                     await browser.open(name, path)
                 if name.endswith(("email", "number")):
                     browser.expect(b"/staff/orders/%d" % order.id)
-                meter.figures[f"{name} (ms)"] = median(latencies_s[name]) * 1000
+                meter.figures[f"{name} (ms)"] = median(browser.latencies[name]) * 1000
 
     with shop.running_node(), shop.running_services():
         options = f"--email={_ADMIN_EMAIL}", "--role=admin", "--replace", "--password-stdin"

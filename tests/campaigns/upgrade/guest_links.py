@@ -6,6 +6,7 @@ import re
 from typing import Final
 
 from bench.rig.patience import until
+from bench.visit.steps import PAID_MARKER
 from services.shared.emails.mailers import FileMailer
 from tests.campaigns.upgrade.deployment import Deployment
 from tests.campaigns.upgrade.visitors import Visitors
@@ -40,4 +41,4 @@ class GuestLinks:
             guest = self._visitors.new_guest()
             await guest.open("order", link)
             assert guest.path.partition("?")[0] == path, f"the link to {path} led to {guest.path}"
-            guest.expect(b"<dt>Paid</dt>")
+            guest.expect(PAID_MARKER)

@@ -3,19 +3,17 @@
 from __future__ import annotations
 
 import asyncio
-import gzip
 import itertools
 import uuid
-from collections import defaultdict
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, closing
 from typing import Final
 
 import kvstore
 from bench.rig.patience import PATIENCE_S
-from bench.sale.connections import Connection, client_address
-from bench.visit.browser import Browser
-from demo.shoppers.accounts import ADDRESS
+from bench.sale.connections import Connection, Response, client_address
+from bench.visit import steps
+from bench.visit.browser import Browser, Request
 from services.admin.audit.orders.orders import ORDERS
 from services.orders.records.orders import decode_order
 from services.shared.emails.rendering import SHOP_URL
@@ -34,27 +32,24 @@ class Visitor(Browser):
     """A browser that sends each request to a random replica, so that cookies, forms and styles cross releases."""
 
     def __init__(self, deployment: Deployment, number: int) -> None:
-        self._address = client_address(number)
-        super().__init__(Connection(), _PUBLIC_PORT, self._address, {}, defaultdict(list))
+        super().__init__(Connection(_PUBLIC_PORT, client_address(number)))
         self._deployment = deployment
 
     async def open(self, kind: str, path: str, form: bytes | None = None) -> None:
         self._cache.clear()  # fetch the stylesheet of every page
         await super().open(kind, path, form)
 
-    async def _request(self, path: str, accept: str, form: bytes | None) -> tuple[int, bytes, bytes]:
+    async def _send(self, request: Request) -> Response:
         replica = self._deployment.choose_replica("pages")
         release = replica.release
-        self._connection = Connection(self._address)
+        self._connection = Connection(replica.proxy_port, self._connection.source)
         with closing(self._connection):
-            await self._connection.open(replica.proxy_port)
-            status, head, body = await super()._request(path, accept, form)
-        page = gzip.decompress(body) if b"\r\ncontent-encoding: gzip" in head.lower() else body
-        if status < 400 and _UNAVAILABLE_TEXT not in page:
-            return status, head, body
-        self.path = path
-        self.page = page
-        raise self._failure(f"showed an error with status {status} on {replica.name} of {release.name}")
+            response = await super()._send(request)
+        if response.status < 400 and _UNAVAILABLE_TEXT not in response.content:
+            return response
+        self.path = request.path
+        self.page = response.content
+        raise self._failure(f"showed an error with status {response.status} on {replica.name} of {release.name}")
 
 
 class Visitors:
@@ -81,8 +76,7 @@ class Visitors:
 
     async def sign_in(self, email: str, password: str) -> Visitor:
         visitor = self.new_guest()
-        await visitor.open("sign in", "/sign-in")
-        await visitor.press("sign in", "Sign in", {"email": email, "password": password})
+        await steps.sign_in(visitor, email, password)
         return visitor
 
     async def run(self, customers: list[Visitor], staff: Visitor) -> None:
@@ -114,19 +108,13 @@ class Visitors:
 
     async def open_checkout(self, visitor: Visitor) -> None:
         await visitor.open("search", f"/products?q={SKU}")
-        await visitor.open("product", f"/products/{SKU}")
-        await visitor.press("cart", "Add to cart")
-        await visitor.open("cart", "/cart")
-        await visitor.press("checkout", "Go to checkout", {"country": ADDRESS["country"]})
+        await steps.add_to_cart(visitor, f"/products/{SKU}")
+        await steps.open_checkout(visitor)
 
     async def pay(self, visitor: Visitor) -> None:
         """Submit the open checkout form, and wait until the order's page shows the payment."""
-        await visitor.press("pay", "Order and pay", {**ADDRESS, "email": f"{uuid.uuid4().hex}@example.com"})
         async with asyncio.timeout(PATIENCE_S):
-            while b"<dt>Paid</dt>" not in visitor.page:
-                visitor.expect(b'role="alert"', is_shown=False)
-                await asyncio.sleep(_PAUSE_S)
-                await visitor.open("order", visitor.path)
+            await steps.order_and_pay(visitor, f"{uuid.uuid4().hex}@example.com")
         self.orders.append(visitor.path.partition("?")[0])
 
 
