@@ -15,7 +15,6 @@ from __future__ import annotations
 import asyncio
 import secrets
 import time
-import uuid
 from collections.abc import Callable, Sequence
 from random import Random
 from typing import Any, Final
@@ -28,7 +27,7 @@ import kvstore
 from demo.page.local_cluster import DemoFailed
 from demo.page.state import Sale
 from demo.scenario.crowd import run_crowd
-from demo.shoppers.accounts import ADDRESS, Account
+from demo.shoppers.accounts import ADDRESS, VALID_CARD, Account
 from demo.shoppers.client import Refused, RetryTimeout, ServiceClient, UnexpectedResponse
 from demo.shoppers.tally import Tally
 from services.contracts.states import OrderState
@@ -147,8 +146,7 @@ class FlashSale:
                 group.create_task(sign_in(number, account))
         product = await self._staff.request("PUT", "/v1/products/{}", self._sku, body=PRODUCT)
         self._created_at = product.body["created_at"]
-        delivery = {"delta": self._options.units, "reason": "flash sale"}
-        await self._staff.command("/v1/products/{}/stock", self._sku, key=uuid.uuid4().hex, body=delivery)
+        await self._staff.add_stock(self._sku, self._options.units, "flash sale")
 
     async def _prepare_staff(self) -> None:
         """Sign in as staff, and archive products left over from interrupted sales."""
@@ -178,17 +176,16 @@ class FlashSale:
 
     async def _buy(self, number: int, quantity: int) -> None:
         """Order and pay for `quantity` units, falling back to one unit if stock is short."""
-        body = {"lines": [{"sku": self._sku, "quantity": quantity}], "ship_to": ADDRESS, "payment": {"token": "tok_ok"}}
         account = self._accounts[number % len(self._accounts)]
         try:
-            response = await account.command("/v1/orders", key=uuid.uuid4().hex, body=body, allowed=(_SOLD_OUT,))
+            order = await account.place_order({self._sku: quantity}, (_SOLD_OUT,), ship_to=ADDRESS, payment=VALID_CARD)
         except Refused:
             if quantity > 1:
                 await self._buy(number, 1)
             else:
                 self._update(refused=self._sale.refused + 1)
         else:
-            self._acknowledged[response.body["id"]] = quantity
+            self._acknowledged[order["id"]] = quantity
 
     async def _poll_forever(self) -> None:
         while True:
@@ -196,7 +193,7 @@ class FlashSale:
             await asyncio.sleep(_POLL_INTERVAL_S)
 
     async def _poll(self) -> None:
-        stock = (await self._staff.request("GET", "/v1/products/{}/stock", self._sku)).body
+        stock = await self._staff.get("/v1/products/{}/stock", self._sku)
         left = stock["on_hand"]
         curve = self._sale.stock
         sold = self._options.units - left
@@ -237,7 +234,7 @@ class FlashSale:
         items = []
         cursor = ""
         while True:
-            page = (await self._staff.request("GET", path, query=f"?{filters}&limit=100{cursor}")).body
+            page = await self._staff.get(path, query=f"?{filters}&limit=100{cursor}")
             items += page["data"]
             if not page["next_cursor"]:
                 return items

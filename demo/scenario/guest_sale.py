@@ -8,7 +8,7 @@ from typing import Final
 import msgspec
 
 from demo.page.local_cluster import DemoFailed
-from demo.shoppers.accounts import ADDRESS
+from demo.shoppers.accounts import ADDRESS, VALID_CARD, order_body
 from demo.shoppers.client import ServiceClient
 from services.contracts.invoices import format_document_number
 from services.contracts.orders import GuestOrderBody
@@ -18,7 +18,7 @@ _COUPON: Final = "WELCOME10"  # created by `python -m demo seed`
 
 async def sell_to_guest(orders: ServiceClient, sku: str) -> GuestOrderBody:
     """Buy two units as a guest at the quoted total. The coupon is omitted if it is no longer valid."""
-    cart = {"lines": [{"sku": sku, "quantity": 2}]}
+    cart = order_body({sku: 2})
     quote = (
         await orders.send("POST", "/v1/quote", body={**cart, "country": ADDRESS["country"], "coupon": _COUPON})
     ).body
@@ -28,7 +28,7 @@ async def sell_to_guest(orders: ServiceClient, sku: str) -> GuestOrderBody:
         "expected_total": quote["total"],
         "ship_to": ADDRESS,
         "contact": {"email": "guest@example.com", "language": "en"},
-        "payment": {"token": "tok_ok"},
+        "payment": VALID_CARD,
     }
     response = await orders.send("POST", "/v1/guest-orders", body=body, key=uuid.uuid4().hex)
     return msgspec.convert(response.body, GuestOrderBody)

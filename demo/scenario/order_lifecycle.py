@@ -6,7 +6,6 @@ A worker processes payments and refunds in the background, so those steps wait o
 from __future__ import annotations
 
 import asyncio
-import uuid
 from contextlib import aclosing
 from typing import Any, Final
 
@@ -39,7 +38,7 @@ class OrderLifecycle:
 
     async def _place(self) -> None:
         with self._report.step("fill a cart") as step:
-            cart = await post(self._customer, "/v1/carts")
+            cart = await self._customer.command("/v1/carts")
             path = f"/v1/carts/{cart['id']}/lines/{self._sku}"
             cart = (await self._customer.request("PUT", path, body={"quantity": 2})).body
             step.detail = f"2 × {self._sku}, {cart['total']} cents"
@@ -48,13 +47,13 @@ class OrderLifecycle:
                 "cart_id": cart["id"], "cart_version": cart["version"], "expected_total": cart["total"],
                 "ship_to": ADDRESS,
             }  # fmt: skip
-            order = await post(self._customer, "/v1/orders", placement)
+            order = await self._customer.command("/v1/orders", body=placement)
             self._id, self._total = order["id"], order["total"]
             step.detail = f"{order['number']}, {order['state']}"
 
     async def _pay(self) -> None:
         with self._report.step("pay for the order") as step:
-            await self._post_as_customer("payments", {"token": "tok_ok"})
+            await self._customer.pay(self._id)
             event_types = await self._wait_for_event("payment.captured")
             order = await self._expect_order(state="confirmed", payment_status="paid", captured=self._total)
             step.detail = f"{_format_payment_events(event_types)}: {order['payment_status']}"
@@ -83,7 +82,8 @@ class OrderLifecycle:
     async def _return_unit(self) -> None:
         lines = [{"sku": self._sku, "quantity": 1}]
         with self._report.step("return one of the two units") as step:
-            return_request = await self._post_as_customer("returns", {"lines": lines, "reason": "too small"})
+            body = {"lines": lines, "reason": "too small"}
+            return_request = await self._customer.command("/v1/orders/{}/returns", self._id, body=body)
             path = f"returns/{return_request['number']}"
             await self._post_as_staff(f"{path}/approve", {"note": "send it back"})
             before = (await fetch_stock(self._staff, self._sku))["on_hand"]
@@ -98,7 +98,7 @@ class OrderLifecycle:
             step.detail = f"{order['refunded']} of {order['captured']} cents refunded"
 
     async def _print_events(self) -> None:
-        page = (await self._customer.request("GET", "/v1/orders/{}/events", self._id, query="?limit=100")).body
+        page = await self._customer.get("/v1/orders/{}/events", self._id, query="?limit=100")
         types = [event["type"] for event in reversed(page["data"])]
         if page["has_more"] or [event["seq"] for event in page["data"]] != list(range(len(types), 0, -1)):
             raise DemoFailed(f"the order's events are not numbered 1 to {len(types)}")
@@ -126,29 +126,20 @@ class OrderLifecycle:
         raise DemoFailed(f"{message}. Are the sandbox provider and a worker running?")
 
     async def _expect_order(self, **expected: Any) -> dict[str, Any]:
-        order: dict[str, Any] = (await self._customer.request("GET", "/v1/orders/{}", self._id)).body
+        order: dict[str, Any] = await self._customer.get("/v1/orders/{}", self._id)
         mismatches = {name: order[name] for name, value in expected.items() if order[name] != value}
         if mismatches:
             raise DemoFailed(f"the order has {mismatches}, expected {expected}")
         return order
 
-    async def _post_as_customer(self, path: str, body: dict[str, Any]) -> Any:
-        return await post(self._customer, f"/v1/orders/{self._id}/{path}", body)
-
     async def _post_as_staff(self, path: str, body: dict[str, Any] | None = None) -> Any:
         order_path = f"/v1/orders/{self._id}"
-        version = (await self._staff.request("GET", f"{order_path}/overview")).body["version"]
-        return (
-            await self._staff.command(f"{order_path}/{path}", key=uuid.uuid4().hex, body=body, if_match=version)
-        ).body
-
-
-async def post(account: Account, path: str, body: dict[str, Any] | None = None) -> Any:
-    return (await account.command(path, key=uuid.uuid4().hex, body=body)).body
+        version = (await self._staff.get(f"{order_path}/overview"))["version"]
+        return await self._staff.command(f"{order_path}/{path}", body=body, if_match=version)
 
 
 async def fetch_stock(staff: Account, sku: str) -> Any:
-    return (await staff.request("GET", "/v1/products/{}/stock", sku)).body
+    return await staff.get("/v1/products/{}/stock", sku)
 
 
 def _format_payment_events(types: list[str]) -> str:

@@ -36,10 +36,10 @@ from demo.page.local_cluster import DemoFailed, LocalCluster, dev_store
 from demo.page.state import ControlRefused
 from demo.sandbox import PROVIDERS
 from demo.scenario.guest_sale import fetch_invoice_number, sell_to_guest
-from demo.scenario.order_lifecycle import OrderLifecycle, fetch_stock, post
+from demo.scenario.order_lifecycle import OrderLifecycle, fetch_stock
 from demo.scenario.report import Report, Step
 from demo.seed.drawings import image_for
-from demo.shoppers.accounts import Account
+from demo.shoppers.accounts import Account, order_body
 from demo.shoppers.client import Refused, RetryTimeout, ServiceClient, UnexpectedResponse
 from demo.shoppers.tally import Tally
 from services.admin.permissions import EXAMPLES_PREFIX, PROGRAMS_BY_SERVICE
@@ -232,19 +232,18 @@ class _Scenario:
             await staff.request(
                 "PUT", "/v1/products/{}", SKU, body={"name": "A cup", "price": PRICE, "currency": "EUR"}
             )
-            await post(staff, f"/v1/products/{SKU}/stock", {"delta": 10, "reason": "demo delivery"})
+            await staff.add_stock(SKU, 10, "demo delivery")
             before = await fetch_stock(staff, SKU)
             step.detail = f"{SKU}: {before['on_hand']} on hand, {before['reserved']} reserved"
-        key = uuid.uuid4().hex
-        two_cups = {"lines": [{"sku": SKU, "quantity": 2}]}
+        place_order = partial(customer.request, "POST", "/v1/orders", key=uuid.uuid4().hex, body=order_body({SKU: 2}))
         with report.step("place an order") as step:
-            first_order = (await customer.command("/v1/orders", key=key, body=two_cups)).body
+            first_order = (await place_order()).body
             step.detail = f"{first_order['number']}, {first_order['state']}, {first_order['total']} cents"
 
         await self._demonstrate_failover(customer, first_order)
 
         with report.step("retry the first request") as step:
-            replay = await customer.command("/v1/orders", key=key, body=two_cups)
+            replay = await place_order()
             if not replay.is_replayed or replay.body != first_order:
                 raise DemoFailed("a retry with the same Idempotency-Key got a different response")
             step.detail = "same Idempotency-Key: the same response, and no second order"
@@ -287,7 +286,6 @@ class _Scenario:
     async def _demonstrate_failover(self, customer: Account, first_order: dict[str, object]) -> None:
         report = self._report
         statistics = self._report.statistics
-        one_cup = {"lines": [{"sku": SKU, "quantity": 1}]}
         try:
             with report.step("kill the store's leader") as step:
                 killed = await self._cluster.kill((await self._cluster.leader()).name)
@@ -296,7 +294,7 @@ class _Scenario:
                 step.detail = f"sent SIGKILL to {killed.name}, process {killed.pid}"
         except ControlRefused as refusal:
             with report.step("place another order") as step:
-                await post(customer, "/v1/orders", one_cup)
+                await customer.place_order({SKU: 1})
                 step.detail = f"the leader is not killed, because {_REASONS_NOT_TO_KILL[refusal.code]}"
             return
 
@@ -306,7 +304,7 @@ class _Scenario:
         # Send both requests concurrently, so that neither timing includes the other.
         (read, statistics.kill_to_read_ms), (placed, statistics.kill_to_order_ms) = await asyncio.gather(
             time_from_kill(customer.request("GET", "/v1/orders/{}", first_order["id"])),
-            time_from_kill(customer.command("/v1/orders", key=uuid.uuid4().hex, body=one_cup)),
+            time_from_kill(customer.request("POST", "/v1/orders", key=uuid.uuid4().hex, body=order_body({SKU: 1}))),
         )
         if read.body != first_order:
             raise DemoFailed(f"the order changed after the failover: {read.body}")

@@ -12,7 +12,8 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import time
-from collections.abc import AsyncGenerator
+import uuid
+from collections.abc import AsyncGenerator, Mapping
 from random import Random
 from typing import Any, Final
 
@@ -29,6 +30,7 @@ ADDRESSES: Final = tuple(
     )
 )
 ADDRESS: Final = ADDRESSES[0]
+VALID_CARD: Final = {"token": "tok_ok"}
 
 # Tokens are valid for 600 s, but are renewed at a random age in this range.
 RENEW_AFTER_S: Final = (60.0, 240.0)
@@ -40,8 +42,13 @@ _REFRESH_ERRORS: Final = ("invalid_refresh_token", "refresh_token_reused")
 _TOKEN_ERRORS: Final = ("invalid_token", "token_expired")
 
 
+def order_body(lines: Mapping[str, int], **fields: Any) -> dict[str, Any]:
+    """Return the request for an order of these quantities by SKU, with further `fields` such as `ship_to`."""
+    return {"lines": [{"sku": sku, "quantity": quantity} for sku, quantity in lines.items()], **fields}
+
+
 class Account:
-    """A user account that sends authenticated requests."""
+    """A user account that sends authenticated requests. Its methods raise what `ServiceClient.send` raises."""
 
     def __init__(
         self, number: int, email: str, password: str, users: ServiceClient, orders: ServiceClient, rng: Random
@@ -52,29 +59,41 @@ class Account:
         self.baseline_order_id = 0
         """The id of the last order placed before the simulation."""
         self.abandoned_carts = 0
-        self._password = password
+        self.password = password
         self._users = users
         self._orders = orders
         self._rng = rng
         # 198.18.0.0/15 is reserved for benchmarking.
-        self._headers = {"X-Forwarded-For": f"198.18.{number // 250}.{number % 250 + 1}"}
+        self.ip_address = f"198.18.{number // 250}.{number % 250 + 1}"
         self._access_token = self._account_token = ""
         self._refresh_token = ""
         self._renew_at = self._usable_until = 0.0
         self._renew_lock = asyncio.Lock()
 
+    async def request_users(self, method: str, path: str, **options: Any) -> Any:
+        """Send a request to the user service from this account's address, and return the response's body."""
+        return (await self._users.send(method, path, headers={"X-Forwarded-For": self.ip_address}, **options)).body
+
     async def register(self, name: str, age: int) -> None:
         """Register the account, unless an earlier simulation already did."""
-        body = {"email": self.email, "password": self._password, "name": name, "age": age}
+        body = {"email": self.email, "password": self.password, "name": name, "age": age}
         with contextlib.suppress(Refused):  # email taken; the next sign-in verifies that the account is ours
-            await self._users.send("POST", "/v1/users", body=body, headers=self._headers, allowed=("email_taken",))
+            await self.request_users("POST", "/v1/users", body=body, allowed=("email_taken",))
 
-    async def sign_in(self, allowed: tuple[str, ...] = ()) -> None:
-        """Start a new session. Raises `Refused` for the problem codes in `allowed`."""
-        body = {"email": self.email, "password": self._password}
-        self._store_tokens(
-            await self._users.send("POST", "/v1/sessions", body=body, headers=self._headers, allowed=allowed)
-        )
+    async def start_session(self, allowed: tuple[str, ...] = (), **fields: str) -> Any:
+        """Return a new session, which this object does not use. Raises `Refused` for the problem codes in `allowed`."""
+        body = {"email": self.email, "password": self.password, **fields}
+        return await self.request_users("POST", "/v1/sessions", body=body, allowed=allowed)
+
+    async def sign_in(self, allowed: tuple[str, ...] = (), **fields: str) -> Any:
+        """Start a session, use it from now on, and return it."""
+        session = await self.start_session(allowed, **fields)
+        self._store_tokens(session)
+        return session
+
+    async def erase(self, account_token: str, allowed: tuple[str, ...] = ()) -> None:
+        body = {"password": self.password}
+        await self.request_users("POST", "/v1/users/me/erasure", body=body, token=account_token, allowed=allowed)
 
     async def sign_in_or_register(self, name: str, age: int) -> None:
         """Sign in, registering first if necessary.
@@ -107,30 +126,28 @@ class Account:
         return self._account_token
 
     async def _renew(self) -> None:
+        body = {"refresh_token": self._refresh_token}
         try:
-            response = await self._users.send(
-                "POST", "/v1/sessions/refresh", body={"refresh_token": self._refresh_token}, headers=self._headers,
-                allowed=_REFRESH_ERRORS,
-            )  # fmt: skip
+            session = await self.request_users("POST", "/v1/sessions/refresh", body=body, allowed=_REFRESH_ERRORS)
         except Refused:
             self._usable_until = 0.0
             await self.sign_in()
         else:
-            self._store_tokens(response)
+            self._store_tokens(session)
 
-    def _store_tokens(self, response: Response) -> None:
-        self._access_token, self._refresh_token = response.body["access_token"], response.body["refresh_token"]
-        self._account_token = response.body["account_token"]
-        self.user_id = response.body["user_id"]
+    def _store_tokens(self, session: Any) -> None:
+        self._access_token, self._refresh_token = session["access_token"], session["refresh_token"]
+        self._account_token = session["account_token"]
+        self.user_id = session["user_id"]
         self._renew_at = time.monotonic() + self._rng.uniform(*RENEW_AFTER_S)
-        self._usable_until = time.monotonic() + response.body["expires_in"] - _EXPIRY_MARGIN_S
+        self._usable_until = time.monotonic() + session["expires_in"] - _EXPIRY_MARGIN_S
 
     async def request(
         self, method: str, template: str, *parts: object, allowed: tuple[str, ...] = (), **kwargs: Any
     ) -> Response:
         """Send a request to the order service. Raises `Refused`, `RetryTimeout` or `UnexpectedResponse`."""
         token = await self.token()
-        kwargs["headers"] = self._headers | kwargs.get("headers", {})
+        kwargs["headers"] = {"X-Forwarded-For": self.ip_address} | kwargs.get("headers", {})
         try:
             return await self._orders.send(
                 method, template, *parts, token=token, allowed=(*allowed, *_TOKEN_ERRORS), **kwargs
@@ -142,18 +159,26 @@ class Account:
             self._renew_at = self._usable_until = 0.0
         return await self._orders.send(method, template, *parts, token=await self.token(), allowed=allowed, **kwargs)
 
-    async def command(
-        self,
-        template: str,
-        *parts: object,
-        key: str,
-        body: Any = None,
-        allowed: tuple[str, ...] = (),
-        if_match: str = "*",
-    ) -> Response:
-        """POST an idempotent command. `if_match` is the expected order version, or `*` for any."""
-        headers = {"If-Match": if_match}
-        return await self.request("POST", template, *parts, key=key, body=body, allowed=allowed, headers=headers)
+    async def get(self, template: str, *parts: object, **options: Any) -> Any:
+        return (await self.request("GET", template, *parts, **options)).body
+
+    async def command(self, template: str, *parts: object, key: str = "", if_match: str = "*", **options: Any) -> Any:
+        """POST an idempotent command, and return the response's body. `if_match` is the expected order version."""
+        key = key or uuid.uuid4().hex  # not seeded, because later runs reuse the account
+        return (await self.request("POST", template, *parts, key=key, headers={"If-Match": if_match}, **options)).body
+
+    async def place_order(self, lines: Mapping[str, int], allowed: tuple[str, ...] = (), **fields: Any) -> Any:
+        """Place the order that `order_body` describes, and return it."""
+        return await self.command("/v1/orders", body=order_body(lines, **fields), allowed=allowed)
+
+    async def pay(self, order_id: int, payment: Mapping[str, str] = VALID_CARD) -> None:
+        await self.command("/v1/orders/{}/payments", order_id, body=payment)
+
+    async def is_paid(self, order_id: int) -> bool:
+        return bool((await self.get("/v1/orders/{}", order_id))["payment_status"] == "paid")
+
+    async def add_stock(self, sku: str, units: int, reason: str = "received") -> None:
+        await self.command("/v1/products/{}/stock", sku, body={"delta": units, "reason": reason})
 
     async def events(self, order_id: int, after: int = 0) -> AsyncGenerator[StreamEvent, None]:
         path = "/v1/orders/{}/events/stream"
@@ -166,11 +191,15 @@ class Guest(Account):
     def __init__(self, account: Account, rng: Random) -> None:
         """Create a guest who shares the service clients of `account`."""
         super().__init__(0, f"guest{rng.getrandbits(48)}@example.com", "", account._users, account._orders, rng)
-        self._headers = {"X-Forwarded-For": f"198.19.{rng.randrange(256)}.{rng.randrange(256)}"}
+        self.ip_address = f"198.19.{rng.randrange(256)}.{rng.randrange(256)}"
 
     async def token(self) -> str:
         """Return the order's token, or "" if no order has been placed yet."""
         return self._access_token
+
+    async def place_order(self, lines: Mapping[str, int], allowed: tuple[str, ...] = (), **fields: Any) -> Any:
+        body = order_body(lines, contact={"email": self.email}, **fields)
+        return self.adopt_order(await self.command("/v1/guest-orders", body=body, allowed=allowed))
 
     def adopt_order(self, body: Any) -> Any:
         """Store the token from a `POST /v1/guest-orders` response, and return the order."""
@@ -185,7 +214,7 @@ async def open_accounts(accounts: list[Account]) -> None:
         async with semaphore:
             await account.register(f"Shopper {number}", 18 + number % 60)
             await account.sign_in()
-        page = (await account.request("GET", "/v1/orders", query="?limit=1")).body
+        page = await account.get("/v1/orders", query="?limit=1")
         account.baseline_order_id = page["data"][0]["id"] if page["data"] else 0
 
     async with asyncio.TaskGroup() as group:

@@ -20,7 +20,7 @@ import aiohttp
 from msgspec import Struct
 
 from demo.sandbox.failures import REQUEST_FAILURES, WEBHOOK_FAILURES
-from demo.shoppers.accounts import ADDRESSES, Account, Guest
+from demo.shoppers.accounts import ADDRESSES, Account, Guest, order_body
 from demo.shoppers.client import Refused, RetryTimeout, UnexpectedResponse
 from demo.shoppers.ledger import Ledger, TrackedOrder
 from demo.shoppers.staff import COUPON_SCARCE, COUPONS, ReturnsDesk
@@ -152,7 +152,7 @@ class Customer:
             await account.request("GET", template, *parts, query=query)
             await self._think()
         if self._with_probability(0.5):
-            methods = (await account.request("GET", "/v1/payment-methods", query="?amount=1000&currency=EUR")).body
+            methods = await account.get("/v1/payment-methods", query="?amount=1000&currency=EUR")
             methods = [
                 method for method in methods if not (self._is_guest and PaymentFlow(method["flow"]).needs_account)
             ]
@@ -168,16 +168,14 @@ class Customer:
         return {sku: self._rng.choice((1, 1, 2)) for sku in skus}
 
     async def _order_directly(self, lines: dict[str, int], payment_fields: dict[str, Any]) -> TrackedOrder:
-        body: dict[str, Any] = {"lines": [{"sku": sku, "quantity": quantity} for sku, quantity in lines.items()]}
+        body = order_body(lines)
         if self._is_guest or self._with_probability(0.9):  # otherwise staff have to add an address
             body["ship_to"] = self._address
         return await self._place_order(lines, body | payment_fields, None)
 
     async def _order_from_cart(self, lines: dict[str, int], payment_fields: dict[str, Any]) -> TrackedOrder:
         try:
-            cart = (
-                await self._account.command("/v1/carts", key=self._idempotency_key(), allowed=("too_many_carts",))
-            ).body
+            cart = await self._account.command("/v1/carts", allowed=("too_many_carts",))
         except Refused:
             raise CustomerLeft("too_many_carts") from None
         for sku, quantity in lines.items():
@@ -194,7 +192,7 @@ class Customer:
                     )
                 ).body
             except Refused:  # an earlier attempt deleted it, but the response was lost
-                cart = (await self._account.request("GET", "/v1/carts/{}", cart["id"])).body
+                cart = await self._account.get("/v1/carts/{}", cart["id"])
         if self._with_probability(0.08):
             if self._account.abandoned_carts < ABANDONED_CARTS_MAX and self._with_probability(0.3):
                 self._account.abandoned_carts += 1
@@ -203,7 +201,7 @@ class Customer:
             raise CustomerLeft("abandoned_cart")
         placement = {"cart_id": cart["id"], "cart_version": cart["version"], "ship_to": self._address}
         query = "?" + urlencode({"country": self._address["country"], **self._coupon})
-        cart = (await self._account.request("GET", "/v1/carts/{}", cart["id"], query=query)).body
+        cart = await self._account.get("/v1/carts/{}", cart["id"], query=query)
         if cart["problem"]:  # the coupon is exhausted, and the total excludes it
             self._coupon = {}
         if cart["total"] is not None:
@@ -397,9 +395,7 @@ class Customer:
         delay_s = POLL_INTERVAL_MIN_S
         while time.monotonic() < deadline:
             snapshot = tracked.snapshot()
-            payment = (
-                await self._account.request("GET", "/v1/orders/{}/payments/{}", tracked.id, attempt, query=query)
-            ).body
+            payment = await self._account.get("/v1/orders/{}/payments/{}", tracked.id, attempt, query=query)
             self._ledger.check_state(tracked, snapshot, ("payment", attempt), payment["state"])
             is_due_on_delivery = payment["state"] == "authorised" and payment["flow"] == "on_delivery"
             if payment["state"] in target_states or is_due_on_delivery:
@@ -442,7 +438,7 @@ class Customer:
         delay_s = POLL_INTERVAL_MIN_S
         while True:
             snapshot = tracked.snapshot()
-            order = (await self._account.request("GET", "/v1/orders/{}", tracked.id)).body
+            order = await self._account.get("/v1/orders/{}", tracked.id)
             self._ledger.check_order(tracked, snapshot, order)
             if order["state"] not in ("confirmed", "completed") or order["fulfilment_status"] == "delivered":
                 break
@@ -479,10 +475,10 @@ class Customer:
 
         One command in twenty is sent twice, to simulate a double click. The two responses must match.
         """
-        key = self._idempotency_key()
+        key = uuid.uuid4().hex  # not seeded, because later runs reuse the account
 
         async def send() -> Any:
-            return (await (actor or self._account).command(template, *parts, key=key, body=body, allowed=allowed)).body
+            return await (actor or self._account).command(template, *parts, key=key, body=body, allowed=allowed)
 
         if not self._with_probability(0.05):
             return [await send()]
@@ -498,9 +494,6 @@ class Customer:
             if isinstance(result, BaseException):
                 raise result
         return list(results)
-
-    def _idempotency_key(self) -> str:
-        return uuid.uuid4().hex  # not seeded, because later runs reuse the account
 
     def _with_probability(self, probability: float) -> bool:
         return self._rng.random() < probability

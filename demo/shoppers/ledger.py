@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from enum import StrEnum
 from typing import Any, Final, NamedTuple
 
@@ -180,7 +180,7 @@ class Ledger:
     def _report_violation(self, code: str, message: str) -> None:
         self._tally.error(f"{code}: {message}")
 
-    async def read_back(self, accounts: list[Account]) -> int:
+    async def read_back(self, accounts: Sequence[Account]) -> int:
         """Check all acknowledged orders and return the count. Raises `RetryTimeout` or `UnexpectedResponse`."""
         listed_orders: dict[int, Any] = {}
         for account in accounts:
@@ -205,7 +205,7 @@ class Ledger:
         snapshots = {tracked.id: tracked.snapshot() for tracked in self.orders.values() if tracked.account is account}
         query = "?limit=100"
         while True:
-            page = (await account.request("GET", "/v1/orders", query=query)).body
+            page = await account.get("/v1/orders", query=query)
             for body in page["data"]:
                 if body["id"] <= account.baseline_order_id:
                     return orders
@@ -234,7 +234,7 @@ class Ledger:
     async def _check_parts(self, tracked: TrackedOrder, semaphore: asyncio.Semaphore) -> None:
         async with semaphore:
             snapshot = tracked.snapshot()
-            body = (await tracked.account.request("GET", "/v1/orders/{}", tracked.id)).body
+            body = await tracked.account.get("/v1/orders/{}", tracked.id)
             self.check_order(tracked, snapshot, body)
             for kind, path, id_field in (
                 ("payment", "payments", "attempt"), ("grant", "overview", "number"), ("refund", "refunds", "number"),
@@ -243,7 +243,7 @@ class Ledger:
                 expected = {part_id for part_id in snapshot.states if part_id[0] == kind}
                 if not expected:
                     continue
-                parts = (await tracked.account.request("GET", "/v1/orders/{}/" + path, tracked.id)).body
+                parts = await tracked.account.get("/v1/orders/{}/" + path, tracked.id)
                 parts = parts["grants"] if kind == "grant" else parts
                 for part in parts:
                     self.check_state(tracked, snapshot, (kind, part[id_field]), part["state"])

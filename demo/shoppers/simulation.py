@@ -84,9 +84,9 @@ class Simulation:
         self._ends_at = 0.0
         password = load_secret("SHOPPERS_PASSWORD")  # stable across runs, because the accounts are reused
         self.accounts = [
-            self._create_account(number, f"shopper{number}@example.com", password) for number in range(options.accounts)
+            self.create_account(number, f"shopper{number}@example.com", password) for number in range(options.accounts)
         ]
-        self.staff_account = self._create_account(options.accounts, credentials.email, credentials.password)
+        self.staff_account = self.create_account(options.accounts, credentials.email, credentials.password)
         rng = Random(f"{options.seed} staff")
         self._staff = Staff(self.staff_account, self.skus, self.ledger, self.tally, self._desk, rng)
 
@@ -184,7 +184,7 @@ class Simulation:
             await asyncio.sleep(min(start_at - now, max(0.0, self._ends_at - now)))
         return self.is_open
 
-    def _create_account(self, number: int, email: str, password: str) -> Account:
+    def create_account(self, number: int, email: str, password: str) -> Account:
         rng = Random(f"{self.options.seed} account {number}")
         users = self._create_client(self.options.users_urls, rng)
         orders = self._create_client(self.options.orders_urls, rng)

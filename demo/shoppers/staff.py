@@ -7,7 +7,6 @@ staff handles a listed order at a time, but customers and workers may change it 
 from __future__ import annotations
 
 import asyncio
-import uuid
 from collections import deque
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
@@ -105,7 +104,7 @@ class Staff:
         If the shop has no tax and shipping tables, install the example ones and enable invoicing. Raises
         `UnexpectedResponse` or `RetryTimeout`.
         """
-        if not (await self._account.request("GET", "/v1/price-tables")).body["home"]:
+        if not (await self._account.get("/v1/price-tables"))["home"]:
             await self._account.request("PUT", "/v1/invoicing", body=INVOICING)
             await self._account.request("PUT", "/v1/price-tables", body=TABLES)
             self._owns_tables = True
@@ -113,7 +112,7 @@ class Staff:
             await self._put_coupon(code)
         for number, sku in enumerate(self._skus):
             await self._put_product(sku, number)
-            level = (await self._account.request("GET", "/v1/products/{}/stock", sku)).body
+            level = await self._account.get("/v1/products/{}/stock", sku)
             if level["on_hand"] < stock:
                 await self._adjust_stock(sku, stock - level["on_hand"], "opening stock")
 
@@ -124,7 +123,7 @@ class Staff:
             await self._attempt(self._maintain_product(self._rng.choice(self._skus)))
 
     async def _maintain_product(self, sku: str) -> None:
-        level = (await self._account.request("GET", "/v1/products/{}/stock", sku)).body
+        level = await self._account.get("/v1/products/{}/stock", sku)
         if level["on_hand"] < RESTOCK_THRESHOLD:
             await self._adjust_stock(sku, self._rng.randint(*RESTOCK_RANGE), "delivery")
         elif self._with_probability(0.1):
@@ -165,7 +164,7 @@ class Staff:
         elif code == COUPON_SCARCE:
             body["limit"] = _SCARCE_COUPON_TOP_UP
             with suppress(Refused):  # it does not exist yet
-                coupon = (await self._account.request("GET", "/v1/coupons/{}", code, allowed=("not_found",))).body
+                coupon = await self._account.get("/v1/coupons/{}", code, allowed=("not_found",))
                 body["limit"] = max(coupon["limit"], coupon["used"] + _SCARCE_COUPON_TOP_UP)
         await self._account.request("PUT", "/v1/coupons/{}", code, body=body)
 
@@ -244,7 +243,7 @@ class Staff:
         """Call `handle` for every order that matches `query`, skipping those hidden or already in progress."""
         cursor = ""
         while True:
-            page = (await self._account.request("GET", "/v1/orders", query=query + cursor)).body
+            page = await self._account.get("/v1/orders", query=query + cursor)
             for order in page["data"]:
                 if order["id"] in self._in_progress or order["id"] in self.hidden_orders:
                     continue
@@ -263,7 +262,7 @@ class Staff:
         Raises `UnexpectedResponse` if the search misses the order.
         """
         query = "?waits_for=shipment&oldest_first=true&limit=5"
-        rows = (await self._account.request("GET", "/v1/staff-orders", query=query)).body["data"]
+        rows = (await self._account.get("/v1/staff-orders", query=query))["data"]
         if not rows:
             return
         row = self._rng.choice(rows)
@@ -271,10 +270,10 @@ class Staff:
         address = (row["contact"] or {}).get("ship_to", {})
         terms = [order["number"][-6:], address.get(self._rng.choice(("name", "postal_code")), "")]
         query = "?" + urlencode({"q": " ".join(terms), "limit": 100})
-        results = (await self._account.request("GET", "/v1/staff-orders", query=query)).body
+        results = await self._account.get("/v1/staff-orders", query=query)
         is_found = any(other["order"]["id"] == order["id"] for other in results["data"])
         if not is_found and results["is_complete"] and not results["has_more"]:
-            details = (await self._account.request("GET", "/v1/orders/{}/details", order["id"])).body
+            details = await self._account.get("/v1/orders/{}/details", order["id"])
             if details["contact"] == row["contact"]:  # otherwise it was changed concurrently
                 message = f"staff search did not find order {order['id']}"
                 self._tally.error(message)
@@ -306,7 +305,7 @@ class Staff:
             await self._deliver(order["id"])
 
     async def _capture(self, order_id: int) -> None:
-        for payment in (await self._account.request("GET", "/v1/orders/{}/payments", order_id)).body:
+        for payment in await self._account.get("/v1/orders/{}/payments", order_id):
             if payment["state"] == "authorised":
                 await self._update_part(
                     "payment", "/v1/orders/{}/payments/{}/capture", order_id, payment["attempt"], body={}
@@ -329,7 +328,7 @@ class Staff:
         return {"refund_amount": self._rng.randint(0, 1)} if is_needed else {}
 
     async def _overview(self, order_id: int) -> Any:
-        return (await self._account.request("GET", "/v1/orders/{}/overview", order_id)).body
+        return await self._account.get("/v1/orders/{}/overview", order_id)
 
     async def _ship(self, order: Any, version: str) -> None:
         lines = []
@@ -376,7 +375,7 @@ class Staff:
 
     async def _deliver(self, order_id: int) -> None:
         """Deliver most shipments. A few are returned to sender or lost, and some lost ones arrive later."""
-        for shipment in (await self._account.request("GET", "/v1/orders/{}/shipments", order_id)).body:
+        for shipment in await self._account.get("/v1/orders/{}/shipments", order_id):
             if not (shipment["state"] == "shipped" or (shipment["state"] == "lost" and self._with_probability(0.3))):
                 continue
             if not shipment["tracking"]:
@@ -404,10 +403,10 @@ class Staff:
 
     async def _refund_to_credit(self, order_id: int) -> None:
         """Refund a delivered order as store credit, if enabled, for customers to spend on later orders."""
-        order = (await self._account.request("GET", "/v1/orders/{}", order_id)).body
+        order = await self._account.get("/v1/orders/{}", order_id)
         if order["fulfilment_status"] != "delivered" or is_guest(order["user_id"]):
             return
-        methods = (await self._account.request("GET", "/v1/payment-methods", query="?amount=1000&currency=EUR")).body
+        methods = await self._account.get("/v1/payment-methods", query="?amount=1000&currency=EUR")
         if any(method["provider"] == credit.PROVIDER for method in methods):
             body = {"reason": "it was the wrong colour", "to_credit": True}
             await self._update_part("grant", "/v1/orders/{}/refunds", order_id, body=body)
@@ -431,7 +430,7 @@ class Staff:
             await self._update_part("grant", "/v1/orders/{}/refunds", order_id, body=body, if_match=overview["version"])
 
     async def _resolve_attention(self, order: Any) -> None:
-        details = (await self._account.request("GET", "/v1/orders/{}/details", order["id"])).body
+        details = await self._account.get("/v1/orders/{}/details", order["id"])
         if {"refund_by_hand", "refund_failed"} & set(details["attention_codes"]):
             await self._settle_grants(order["id"])
         overview = await self._overview(order["id"])
@@ -465,7 +464,7 @@ class Staff:
             await self._update_part(kind, path + verb, order_id, action["number"], body=body)
 
     async def _retry_dead_letters(self) -> None:
-        for job in (await self._account.request("GET", "/v1/parked-jobs", query="?limit=20")).body["data"]:
+        for job in (await self._account.get("/v1/parked-jobs", query="?limit=20"))["data"]:
             self._tally.outcomes[f"(parked: {job['code']})"] += 1
             path = "/v1/parked-jobs/{}/{}/retry"
             await self._command(path, job["kind"], job["subject"], allowed=("not_found",))
@@ -517,17 +516,9 @@ class Staff:
         return part
 
     async def _command(
-        self,
-        template: str,
-        *parts: object,
-        body: Any = None,
-        allowed: tuple[str, ...] = _CONFLICT_CODES,
-        if_match: str = "*",
+        self, template: str, *parts: object, allowed: tuple[str, ...] = _CONFLICT_CODES, **options: Any
     ) -> Any:
-        key = uuid.uuid4().hex  # not seeded, because later runs reuse the account
-        return (
-            await self._account.command(template, *parts, key=key, body=body, allowed=allowed, if_match=if_match)
-        ).body
+        return await self._account.command(template, *parts, allowed=allowed, **options)
 
     async def _attempt(self, work: Awaitable[None]) -> None:
         """Await `work`, counting a failed request as an outcome instead of raising."""

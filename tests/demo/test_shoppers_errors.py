@@ -6,6 +6,7 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 from rich.console import Console
 
+from demo.shoppers.accounts import Account, Guest
 from demo.shoppers.client import UnexpectedResponse
 from demo.shoppers.command import show_report
 from demo.shoppers.customer import Customer
@@ -16,7 +17,7 @@ from demo.shoppers.tally import Tally
 async def test_staff_search_miss_counts_as_an_error() -> None:
     row = {"order": {"id": 7, "number": "000007"}, "contact": None}
     bodies = [{"data": [row]}, {"data": [], "is_complete": True, "has_more": False}, row]
-    account = Mock(request=AsyncMock(side_effect=[Mock(body=body) for body in bodies]))
+    account = Mock(get=AsyncMock(side_effect=bodies))
     tally = Tally()
     with pytest.raises(UnexpectedResponse):
         await Staff(account, (), Mock(), tally, ReturnsDesk(), Random(1))._simulate_support_call()
@@ -24,12 +25,13 @@ async def test_staff_search_miss_counts_as_an_error() -> None:
 
 
 async def test_runs_with_the_same_seed_use_different_idempotency_keys() -> None:
-    account = Mock(command=AsyncMock())
+    orders = Mock(send=AsyncMock())
+    account = Guest(Account(1, "a@example.com", "", Mock(), orders, Random(1)), Random(1))  # needs no sign-in
     for _ in range(2):
         customer = Customer(account, Mock(), Mock(), Mock(), Mock(), Tally(), ReturnsDesk(), Random(2))
         await customer._command("/v1/orders", actor=account)
         await Staff(account, (), Mock(), Tally(), ReturnsDesk(), Random(1))._command("/v1/orders/1/cancel")
-    assert len({call.kwargs["key"] for call in account.command.await_args_list}) == 4
+    assert len({call.kwargs["key"] for call in orders.send.await_args_list}) == 4
 
 
 def test_report_prints_errors_without_markup(capsys: pytest.CaptureFixture[str]) -> None:

@@ -7,7 +7,6 @@ import itertools
 import math
 import random
 import time
-import uuid
 from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import suppress
@@ -199,7 +198,7 @@ class ShopChaos(Campaign[Options]):
                 async with Simulation.open(shopper_options, staff) as simulation:
                     self.simulation = simulation
                     await simulation.staff_account.request("PUT", "/v1/shop/unpaid-budget", body=_EMAIL_BUDGET)
-                    release_buyers = ReleaseBuyers(session, simulation)
+                    release_buyers = ReleaseBuyers(simulation)
                     await open_accounts(release_buyers.accounts)
                     await verify_emails(shop.clusters[Service.USERS], simulation.accounts + release_buyers.accounts)
                     await release_buyers.start_release()
@@ -531,8 +530,7 @@ class ShopChaos(Campaign[Options]):
         staff = simulation.staff_account
         skus = simulation.skus
         for sku in skus:
-            body = {"delta": self.options.final_order_count, "reason": "enough for all"}
-            await staff.command("/v1/products/{}/stock", sku, key=uuid.uuid4().hex, body=body)
+            await staff.add_stock(sku, self.options.final_order_count)
         confirmed = await asyncio.gather(
             *(self._place_final_order(simulation, number) for number in range(self.options.final_order_count))
         )
@@ -547,14 +545,12 @@ class ShopChaos(Campaign[Options]):
         account = simulation.accounts[number % len(simulation.accounts)]
         lines = {simulation.skus[number % len(simulation.skus)]: 1}
         placement = simulation.ledger.record_request(account, lines)
-        body = {"lines": [{"sku": sku, "quantity": quantity} for sku, quantity in lines.items()]}
-        order = (await account.command("/v1/orders", key=uuid.uuid4().hex, body=body)).body
-        tracked = simulation.ledger.record_order(placement, order)
-        await account.command("/v1/orders/{}/payments", tracked.id, key=uuid.uuid4().hex, body={"token": "tok_ok"})
+        tracked = simulation.ledger.record_order(placement, await account.place_order(lines))
+        await account.pay(tracked.id)
 
         async def is_confirmed() -> bool:
             snapshot = tracked.snapshot()
-            current = (await account.request("GET", "/v1/orders/{}", tracked.id)).body
+            current = await account.get("/v1/orders/{}", tracked.id)
             simulation.ledger.check_order(tracked, snapshot, current)
             return bool(current["state"] == "confirmed" and current["payment_status"] == "paid")
 

@@ -22,7 +22,7 @@ import aiohttp
 import jwt
 
 import kvstore
-from demo.shoppers.accounts import ADDRESS
+from demo.shoppers.accounts import ADDRESS, VALID_CARD, Account, order_body
 from demo.shoppers.client import Refused, RetryTimeout, ServiceClient, UnexpectedResponse
 from demo.shoppers.simulation import Simulation
 from demo.shoppers.tally import Tally
@@ -32,6 +32,7 @@ from services.shared.store.sessions import signed_out_key
 from tests.campaigns.runner import run_concurrently
 
 CONCURRENCY: Final = 4  # kept low, because each visit hashes four passwords
+_ACCOUNT_NUMBERS: Final = range(20_000, 64_000)  # these determine the IP addresses, which the shoppers must not share
 _DELAY_MAX_S: Final = 3.0  # between visits
 _USERS_TIMEOUT_S: Final = 180.0  # longer than an outage, so that every request gets a response
 _ORDERS_TIMEOUT_S: Final = 2.0
@@ -77,47 +78,39 @@ class DepartingUsers:
 
     async def _visit(self, sku: str) -> None:
         number = next(self._numbers)
-        headers = {"X-Forwarded-For": f"198.19.{number // 250 % 250}.{number % 250 + 1}"}  # a distinct IP per user
-        credentials = {"email": f"leaver{number}@example.com", "password": secrets.token_urlsafe(18)}
-
-        async def request(kind: str, method: str, path: str, **options: Any) -> Any:
-            """Return the user service's response body, or None if an earlier attempt already succeeded."""
-            response = None
-            with suppress(Refused):
-                response = (await self._users.send(method, path, headers=headers, **options)).body
-            self.counts[kind] += 1
-            return response
-
-        profile = {**credentials, "name": f"Leaver {number}", "age": 30}
-        await request("registrations", "POST", "/v1/users", body=profile, allowed=("email_taken",))
-        first, second = [await request("sign-ins", "POST", "/v1/sessions", body=credentials) for _ in range(2)]
+        address_number = _ACCOUNT_NUMBERS[number % len(_ACCOUNT_NUMBERS)]
+        email = f"leaver{number}@example.com"
+        account = Account(address_number, email, secrets.token_urlsafe(18), self._users, self._orders[0], self._rng)
+        await account.register(f"Leaver {number}", 30)
+        self.counts["registrations"] += 1
+        first = await account.start_session()
+        self.counts["sign-ins"] += 1
+        second = await account.start_session()
+        self.counts["sign-ins"] += 1
         if sku:
-            await self._buy(sku, first["access_token"], headers)
-        await request(
-            "sessions ended",
-            "DELETE",
-            "/v1/sessions/current",
-            token=first["account_token"],
-            allowed=_ALREADY_DONE_CODES,
-        )
+            await self._buy(sku, first["access_token"], account.ip_address)
+        with suppress(Refused):
+            token = first["account_token"]
+            await account.request_users("DELETE", "/v1/sessions/current", token=token, allowed=_ALREADY_DONE_CODES)
+        self.counts["sessions ended"] += 1
         self._track_revocation("ended sessions", first["access_token"])
-        confirmation = {"password": credentials["password"]}
-        erasure = "/v1/users/me/erasure"
-        await request(
-            "erasures", "POST", erasure, body=confirmation, token=second["account_token"], allowed=_ALREADY_DONE_CODES
-        )
+        with suppress(Refused):
+            await account.erase(second["account_token"], _ALREADY_DONE_CODES)
+        self.counts["erasures"] += 1
         self._track_revocation("erasures", second["access_token"], erased_key(Service.ORDERS, second["user_id"]))
 
-    async def _buy(self, sku: str, token: str, headers: dict[str, str]) -> None:
-        """Place and pay an order, so that the erasure happens while an order is open."""
+    async def _buy(self, sku: str, token: str, ip_address: str) -> None:
+        """Place and pay an order, so that the erasure happens while an order is open.
+
+        `Account.place_order` would hide a rejected token by renewing it.
+        """
         allowed = ("insufficient_stock", "order_state")
-        options: dict[str, Any] = {"token": token, "headers": headers, "allowed": allowed}
+        options: dict[str, Any] = {"token": token, "headers": {"X-Forwarded-For": ip_address}, "allowed": allowed}
         send = self._rng.choice(self._orders).send
         with suppress(Refused, RetryTimeout):
-            body = {"lines": [{"sku": sku, "quantity": 1}], "ship_to": ADDRESS}
+            body = order_body({sku: 1}, ship_to=ADDRESS)
             order = (await send("POST", "/v1/orders", body=body, key=uuid.uuid4().hex, **options)).body
-            card = {"token": "tok_ok"}
-            await send("POST", "/v1/orders/{}/payments", order["id"], body=card, key=uuid.uuid4().hex, **options)
+            await send("POST", "/v1/orders/{}/payments", order["id"], body=VALID_CARD, key=uuid.uuid4().hex, **options)
 
     def _track_revocation(self, kind: str, token: str, *markers: bytes) -> None:
         session = signed_out_key(Service.ORDERS, jwt.decode(token, options={"verify_signature": False})["sid"])

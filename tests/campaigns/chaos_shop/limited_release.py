@@ -9,20 +9,18 @@ from __future__ import annotations
 import asyncio
 import itertools
 import secrets
-import uuid
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from random import Random
-from typing import Any, Final
+from typing import Final
 
-import aiohttp
 import msgspec
 
 import kvstore
 from bench.rig.cluster import Cluster
 from demo.sandbox.adapter import QR_CODE
-from demo.shoppers.accounts import ADDRESS, Account
-from demo.shoppers.client import Refused, RetryTimeout, ServiceClient, UnexpectedResponse
+from demo.shoppers.accounts import ADDRESS, VALID_CARD, Account
+from demo.shoppers.client import Refused, RetryTimeout, UnexpectedResponse
 from demo.shoppers.ledger import Ledger
 from demo.shoppers.simulation import Simulation
 from services.contracts.limited_releases import PLACES_PATH
@@ -37,7 +35,7 @@ _REJECTIONS: Final = ("release_limit", "release_waiting", "insufficient_stock")
 
 # What follows an order, as (path, body). None leaves it to expire.
 _FollowUp = tuple[str, dict[str, str]] | None
-_PAY: Final = "/v1/orders/{}/payments", {"token": "tok_ok"}
+_PAY: Final = "/v1/orders/{}/payments", VALID_CARD
 _ABANDON_PAYMENT: Final = "/v1/orders/{}/payments", {"provider": QR_CODE.name}  # `LateEvents` may pay it after expiry
 _CANCEL: Final = "/v1/orders/{}/cancel", {"reason": "changed my mind"}
 
@@ -45,16 +43,14 @@ _CANCEL: Final = "/v1/orders/{}/cancel", {"reason": "changed my mind"}
 class ReleaseBuyers:
     """Open and verify the `accounts`, then call `start_release`, `run` and `read_back`."""
 
-    def __init__(self, session: aiohttp.ClientSession, simulation: Simulation) -> None:
+    def __init__(self, simulation: Simulation) -> None:
         options = simulation.options
         self._simulation = simulation
         self._ledger = Ledger(simulation.tally)
         self._rng = Random(f"{options.seed} limited release")
-        users = ServiceClient(session, options.users_urls, simulation.tally, self._rng, options.retry_timeout_s)
-        orders = ServiceClient(session, options.orders_urls, simulation.tally, self._rng, options.retry_timeout_s)
         count = max(2, options.accounts // 5)
         self.accounts = [
-            Account(number, f"collector{number}@example.com", secrets.token_urlsafe(18), users, orders, self._rng)
+            simulation.create_account(number, f"collector{number}@example.com", secrets.token_urlsafe(18))
             for number in range(_FIRST_ACCOUNT_NUMBER, _FIRST_ACCOUNT_NUMBER + count)
         ]
 
@@ -63,9 +59,9 @@ class ReleaseBuyers:
         staff = self._simulation.staff_account
         variants = [{"sku": sku, "options": [sku], "price": 1500, "customer_limit": _LIMIT} for sku in _STOCK]
         product = {"name": "Sneaker", "currency": "EUR", "options": ["Size"], "variants": variants}
-        await send_command(staff, "/v1/catalogue/products", body=product | {"is_limited_release": True})
+        await staff.command("/v1/catalogue/products", body=product | {"is_limited_release": True})
         for sku, units in _STOCK.items():
-            await send_command(staff, "/v1/products/{}/stock", sku, body={"delta": units, "reason": "received"})
+            await staff.add_stock(sku, units)
         await self.accounts[0].request("POST", PLACES_PATH, body={"sku": _SCARCE_SKU, "quantity": _LIMIT})
 
     async def run(self) -> None:
@@ -85,12 +81,11 @@ class ReleaseBuyers:
         # A rejection is not recorded, because an earlier attempt whose response was lost may still place the order.
         placement = self._ledger.record_request(account, {sku: 1})
         with suppress(Refused, RetryTimeout, UnexpectedResponse):  # already recorded in the tally
-            body = {"lines": [{"sku": sku, "quantity": 1}], "ship_to": ADDRESS}
-            order = await send_command(account, "/v1/orders", body=body, allowed=_REJECTIONS)
+            order = await account.place_order({sku: 1}, _REJECTIONS, ship_to=ADDRESS)
             self._ledger.record_order(placement, order)
             if follow_up := next(follow_ups):
                 path, fields = follow_up
-                await send_command(account, path, order["id"], body=fields, allowed=("order_state",))
+                await account.command(path, order["id"], body=fields, allowed=("order_state",))
 
 
 async def verify_emails(cluster: Cluster, accounts: Sequence[Account]) -> None:
@@ -105,7 +100,3 @@ async def verify_emails(cluster: Cluster, accounts: Sequence[Account]) -> None:
         await store.run_transaction(verify)
     for account in accounts:
         await account.sign_in()  # only a new token carries the verified flag
-
-
-async def send_command(account: Account, template: str, *parts: object, **options: Any) -> Any:
-    return (await account.command(template, *parts, key=uuid.uuid4().hex, **options)).body

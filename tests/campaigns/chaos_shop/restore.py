@@ -10,8 +10,8 @@ This runs after the shoppers have read back their orders, because a restore disc
 from __future__ import annotations
 
 import shutil
-import uuid
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from random import Random
 from typing import Any, Final
@@ -21,7 +21,7 @@ from bench.rig.shop import (
     Shop,
     node_names,
 )
-from demo.shoppers.accounts import ADDRESS, Account, Guest
+from demo.shoppers.accounts import ADDRESS, VALID_CARD, Account, Guest
 from demo.shoppers.client import Refused
 from demo.shoppers.simulation import Simulation
 from services.shared.store.owners import Service
@@ -39,26 +39,24 @@ async def restore_orders(shop: Shop, simulation: Simulation, provider: ProviderC
     customer = simulation.accounts[0]
     sku = simulation.skus[0]
     guest = Guest(customer, Random(file.name))
-    await _command(
-        admin, "/v1/products/{}/stock", sku, body={"delta": _LOST_ORDER_COUNT + 2, "reason": "for the restore"}
-    )
+    await admin.add_stock(sku, _LOST_ORDER_COUNT + 2)
     shipped_id = await _place_paid_order(guest, sku)
     unshipped_id = await _place_paid_order(customer, sku)
     await _run_kvstore("backup", str(file), "--endpoints", shop.clusters[Service.ORDERS].endpoints)
 
-    await _command(admin, _ORDER_PATH + "/shipments", shipped_id, body={})
-    await _command(admin, _ORDER_PATH + "/shipments/1/deliver", shipped_id)
-    await _command(guest, _ORDER_PATH + "/erase-contact", shipped_id)
+    await admin.command(_ORDER_PATH + "/shipments", shipped_id, body={})
+    await admin.command(_ORDER_PATH + "/shipments/1/deliver", shipped_id)
+    await guest.command(_ORDER_PATH + "/erase-contact", shipped_id)
     lost_ids = {await _place_paid_order(customer, sku) for _ in range(_LOST_ORDER_COUNT)}
 
     await restore_cluster(shop, file)
 
     with suppress(Refused):
-        await _command(admin, _ORDER_PATH + "/shipments", unshipped_id, body={}, allowed=("order_held",))
+        await admin.command(_ORDER_PATH + "/shipments", unshipped_id, body={}, allowed=("order_held",))
         raise Violation("an order was shipped before the restore was confirmed", str(unshipped_id))
 
     async def is_erased() -> bool:
-        return (await _get(admin, _ORDER_PATH + "/details", shipped_id))["contact"] is None
+        return (await admin.get(_ORDER_PATH + "/details", shipped_id))["contact"] is None
 
     with checking("the shop did not catch up after the restore"):
         unknown_payments = await refund_lost_payments(admin, provider)
@@ -67,9 +65,9 @@ async def restore_orders(shop: Shop, simulation: Simulation, provider: ProviderC
         raise Violation(
             "the unknown payments do not match the lost orders", f"got {unknown_payments}, expected {lost_ids}"
         )
-    await _command(admin, _ORDER_PATH + "/shipments", shipped_id, body={"has_left": True})
+    await admin.command(_ORDER_PATH + "/shipments", shipped_id, body={"has_left": True})
     await confirm_restore(admin)
-    await _command(admin, _ORDER_PATH + "/shipments", unshipped_id, body={})
+    await admin.command(_ORDER_PATH + "/shipments", unshipped_id, body={})
     return {
         "an older backup is restored, and an admin confirms it": 1,
         "a payment lost in the restore is listed and refunded": len(unknown_payments),
@@ -94,13 +92,13 @@ async def refund_lost_payments(admin: Account, provider: ProviderControl) -> lis
     """Wait until the shop has listed the payments that it does not know, refund them, and return them."""
 
     async def is_listed() -> bool:
-        return bool((await _get(admin, "/v1/restore"))["are_payments_listed"])
+        return bool((await admin.get("/v1/restore"))["are_payments_listed"])
 
     await until(is_listed, _TIMEOUT_S, "the unknown payments to be listed", poll_s=0.5)
-    page = await _get(admin, "/v1/unknown-payments")
+    page = await admin.get("/v1/unknown-payments")
     payments = list(page["data"])
     while page["has_more"]:
-        page = await _get(admin, "/v1/unknown-payments?starting_after={}", page["next_cursor"])
+        page = await admin.get("/v1/unknown-payments?starting_after={}", page["next_cursor"])
         payments += page["data"]
     for payment in payments:
         await provider.refund_directly(payment["charge"])
@@ -108,32 +106,14 @@ async def refund_lost_payments(admin: Account, provider: ProviderControl) -> lis
 
 
 async def confirm_restore(admin: Account) -> None:
-    await _command(admin, "/v1/restore/confirm", body={"noticed_at": (await _get(admin, "/v1/restore"))["noticed_at"]})
+    await admin.command("/v1/restore/confirm", body={"noticed_at": (await admin.get("/v1/restore"))["noticed_at"]})
 
 
 async def _place_paid_order(buyer: Account, sku: str) -> int:
-    body = {"lines": [{"sku": sku, "quantity": 1}], "ship_to": ADDRESS, "payment": {"token": "tok_ok"}}
-    if isinstance(buyer, Guest):
-        order = buyer.adopt_order(
-            await _command(buyer, "/v1/guest-orders", body=body | {"contact": {"email": buyer.email}})
-        )
-    else:
-        order = await _command(buyer, "/v1/orders", body=body)
-
-    async def is_paid() -> bool:
-        return bool((await _get(buyer, _ORDER_PATH, order["id"]))["payment_status"] == "paid")
-
+    order = await buyer.place_order({sku: 1}, ship_to=ADDRESS, payment=VALID_CARD)
     with checking("orders are not confirmed"):
-        await until(is_paid, _TIMEOUT_S, "the order to be paid", poll_s=0.1)
+        await until(partial(buyer.is_paid, order["id"]), _TIMEOUT_S, "the order to be paid", poll_s=0.1)
     return int(order["id"])
-
-
-async def _command(account: Account, template: str, *parts: object, **options: Any) -> Any:
-    return (await account.command(template, *parts, key=uuid.uuid4().hex, **options)).body
-
-
-async def _get(account: Account, template: str, *parts: object) -> Any:
-    return (await account.request("GET", template, *parts)).body
 
 
 async def _run_kvstore(*arguments: str) -> None:

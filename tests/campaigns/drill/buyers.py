@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import secrets
 import ssl
-import uuid
 from collections.abc import AsyncIterator, Iterable
 from contextlib import asynccontextmanager, suppress
 from itertools import pairwise
@@ -30,6 +29,7 @@ _FREE_SHIPPING: Final = {"countries": ["GB"], "currency": "EUR", "price": 0}
 _TABLES: Final = {"home": "GB", "shipping_rates": [_FREE_SHIPPING], "charges_no_tax": True}
 # A light load is enough to show whether the shop takes orders.
 BUYER_COUNT: Final = 6
+_STAFF_NUMBER: Final = 250  # gives an IP address that no buyer has
 _THINK_TIME_S: Final = 0.4
 # Kept short, because retry delays inflate the measured wait times.
 _RETRY_DELAY_S: Final = (0.05, 0.15)
@@ -60,15 +60,12 @@ def longest_waits(orders: Iterable[Order], start_s: float, end_s: float) -> Wait
     return Waits(max(gaps, default=0.0), max(latencies, default=0.0))
 
 
-class Customer:
+class Customer(Account):
     def __init__(self, number: int, users: ServiceClient, orders: ServiceClient, scanner: LeakScanner) -> None:
-        self._users = users
+        email = f"{secrets.token_hex(5)}@buyers.example"
+        super().__init__(number, email, secrets.token_urlsafe(12), users, orders, Random(number))
         self._scanner = scanner
-        address = f"198.18.0.{number + 1}"  # matches the address that `Account` uses
-        self._headers = {"X-Forwarded-For": address}
         self.name = f"Buyer {secrets.token_hex(4)}"
-        self.email = f"{secrets.token_hex(5)}@buyers.example"
-        self.password = secrets.token_urlsafe(12)
         # Ofcom reserves 020 7946 0000 to 0999 for fictional use.
         phone = f"+44 20 7946 {secrets.randbelow(1000):04}"
         self.postal_address = {
@@ -76,38 +73,22 @@ class Customer:
             "postal_code": "WC2A 2JR", "city": "London", "country": "GB",
             "phone": phone,
         }  # fmt: skip
-        self.account = Account(number, self.email, self.password, users, orders, Random(number))
         scanner.add("name", self.name)
         scanner.add("email", self.email)
         scanner.add("password", self.password)
         scanner.add("postal address", self.postal_address["line1"])
         scanner.add("phone number", phone, phone.replace(" ", ""))
-        scanner.add("network address", address)
+        scanner.add("network address", self.ip_address)
 
-    async def register(self) -> None:
-        await self.account.register(self.name, 36)
-        await self.account.sign_in()
-        token = await self.account.account_token()
-        await self._send("/v1/users/me/addresses", self.postal_address, token)
-        session = await self._send("/v1/sessions", self.credentials)
-        self._scanner.add("token", token, session["access_token"], session["account_token"], session["refresh_token"])
-
-    @property
-    def credentials(self) -> dict[str, str]:
-        return {"email": self.email, "password": self.password}
-
-    async def erase(self) -> None:
-        await self._send("/v1/users/me/erasure", {"password": self.password}, await self.account.account_token())
-
-    async def _send(self, path: str, body: Any, token: str = "") -> Any:
-        return (await self._users.send("POST", path, token=token, body=body, headers=self._headers)).body
+    async def open_account(self) -> None:
+        await self.register(self.name, 36)
+        session = await self.sign_in()
+        token = session["account_token"]
+        await self.request_users("POST", "/v1/users/me/addresses", body=self.postal_address, token=token)
+        self._scanner.add("token", token, session["access_token"], session["refresh_token"])
 
     async def order(self) -> Any:
-        body = {"lines": [{"sku": SKU, "quantity": 1}], "ship_to": self.postal_address}
-        return (await self.account.command("/v1/orders", key=uuid.uuid4().hex, body=body)).body
-
-    async def pay(self, order_id: int) -> None:
-        await self.account.command("/v1/orders/{}/payments", order_id, key=uuid.uuid4().hex, body={"token": "tok_ok"})
+        return await self.place_order({SKU: 1}, ship_to=self.postal_address)
 
 
 class Buyers:
@@ -142,42 +123,43 @@ class Buyers:
 
     async def set_up_shop(self, staff_email: str, staff_password: str) -> None:
         """Make the decisions that a public shop requires, and stock a product."""
-        token = await self._enrol({"email": staff_email, "password": staff_password})
+        staff = Account(_STAFF_NUMBER, staff_email, staff_password, self._users, self._orders, Random(1))
+        token = await self._enrol(staff)  # `Account.request` would hide a rejected token by renewing it
         await self._orders.send("PUT", "/v1/price-tables", token=token, body=_TABLES)
         await self._orders.send("PUT", "/v1/shop/invoices-elsewhere", token=token)
         await self._orders.send("PUT", "/v1/products/{}", SKU, token=token, body=_CUP)
-        delivery = {"delta": 1_000_000, "reason": "enough for all"}
-        await self._orders.send("POST", "/v1/products/{}/stock", SKU, token=token, key=uuid.uuid4().hex, body=delivery)
+        await staff.add_stock(SKU, 1_000_000)
 
     async def start(self, staff_email: str, staff_password: str) -> None:
         await self.set_up_shop(staff_email, staff_password)
-        await asyncio.gather(*(buyer.register() for buyer in self.customers))
+        await asyncio.gather(*(buyer.open_account() for buyer in self.customers))
         self._tasks = [asyncio.create_task(self._keep_ordering(buyer)) for buyer in self.customers]
         await self.wait_for_orders(BUYER_COUNT)
 
-    async def _enrol(self, credentials: dict[str, str]) -> str:
+    async def _enrol(self, staff: Account) -> str:
         """Enrol a second factor and return an access token. Fail if the password alone grants staff access."""
-        send = self._users.send
         path = "/v1/users/me/second-factor"
-        session = (await send("POST", "/v1/sessions", body=credentials)).body
+        token = (await staff.sign_in())["account_token"]
         with suppress(Refused):
-            token = session["access_token"]
-            await self._orders.send("PUT", "/v1/products/{}", SKU, token=token, body=_CUP, allowed=("forbidden",))
+            access_token = await staff.token()
+            await self._orders.send(
+                "PUT", "/v1/products/{}", SKU, token=access_token, body=_CUP, allowed=("forbidden",)
+            )
             raise AssertionError("staff access was granted without a second factor")
-        token = session["account_token"]
-        factor = (await send("POST", path, token=token, body={"password": credentials["password"]})).body
+        factor = await staff.request_users("POST", path, token=token, body={"password": staff.password})
         self._scanner.add("second factor", factor["secret"], *factor["recovery_codes"])
-        await send("POST", f"{path}/confirmation", token=token, body={"code": pyotp.TOTP(factor["secret"]).now()})
-        session = (await send("POST", "/v1/sessions", body=credentials | {"code": factor["recovery_codes"][0]})).body
-        return str(session["access_token"])
+        confirmation = {"code": pyotp.TOTP(factor["secret"]).now()}
+        await staff.request_users("POST", f"{path}/confirmation", token=token, body=confirmation)
+        await staff.sign_in(code=factor["recovery_codes"][0])
+        return await staff.token()
 
     async def sign_in_again(self) -> None:
         """Give all buyers fresh tokens, which they will not need to refresh for the next minute."""
         for buyer in self.customers:
-            await buyer.account.sign_in()
+            await buyer.sign_in()
 
     async def check_sign_out(self) -> None:
-        session = (await self._users.send("POST", "/v1/sessions", body=self.customers[0].credentials)).body
+        session = await self.customers[0].start_session()
 
         async def is_rejected() -> bool:
             try:
@@ -192,7 +174,7 @@ class Buyers:
 
     async def _keep_ordering(self, buyer: Customer) -> None:
         while True:
-            placement = self.ledger.record_request(buyer.account, {SKU: 1})
+            placement = self.ledger.record_request(buyer, {SKU: 1})
             requested_at = monotonic()
             order = await buyer.order()
             self.orders.append(Order(requested_at, monotonic()))
@@ -214,8 +196,9 @@ class Buyers:
 
     async def can_sign_in(self, users_url: str, customer: Customer) -> bool:
         users = ServiceClient(self._session, [users_url], self.tally, Random(2), PATIENCE_S, _RETRY_DELAY_S)
+        account = Account(0, customer.email, customer.password, users, self._orders, Random(2))
         try:
-            await users.send("POST", "/v1/sessions", body=customer.credentials, allowed=("wrong_credentials",))
+            await account.sign_in(allowed=("wrong_credentials",))
         except Refused:
             return False
         return True
@@ -223,7 +206,7 @@ class Buyers:
     async def finish(self) -> int:
         """Stop the buyers, read back all orders, and return their number."""
         await self._stop()
-        return await self.ledger.read_back([buyer.account for buyer in self.customers])
+        return await self.ledger.read_back(self.customers)
 
     async def _stop(self) -> None:
         for task in self._tasks:

@@ -69,10 +69,10 @@ class Drill(Campaign[Options]):
             await buyers.start(STAFF_EMAIL, shop.secrets["STAFF_PASSWORD"])
             self.log(f"the shop is open, with {BUYER_COUNT} active buyers")
             erased_customer = buyers.create_customer(BUYER_COUNT)
-            await erased_customer.register()
+            await erased_customer.open_account()
             await erased_customer.pay((await erased_customer.order())["id"])
             backups = {service: await shop.back_up(service) for service in Service}
-            await erased_customer.erase()
+            await erased_customer.erase(await erased_customer.account_token())
             await self._run_operations(shop, buyers)
             await self._check_orders(shop, buyers)
             await self._check_erasure(shop, buyers, backups[Service.USERS], erased_customer)
@@ -175,7 +175,7 @@ class Drill(Campaign[Options]):
 
     async def _check_erasure(self, shop: Deployment, buyers: Buyers, backup: Path, erased_customer: Customer) -> None:
         """Check that restoring an old backup recovers accounts, but not one that has since been erased."""
-        users_url = await shop.restore(backup, erased_customer.account.user_id)
+        users_url = await shop.restore(backup, erased_customer.user_id)
         for customer, should_exist in ((buyers.customers[0], True), (erased_customer, False)):
             if await buyers.can_sign_in(users_url, customer) != should_exist:
                 self.add_violation(

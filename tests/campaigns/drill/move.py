@@ -7,7 +7,6 @@ import re
 import shlex
 import shutil
 import ssl
-import uuid
 from collections.abc import Callable
 from contextlib import AsyncExitStack
 from pathlib import Path
@@ -65,9 +64,9 @@ class Move:
             buyers = await stack.enter_async_context(Buyers.open(ssl.create_default_context(), *urls, LeakScanner()))
             await buyers.set_up_shop(_OWNER_EMAIL, await self._open_on_one_machine())
             customer, erased_customer, *others = buyers.customers
-            await asyncio.gather(*(buyer.register() for buyer in buyers.customers))
+            await asyncio.gather(*(buyer.open_account() for buyer in buyers.customers))
             order = await _buy(customer)
-            await erased_customer.erase()
+            await erased_customer.erase(await erased_customer.account_token())
             await self._move()
             await self._check_moved(customer, order, erased_customer)
             await self._inject_faults(others)
@@ -137,10 +136,10 @@ class Move:
                 assert await response.text() == _OVERLAY_CONTENT, f"the overlay is missing on {server.name}"
 
             async def lists_erasure(path: Path = server.path / "var/lib/shop/users/erased-accounts") -> bool:
-                return path.exists() and str(erased_customer.account.user_id) in path.read_text()
+                return path.exists() and str(erased_customer.user_id) in path.read_text()
 
             await until(lists_erasure, PATIENCE_S, f"{server.name} to list the erased account")
-        await customer.account.sign_in()
+        await customer.sign_in()
         for key in (self._servers[0].path / "srv/shop-old/data/access").glob("[a-z]*"):
             url = f"kvstore://10.0.0.1:7421?ca=ca/ca.pem&secret_file={key}"
             output = await self._run_on_workstation(f"KVSTORE_URL='{url}' kvstore get ready || true")
@@ -150,7 +149,7 @@ class Move:
     async def _check_order(self, server: Server, customer: Customer, order: Any) -> None:
         """Check that a machine returns an order's address, which requires the original master key."""
         url = f"http://{server.address}:{ORDERS_PORT}/v1/orders/{order['id']}/contact"
-        headers = {"Authorization": f"Bearer {await customer.account.token()}"}
+        headers = {"Authorization": f"Bearer {await customer.token()}"}
         async with self._session.get(url, headers=headers) as response:
             assert customer.postal_address["line1"] in (body := await response.text()), f"{server.name} returned {body}"
 
@@ -226,16 +225,10 @@ class Move:
 async def _buy(customer: Customer) -> Any:
     """Place an order, wait until a worker has supplied the bank details, and return the order."""
     order = await customer.order()
-    account = customer.account
-    await account.command(
-        "/v1/orders/{}/payments", order["id"], key=uuid.uuid4().hex, body={"provider": "bank_transfer"}
-    )
+    await customer.pay(order["id"], {"provider": "bank_transfer"})
 
     async def can_pay() -> bool:
-        return bool(
-            (await account.request("GET", "/v1/orders/{}/payments/1", order["id"])).body["instructions"]
-            == _BANK_DETAILS
-        )
+        return bool((await customer.get("/v1/orders/{}/payments/1", order["id"]))["instructions"] == _BANK_DETAILS)
 
     await until(can_pay, PATIENCE_S, "the bank details", poll_s=0.1)
     return order

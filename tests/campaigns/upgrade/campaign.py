@@ -105,8 +105,7 @@ class ShopUpgrade(Campaign[Options]):
         await admin.request("PUT", "/v1/price-tables", body=TABLES)
         await admin.request("PUT", "/v1/invoicing", body=INVOICING)
         await admin.request("PUT", "/v1/products/{}", SKU, body={"name": SKU, "price": 2900, "currency": "EUR"})
-        delivery = {"delta": 1_000_000, "reason": "received"}
-        await admin.command("/v1/products/{}/stock", SKU, key=uuid.uuid4().hex, body=delivery)
+        await admin.add_stock(SKU, 1_000_000)
         buyers = [self._simulation.accounts.pop() for _ in range(BUYERS)]
         await open_accounts(buyers)
         await verify_emails(self._deployment.cluster, buyers)
@@ -241,7 +240,7 @@ class ShopUpgrade(Campaign[Options]):
             yield
             is_done = True
         for order_id, metadata in edits.items():
-            order = (await admin.request("GET", "/v1/orders/{}", order_id)).body
+            order = await admin.get("/v1/orders/{}", order_id)
             assert order["metadata"] == metadata, f"a change to order {order_id} was lost"
 
     async def _restore(self, session: aiohttp.ClientSession) -> None:

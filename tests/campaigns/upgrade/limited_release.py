@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Sequence
+from functools import partial
 from typing import Any, Final
 
 import pytest
@@ -14,7 +15,6 @@ from demo.shoppers.accounts import ADDRESS, Account
 from demo.shoppers.client import Refused
 from demo.shoppers.simulation import Simulation
 from services.contracts.limited_releases import PLACE_UNITS_MAX, PLACES_PATH
-from tests.campaigns.chaos_shop.limited_release import send_command
 
 BUYERS: Final = 3  # enough to buy one unit for each replaced process without exceeding their limits
 _SKU: Final = "sneaker"
@@ -34,8 +34,8 @@ class LimitedSale:
     async def start(self, buyers: Sequence[Account]) -> None:
         variant = {"sku": _SKU, "price": 1500, "customer_limit": PLACE_UNITS_MAX}
         product = {"name": "Sneaker", "currency": "EUR", "variants": [variant], "is_limited_release": True}
-        await send_command(self._staff, "/v1/catalogue/products", body=product)
-        await self._deliver_unit()
+        await self._staff.command("/v1/catalogue/products", body=product)
+        await self._staff.add_stock(_SKU, 1)
         for buyer in buyers:
             await self._join(buyer)
         self.is_open = True
@@ -45,7 +45,7 @@ class LimitedSale:
         """Sell the held unit. A new one goes to the first waiting customer, and the buyer rejoins the waitlist."""
         await self._check_places()
         await self._check_limits()
-        await self._deliver_unit()
+        await self._staff.add_stock(_SKU, 1)
         buyer = await self._buy_held_unit()
         await self._join(buyer)
         await self._check_places()
@@ -57,14 +57,14 @@ class LimitedSale:
         for buyer in self._place_numbers:
             with pytest.raises(Refused):
                 await _order(buyer, allowed=("release_waiting", "insufficient_stock"))
-        stock = (await self._staff.request("GET", "/v1/products/{}/stock", _SKU)).body
+        stock = await self._staff.get("/v1/products/{}/stock", _SKU)
         assert (stock["on_hand"], stock["reserved"], stock["allocated"]) == (0, 0, self._bought.total()), stock
         return self._bought.total()
 
     async def _check_places(self) -> None:
         """Check that everybody has kept their place, and that those who wait cannot order."""
         for position, (buyer, number) in enumerate(self._place_numbers.items()):
-            place = await send_command(buyer, PLACES_PATH, body=_UNIT)
+            place = await buyer.command(PLACES_PATH, body=_UNIT)
             assert (place["number"], place["status"]) == (number, "waiting" if position else "held"), place
             if position:
                 with pytest.raises(Refused):
@@ -75,13 +75,10 @@ class LimitedSale:
         for buyer, units in self._bought.items():
             one_too_many = {"sku": _SKU, "quantity": PLACE_UNITS_MAX - units + 1}
             with pytest.raises(Refused):
-                await send_command(buyer, PLACES_PATH, body=one_too_many, allowed=("release_limit",))
-
-    async def _deliver_unit(self) -> None:
-        await send_command(self._staff, "/v1/products/{}/stock", _SKU, body={"delta": 1, "reason": "received"})
+                await buyer.command(PLACES_PATH, body=one_too_many, allowed=("release_limit",))
 
     async def _join(self, buyer: Account) -> None:
-        self._place_numbers[buyer] = (await send_command(buyer, PLACES_PATH, body=_UNIT))["number"]
+        self._place_numbers[buyer] = (await buyer.command(PLACES_PATH, body=_UNIT))["number"]
 
     async def _buy_held_unit(self) -> Account:
         """Order and pay as the first customer, and return their account."""
@@ -90,14 +87,10 @@ class LimitedSale:
         del self._place_numbers[buyer]
         self._bought[buyer] += 1
         self._simulation.hide_from_staff(order_id)  # who cancel and restock units at random
-
-        async def is_paid() -> bool:
-            return bool((await buyer.request("GET", "/v1/orders/{}", order_id)).body["payment_status"] == "paid")
-
-        await send_command(buyer, "/v1/orders/{}/payments", order_id, body={"token": "tok_ok"})
-        await until(is_paid, PATIENCE_S, f"the payment of order {order_id}", poll_s=0.2)
+        await buyer.pay(order_id)
+        await until(partial(buyer.is_paid, order_id), PATIENCE_S, f"the payment of order {order_id}", poll_s=0.2)
         return buyer
 
 
 async def _order(buyer: Account, allowed: tuple[str, ...] = ()) -> Any:
-    return await send_command(buyer, "/v1/orders", body={"lines": [_UNIT], "ship_to": ADDRESS}, allowed=allowed)
+    return await buyer.place_order({_SKU: 1}, allowed, ship_to=ADDRESS)

@@ -5,10 +5,10 @@ from __future__ import annotations
 import asyncio
 import math
 import ssl
-import uuid
 from collections.abc import AsyncIterator, Awaitable
 from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from time import monotonic
 from urllib.parse import urlsplit
@@ -19,7 +19,7 @@ import pytest
 import kvstore
 from bench.rig.cluster import free_ports, until
 from bench.rig.shop import SANDBOX_AUDIT_OPTION, Shop, command, sandbox_variables
-from demo.shoppers.accounts import ADDRESS, Account
+from demo.shoppers.accounts import ADDRESS, VALID_CARD, Account
 from demo.shoppers.command import create_staff_account
 from demo.shoppers.simulation import Options, Simulation
 from kvstore import unstable
@@ -115,12 +115,9 @@ class Customers:
             self.emails.report()
 
     async def _buy(self, account: Account) -> None:
-        lines = [{"sku": self._simulation.skus[0], "quantity": 1}]
-        body = {"lines": lines, "ship_to": ADDRESS, "contact": {"email": account.email}, "payment": {"token": "tok_ok"}}
-        order = (await account.command("/v1/orders", key=uuid.uuid4().hex, body=body)).body
-
-        async def is_paid() -> bool:
-            return bool((await account.request("GET", "/v1/orders/{}", order["id"])).body["payment_status"] == "paid")
+        lines = {self._simulation.skus[0]: 1}
+        order = await account.place_order(lines, ship_to=ADDRESS, contact={"email": account.email}, payment=VALID_CARD)
+        is_paid = partial(account.is_paid, order["id"])
 
         async def has_email() -> bool:
             # Raw headers, because parsing each subject on every poll would saturate a core.

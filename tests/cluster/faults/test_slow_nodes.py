@@ -6,11 +6,10 @@ import asyncio
 import itertools
 import os
 import time
-import uuid
 from collections import defaultdict
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
-from functools import cached_property
+from functools import cached_property, partial
 from pathlib import Path
 
 import aiohttp
@@ -112,14 +111,9 @@ class Trade:
     async def pay(self) -> None:
         accounts = self._simulation.accounts
         account = accounts[next(self._numbers) % len(accounts)]
-        body = {"lines": [{"sku": self._simulation.skus[0], "quantity": 1}], "ship_to": ADDRESS}
-        order_id = (await account.command("/v1/orders", key=uuid.uuid4().hex, body=body)).body["id"]
-        await account.command("/v1/orders/{}/payments", order_id, key=uuid.uuid4().hex, body={"token": "tok_ok"})
-
-        async def is_paid() -> bool:
-            return bool((await account.request("GET", "/v1/orders/{}", order_id)).body["payment_status"] == "paid")
-
-        await until(is_paid, RECOVERY_MAX_S, "the payment", POLL_INTERVAL_S)
+        order_id = (await account.place_order({self._simulation.skus[0]: 1}, ship_to=ADDRESS))["id"]
+        await account.pay(order_id)
+        await until(partial(account.is_paid, order_id), RECOVERY_MAX_S, "the payment", POLL_INTERVAL_S)
 
     async def search(self) -> None:
         url = f"{self._options.orders_urls[0]}/v1/products?q=hot"
