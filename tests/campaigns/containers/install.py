@@ -9,6 +9,7 @@ from typing import Final
 
 from tests.campaigns.containers.hosts import Terminal, docker, kubernetes
 from tests.campaigns.containers.visitors import PASSWORD, Visitors
+from tests.campaigns.deployed_shop import CUSTOMER
 from tests.campaigns.drill.servers import DEPLOY_GUIDES, code_blocks
 
 SERVICES: Final = ("users", "orders", "worker", "pages")
@@ -30,7 +31,7 @@ def open_shop(terminal: Terminal, create_admin: str, visitors: Visitors, users_e
     terminal.run(f"{create_admin.strip()} --password-stdin <<< {PASSWORD}")
     visitors.pay_for_first_order(*code_blocks("The first order"))
     visitors.check_internal_paths_are_hidden()
-    visitors.register()
+    visitors.register(CUSTOMER)
     visitors.request_password_reset()
     terminal.run(f"eventually {users_exec} grep -r {visitors.url}/ {mail_dir}")
     log(f"paid for an order at {visitors.url}; emails link to that address")

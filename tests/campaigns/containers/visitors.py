@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import json
-import re
 import secrets
 import socket
 import ssl
@@ -11,28 +9,39 @@ import threading
 import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing, contextmanager
+from contextlib import contextmanager
 from http.client import HTTPConnection, HTTPException
 from typing import Any, Final
 
 import pyotp
-from playwright.sync_api import expect, sync_playwright
+from playwright.sync_api import expect
 
 from bench.rig.patience import PATIENCE_S
-from services.contracts.credit import REQUESTS_PATH
-from services.contracts.events import INBOX_PATH
-from services.contracts.users import ERASED_CONTACTS_PATH
+from demo.shoppers.accounts import ADDRESS, order_body
+from tests.campaigns.deployed_shop import (
+    CUSTOMER,
+    INTERNAL_PATHS,
+    ORDERS,
+    USERS,
+    ProxyClient,
+    browser_windows,
+    fill_in_checkout,
+    sign_in_to_back_office,
+    submit_checkout,
+)
 from tests.services.pages.journeys import Person
-from tests.support.browser import find_chromium
 
 OWNER_EMAIL: Final = "you@example.com"
 PASSWORD: Final = "copper-lantern-23"
-_ADDRESS: Final = {"name": "Ada", "line1": "Gartenweg 12", "postal_code": "10115", "city": "Berlin", "country": "DE"}
+_SUBDOMAINS: Final = {USERS: "users.", ORDERS: "orders.", "": ""}  # by the prefix of a path
+_RESOLVE_TO_LOOPBACK: Final = "--host-resolver-rules=MAP * 127.0.0.1"
 _TOKEN_REFRESH_INTERVAL_S: Final = 300  # half of a token's lifetime
 
 
-class Visitors:
+class Visitors(ProxyClient):
     """Clients of the shop. `orders` lists the ids of their API orders, and `failures` their failed requests."""
+
+    _unavailable_statuses = (502, 503, 504)
 
     def __init__(self, domain: str, port: int) -> None:
         self.url = f"https://{domain}:{port}".removesuffix(":443")
@@ -40,71 +49,47 @@ class Visitors:
         self.failures: list[str] = []
         self._domain = domain
         self._port = port
-        self._account = {"email": "bob@example.com", "password": "marble-orchard-31"}
         self._session: dict[str, str] = {}
         self._refresh_at = 0.0
         self._tls = ssl.create_default_context()
         self._tls.check_hostname, self._tls.verify_mode = False, ssl.CERT_NONE
 
-    def _send(self, service: str, method: str, path: str, body: Any, headers: dict[str, str]) -> tuple[int, str]:
-        """Return the status and the body, or 0 and the error."""
-        host = f"{service}.{self._domain}".removeprefix("pages.")
-        try:
-            with closing(HTTPConnection(host, self._port)) as connection:
-                tcp_socket = socket.create_connection(("127.0.0.1", self._port), PATIENCE_S)
-                connection.sock = self._tls.wrap_socket(tcp_socket, server_hostname=host)
-                connection.request(method, path, None if body is None else json.dumps(body), headers)
-                response = connection.getresponse()
-                return response.status, response.read().decode()
-        except (OSError, HTTPException) as error:
-            return 0, repr(error)
+    def _route(self, path: str) -> tuple[HTTPConnection, str]:
+        prefix = next(filter(path.startswith, _SUBDOMAINS))
+        host = _SUBDOMAINS[prefix] + self._domain
+        connection = HTTPConnection(host, self._port)
+        tcp_socket = socket.create_connection(("127.0.0.1", self._port), PATIENCE_S)
+        connection.sock = self._tls.wrap_socket(tcp_socket, server_hostname=host)
+        return connection, path.removeprefix(prefix)
 
-    def call(self, service: str, method: str, path: str, body: Any = None, token: str = "") -> str:
-        """Return the response's body. While the shop is unavailable, retry with the same idempotency key."""
-        headers = {"Content-Type": "application/json", "Idempotency-Key": secrets.token_hex(16)}
-        headers |= {"Authorization": f"Bearer {token}"} if token else {}
+    def call(self, method: str, path: str, body: Any = None, token: str = "", **headers: str) -> Any:
+        """While the shop is unavailable, record each failure and retry with the same idempotency key."""
+        headers["Idempotency-Key"] = secrets.token_hex(16)
         deadline_s = time.monotonic() + PATIENCE_S
         while True:
-            status, text = self._send(service, method, path, body, headers)
-            if 200 <= status < 300:
-                return text
-            self.failures.append(f"{time.strftime('%T')} {method} {service}{path}: {status} {text[:300]}")
-            assert status in (0, 502, 503, 504), self.failures[-1]
+            try:
+                return super().call(method, path, body, token, **headers)
+            except (OSError, HTTPException) as error:
+                self.failures.append(f"{time.strftime('%T')} {method} {path}: {error!r:.400}")
             assert time.monotonic() < deadline_s, self.failures[-1]
             time.sleep(0.5)
 
     @contextmanager
-    def _browser_windows(self, count: int) -> Iterator[list[Person]]:
-        """Yield people who share no cookies."""
-        expect.set_options(timeout=PATIENCE_S * 1000)
-        options = ["--host-resolver-rules=MAP * 127.0.0.1"]
-        with (
-            sync_playwright() as driver,
-            driver.chromium.launch(executable_path=find_chromium(), args=options) as browser,
-        ):
-            pages = [
-                browser.new_page(base_url=self.url, locale="en-GB", ignore_https_errors=True) for _ in range(count)
-            ]
-            for page in pages:
-                page.set_default_timeout(PATIENCE_S * 1000)
-            yield [Person(page) for page in pages]
-
-    @contextmanager
     def checking_out(self) -> Iterator[None]:
         """Fill in a guest's checkout form before the block, and submit it afterwards."""
-        with self._browser_windows(1) as (guest,):
-            _fill_in_checkout(guest)
+        with browser_windows(self.url, 1, _RESOLVE_TO_LOOPBACK) as (guest,):
+            fill_in_checkout(guest, "Cup")
             yield
-            self.call("pages", "GET", "/readyz")  # Compose does not wait for the proxy
-            _submit_checkout(guest)
+            self.call("GET", "/readyz")  # Compose does not wait for the proxy
+            submit_checkout(guest)
 
     def pay_for_first_order(self, products_csv: str) -> None:
         """Follow "The first order" from deploy.md in a browser."""
-        self.call("pages", "GET", "/readyz")
-        with self._browser_windows(2) as (owner, customer):
+        self.call("GET", "/readyz")
+        with browser_windows(self.url, 2, _RESOLVE_TO_LOOPBACK) as (owner, customer):
             _open_shop(owner, products_csv)
-            _fill_in_checkout(customer)
-            _submit_checkout(customer)
+            fill_in_checkout(customer, "Cup")
+            submit_checkout(customer)
             owner.page.goto("/staff/orders")
             owner.page.locator("main a[href^='/staff/orders/']").first.click()
             form = owner.expand("Mark as paid")
@@ -113,31 +98,29 @@ class Visitors:
             customer.wait_for_text("#waits", "prepared for shipment")
 
     def check_internal_paths_are_hidden(self) -> None:
-        for service, path in (("orders", INBOX_PATH), ("users", REQUESTS_PATH), ("users", ERASED_CONTACTS_PATH)):
-            status, text = self._send(service, "POST", path, {}, {})
-            assert status in (404, 503), (path, status, text)
+        for api, path in INTERNAL_PATHS:
+            with self.send("POST", api + path, {}) as response:
+                text = response.read().decode()
+            assert response.status in (404, 503), (path, response.status, text)
             assert not text.startswith("{"), f"{path} reached the service: {text}"
 
-    def register(self) -> None:
-        self.call("users", "POST", "/v1/users", self._account | {"name": "Bob", "age": 36})
-
     def request_password_reset(self) -> None:
-        self.call("users", "POST", "/v1/password-resets", {"email": self._account["email"]})
+        self.call("POST", f"{USERS}/v1/password-resets", {"email": CUSTOMER["email"]})
 
     def _token(self, kind: str) -> str:
         if time.monotonic() > self._refresh_at:
-            self._session = json.loads(self.call("users", "POST", "/v1/sessions", self._account))
+            self._session = self.start_session(CUSTOMER)
             self._refresh_at = time.monotonic() + _TOKEN_REFRESH_INTERVAL_S
         return self._session[f"{kind}_token"]
 
     def _buy(self) -> None:
         """Exercise every service. The order is cancelled, because unpaid orders per customer are limited."""
-        self.call("pages", "GET", "/")
-        self.call("users", "GET", "/v1/users/me", token=self._token("account"))
+        self.call("GET", "/")
+        self.call("GET", f"{USERS}/v1/users/me", token=self._token("account"))
         token = self._token("access")
-        order = {"lines": [{"sku": "cup", "quantity": 1}], "ship_to": _ADDRESS}
-        self.orders.append(json.loads(self.call("orders", "POST", "/v1/orders", order, token))["id"])
-        self.call("orders", "POST", f"/v1/orders/{self.orders[-1]}/cancel", {"reason": "test"}, token)
+        order = order_body({"cup": 1}, ship_to=ADDRESS)
+        self.orders.append(self.call("POST", f"{ORDERS}/v1/orders", order, token)["id"])
+        self.call("POST", f"{ORDERS}/v1/orders/{self.orders[-1]}/cancel", {"reason": "test"}, token)
 
     @contextmanager
     def buying(self) -> Iterator[None]:
@@ -160,29 +143,12 @@ class Visitors:
         self._buy()
         assert len(set(self.orders)) == len(self.orders)
         for order in self.orders:
-            self.call("orders", "GET", f"/v1/orders/{order}", token=self._token("access"))
-
-
-def _fill_in_checkout(customer: Person) -> None:
-    customer.page.goto("/")
-    customer.press(re.compile("Cup"))
-    customer.press("Add to cart")
-    customer.press("Go to checkout")
-    customer.page.get_by_label("Country").first.select_option("DE")
-    address = {"Full name": "Ada", "Street": "Gartenweg 12", "Postal code": "10115", "City": "Berlin"}
-    customer.type({"Email": f"ada-{secrets.token_hex(4)}@example.com", **address})
-
-
-def _submit_checkout(customer: Person) -> None:
-    customer.press(re.compile("Order and pay"))
-    customer.wait_for_text("main", "IBAN DE00")
+            self.call("GET", f"{ORDERS}/v1/orders/{order}", token=self._token("access"))
 
 
 def _open_shop(owner: Person, products_csv: str) -> None:
     page = owner.page
-    page.goto("/staff")
-    owner.type({"Email": OWNER_EMAIL, "Password": PASSWORD})
-    owner.press("Sign in")
+    sign_in_to_back_office(owner, {"Email": OWNER_EMAIL, "Password": PASSWORD})
     owner.type({"Password": PASSWORD})
     owner.press("Start setup")
     owner.type({"Authentication code": pyotp.TOTP(page.locator("#secret").inner_text().replace(" ", "")).now()})

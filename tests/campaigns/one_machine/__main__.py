@@ -19,10 +19,11 @@ import pytest
 from bench.rig.environment import ROOT
 from bench.rig.patience import block_until, until
 from services.pages.serving.proxy_files import PERIOD_S
+from tests.campaigns.deployed_shop import CUSTOMER, ORDERS, USERS
 from tests.campaigns.one_machine import break_in
 from tests.campaigns.one_machine.machine import HOST, Machine, base_system, private_network, shell
 from tests.campaigns.one_machine.trading_day import TradingDay
-from tests.campaigns.one_machine.visitors import BANK_DETAILS, ORDERS, OWNER_EMAIL, USERS, Visitors
+from tests.campaigns.one_machine.visitors import BANK_DETAILS, OWNER_EMAIL, Visitors
 from tests.campaigns.verify import NOT_RUN
 from tests.support.fakes.fake_stripe import API_KEY, fake_stripe
 
@@ -51,7 +52,6 @@ _OLD_COPY = "../laptop/my-shop"
 _CHANGE_CHECKOUT = "sed -i 's/<body/<body data-upgraded/' services/pages/templates/base.html"
 _CHECK_PROVIDER = "sudo deploy/server.sh run check-provider fake:open_stripe"
 _RESTORE_NOTICE = "Shipping is paused because the shop was restored"
-_CUSTOMER = {"email": "bob@example.com", "password": "marble-orchard-31"}
 
 
 def log(text: str) -> None:
@@ -303,9 +303,8 @@ def upgrade(machine: Machine, visitors: Visitors) -> None:
 
 def sell_until_destroyed(machine: Machine, visitors: Visitors) -> dict[int, float]:
     """Place orders, then cut the power. Return each order's age in seconds at that moment."""
-    visitors.call("POST", f"{USERS}/v1/users", _CUSTOMER | {"name": "Bob", "age": 52})
-    token = visitors.call("POST", f"{USERS}/v1/sessions", _CUSTOMER)["account_token"]
-    visitors.call("POST", f"{USERS}/v1/users/me/erasure", {"password": _CUSTOMER["password"]}, token)
+    visitors.register(CUSTOMER)
+    visitors.erase(CUSTOMER)
     placed_at = {}
     for _ in range(50):
         time.sleep(0.2)  # think time

@@ -24,8 +24,9 @@ from services.shared.auth.tokens import Role
 from services.shared.store.owners import Service
 from services.shared.store.personal_data import personal_data
 from services.users.authentication.signing_keys import SigningKey, SigningKeys
+from tests.campaigns.deployed_shop import ORDERS, USERS
 from tests.campaigns.one_machine.machine import Machine
-from tests.campaigns.one_machine.visitors import ORDERS, USERS, Visitors
+from tests.campaigns.one_machine.visitors import Visitors
 from tests.support.fakes.mail_server import EmailServer
 
 _GUIDE = (ROOT / "docs/operate/security.md").read_text().partition("### A shop on one machine")[2]
@@ -139,7 +140,7 @@ def _rehearse(machine: Machine, visitors: Visitors, restore_command: str, mail_s
     for path, body in (("", stolen_credentials), ("/refresh", {"refresh_token": session["refresh_token"]})):
         with visitors.send("POST", f"{USERS}/v1/sessions{path}", body) as response:
             assert response.status == 401, response.read()
-    planted = visitors.call("POST", f"{USERS}/v1/sessions", _PLANTED_ADMIN)
+    planted = visitors.start_session(_PLANTED_ADMIN)
     assert visitors.call("GET", f"{USERS}/v1/users/me", token=planted["account_token"])["role"] == "customer"
 
     def has_working_link() -> bool:

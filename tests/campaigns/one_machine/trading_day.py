@@ -6,7 +6,8 @@ from typing import Any
 
 from bench.rig.patience import block_until
 from demo.seed.prices import INVOICING
-from tests.campaigns.one_machine.visitors import ORDERS, USERS, Visitors
+from tests.campaigns.deployed_shop import ORDERS, USERS
+from tests.campaigns.one_machine.visitors import Visitors
 
 _CUSTOMER = {"email": "eve@example.com", "password": "marble-orchard-31"}
 
@@ -18,7 +19,7 @@ class TradingDay:
         self._token = visitors.sign_in()["access_token"]
         self._invoice_numbers: dict[int, str] = {}
         self._call("PUT", "/invoicing", {**INVOICING, "exemption": "A small business charges no tax"})
-        visitors.call("POST", f"{USERS}/v1/users", _CUSTOMER | {"name": "Eve", "age": 52})
+        visitors.register(_CUSTOMER)
         self._sell()
 
     def trade(self) -> None:
@@ -26,8 +27,7 @@ class TradingDay:
         self._sell()
         for order in self._invoice_numbers:
             self._change(order, "shipments", {})
-        token = self._visitors.call("POST", f"{USERS}/v1/sessions", _CUSTOMER)["account_token"]
-        self._visitors.call("POST", f"{USERS}/v1/users/me/erasure", {"password": _CUSTOMER["password"]}, token)
+        self._visitors.erase(_CUSTOMER)
 
     def check(self) -> None:
         """Assert that nothing is lost, and that the next invoice gets a new number."""

@@ -2,42 +2,44 @@
 
 from __future__ import annotations
 
-import json
 import re
 import secrets
 import ssl
 import time
-from collections.abc import Iterator
-from contextlib import closing, contextmanager
-from http.client import HTTPConnection, HTTPResponse, HTTPSConnection
-from typing import Any
+from contextlib import closing
+from http.client import HTTPConnection, HTTPSConnection
+from typing import Any, ClassVar
 
 import pyotp
-from playwright.sync_api import expect, sync_playwright
 
 from bench.rig.patience import PATIENCE_S, block_until
-from services.contracts.credit import REQUESTS_PATH
-from services.contracts.events import INBOX_PATH
-from services.contracts.users import ERASED_CONTACTS_PATH
+from demo.shoppers.accounts import ADDRESS, order_body
+from tests.campaigns.deployed_shop import (
+    INTERNAL_PATHS,
+    ORDERS,
+    USERS,
+    ProxyClient,
+    browser_windows,
+    fill_in_checkout,
+    sign_in_to_back_office,
+    submit_checkout,
+)
 from tests.campaigns.one_machine.machine import HOST, Machine
-from tests.services.pages.journeys import Person
-from tests.support.browser import find_chromium
 
 OWNER_EMAIL = "owner@example.com"
 BANK_DETAILS = 'Zoë "Lamps" \\ $HOME 100%,\nIBAN DE00'  # it must survive systemd's quoting
-USERS = "/api/users"
-ORDERS = "/api/orders"
-_ADDRESS = {"name": "Ada", "line1": "Gartenweg 12", "postal_code": "10115", "city": "Berlin", "country": "DE"}
 
 
-class Visitors:
+class Visitors(ProxyClient):
     """Clients of the shop. They trust the local CA of `machine`, the current server."""
+
+    _default_headers: ClassVar = {"X-Forwarded-For": "198.51.100.7"}  # forged; the proxy must replace it
 
     def __init__(self, machine: Machine, password: str) -> None:
         """Enrol the owner's second factor, create a product, and open the shop."""
         self.machine = machine
         self._account = {"email": OWNER_EMAIL, "password": password}
-        token = self.call("POST", f"{USERS}/v1/sessions", self._account)["account_token"]
+        token = self.start_session(self._account)["account_token"]
         self._enrol({"password": password}, token)
         token = self.sign_in()["access_token"]
         self.call("PUT", f"{ORDERS}/v1/products/cup", {"name": "A cup", "price": 1250, "currency": "EUR"}, token)
@@ -73,28 +75,13 @@ class Visitors:
         ca_file = self.machine.root / "var/lib/caddy/.local/share/caddy/pki/authorities/local/root.crt"
         return HTTPSConnection(host, context=ssl.create_default_context(cafile=ca_file), timeout=30)
 
-    @contextmanager
-    def send(self, method: str, path: str, body: Any = None, token: str = "", **headers: str) -> Iterator[HTTPResponse]:
-        """Send a request with a forged client address, without normalising the path."""
-        headers |= {"Content-Type": "application/json", "Idempotency-Key": secrets.token_hex(16)}
-        headers |= {"X-Forwarded-For": "198.51.100.7"} | ({"Authorization": f"Bearer {token}"} if token else {})
-        with closing(self._connect(HOST)) as connection:
-            connection.request(method, path, None if body is None else json.dumps(body), headers)
-            yield connection.getresponse()
+    def _route(self, path: str) -> tuple[HTTPConnection, str]:
+        return self._connect(HOST), path
 
     def status(self, method: str, path: str, token: str = "", **headers: str) -> int:
         with self.send(method, path, {} if method == "POST" else None, token, **headers) as response:
             response.read()
             return response.status
-
-    def call(self, method: str, path: str, body: Any = None, token: str = "", **headers: str) -> Any:
-        """Return the response's body. Raises OSError if the shop is unavailable."""
-        with self.send(method, path, body, token, **headers) as response:
-            text = response.read().decode()
-        if response.status in (502, 503):
-            raise ConnectionError(f"{path}: {response.status} {text}")
-        assert response.status < 300, f"{path}: {response.status} {text}"
-        return json.loads(text) if "json" in response.headers.get("Content-Type", "") else text
 
     def _code(self) -> str:
         block_until(lambda: self._totp.now() != self._last_code)  # codes are single-use
@@ -102,10 +89,10 @@ class Visitors:
         return self._last_code
 
     def sign_in(self) -> Any:
-        return self.call("POST", f"{USERS}/v1/sessions", self._account | {"code": self._code()})
+        return self.start_session(self._account | {"code": self._code()})
 
     def place_order(self) -> Any:
-        body = {"lines": [{"sku": "cup", "quantity": 1}], "ship_to": _ADDRESS, "payment": {"provider": "bank_transfer"}}
+        body = order_body({"cup": 1}, ship_to=ADDRESS | {"name": "Ada"}, payment={"provider": "bank_transfer"})
         body["contact"] = {"email": f"{secrets.token_hex(6)}@example.com", "language": "en"}
         return self.call("POST", f"{ORDERS}/v1/guest-orders", body)
 
@@ -141,7 +128,7 @@ class Visitors:
         activity = str(self.call("GET", f"{USERS}/v1/users/me/activity", token=session["account_token"]))
         assert "127.0.0.1" in activity, activity
         assert "198.51.100" not in activity
-        for api, path in ((ORDERS, INBOX_PATH), (USERS, REQUESTS_PATH), (USERS, ERASED_CONTACTS_PATH)):
+        for api, path in INTERNAL_PATHS:
             variants = [path, f"/{path}?x", f"{path}/", f"/v1/..{path}", f"/v1/%2e%2e{path}", f"/..{api[4:]}{path}"]
             variants += [
                 path.replace("-", "%2d"),
@@ -172,17 +159,10 @@ class Visitors:
                 assert connection.getresponse().headers["Location"] == f"https://{HOST}/cart?a=1"
 
     def check_in_browser(self) -> None:
-        with _browser() as person:
+        with browser_windows(f"https://{HOST}", 1) as (person,):
+            fill_in_checkout(person, "A cup")
+            submit_checkout(person)
             page = person.page
-            page.goto("/")
-            person.press(re.compile("A cup"))
-            person.press("Add to cart")
-            person.press("Go to checkout")
-            page.get_by_label("Country").first.select_option("DE")
-            address = {"Full name": "Ada", "Street": "Gartenweg 12", "Postal code": "10115", "City": "Berlin"}
-            person.type({"Email": "ada@example.com", **address})
-            person.press(re.compile("Order and pay"))
-            person.wait_for_text("main", "IBAN DE00")
             page.goto(f"{USERS}/")
             path = "/.well-known/jwks.json"
             page.locator(f".opblock-get [data-path='{path}']").click()
@@ -191,19 +171,7 @@ class Visitors:
             assert (response.value.url, response.value.status) == (f"https://{HOST}{USERS}{path}", 200)
 
     def back_office(self) -> str:
-        with _browser() as owner:
-            owner.page.goto("/staff")
-            owner.type(
-                {"Email": OWNER_EMAIL, "Password": self._account["password"], "Authentication code": self._code()}
-            )
-            owner.press("Sign in")
+        with browser_windows(f"https://{HOST}", 1) as (owner,):
+            fields = {"Email": OWNER_EMAIL, "Password": self._account["password"], "Authentication code": self._code()}
+            sign_in_to_back_office(owner, fields)
             return owner.page.get_by_role("main").inner_text()
-
-
-@contextmanager
-def _browser() -> Iterator[Person]:
-    expect.set_options(timeout=PATIENCE_S * 1000)
-    with sync_playwright() as playwright, playwright.chromium.launch(executable_path=find_chromium()) as browser:
-        page = browser.new_page(base_url=f"https://{HOST}", locale="en-GB", ignore_https_errors=True)
-        page.set_default_timeout(PATIENCE_S * 1000)
-        yield Person(page)
