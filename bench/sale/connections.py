@@ -155,7 +155,7 @@ class Connection(asyncio.Protocol):
         if not separator or self._response is None or self._response.done():
             return
         length = _CONTENT_LENGTH.search(head)
-        if b"transfer-encoding: chunked" in head.lower():  # sent by proxies that compress
+        if length is None and b"transfer-encoding: chunked" in head.lower():  # sent by proxies that compress
             if (content := _decode_chunked(body)) is not None:
                 self._received = b""
                 self._response.set_result(Response(int(head[9:12]), head, content))
