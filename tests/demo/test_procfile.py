@@ -25,8 +25,9 @@ OPTIONAL_FEATURES = {
     "SHOP_OVERLAY": "overlay",
     "SHOP_TRUSTED_PROXIES": "10.0.0.0/8",
     "PAGES_FILE_CACHE": "file-cache",
-    "CORS_ORIGINS": "https://app.example",
-    "RETURN_ORIGINS": "https://return.example",
+    # An origin on another machine would make the shop public, and a public shop sells nothing before its setup.
+    "CORS_ORIGINS": "http://localhost:3000",
+    "RETURN_ORIGINS": "http://localhost:3001",
 }
 
 
