@@ -107,9 +107,9 @@ def _entries(module: ModuleType, names: str) -> Iterator[str]:
 def _class(cls: type, module: ModuleType) -> Iterator[str]:
     """Describe a class, including what it inherits from bases that are not public themselves."""
     our_classes = [base for base in reversed(cls.__mro__) if base.__module__.startswith(("kvstore.", "services."))]
-    owners = [base for base in our_classes if base is cls or not hasattr(module, base.__name__)]
+    owners = [base for base in our_classes if base is cls or not _is_public(module, base.__name__)]
     definition = _parse(cls)
-    bases = [name for name in map(ast.unparse, definition.bases) if hasattr(module, name) or name in _STANDARD_BASES]
+    bases = [name for name in map(ast.unparse, definition.bases) if _is_public(module, name) or name in _STANDARD_BASES]
     bases += [ast.unparse(keyword) for keyword in definition.keywords if keyword.arg == "kw_only"]
     header = f"class {cls.__name__}({', '.join(bases)})".removesuffix("()")
     body = [line for owner in owners for line in _fields(owner)]
@@ -123,6 +123,10 @@ def _class(cls: type, module: ModuleType) -> Iterator[str]:
     for name, (code, text) in members.items():
         if not name.startswith("_") and not re.search(r"\. Internal[.:]", text):
             yield from (f"#### `{cls.__name__}.{name}`", code and _code(code), text)
+
+
+def _is_public(module: ModuleType, name: str) -> bool:
+    return hasattr(module, name) and not name.startswith("_")
 
 
 def _fields(cls: type) -> Iterator[str]:

@@ -93,3 +93,8 @@ def test_api_reference_lists_exactly_the_public_names() -> None:
     names = re.findall(r"(?m)^### `(\w+)`", reference.partition("## Returned objects")[0])
     assert sorted(names) == sorted(kvstore.__all__), "update docs/site/python_api.py, and run `make docs`"
     assert not re.search(r"\. Internal[.:]", reference), "the API reference must not list internal names"
+
+
+def test_provider_reference_shows_the_fields_of_private_bases() -> None:
+    reference = (ROOT / "docs/reference/providers.md").read_text(encoding="utf-8")
+    assert "class Refund(kw_only=True):\n    key: str\n    amount: int\n    currency: str\n" in reference
