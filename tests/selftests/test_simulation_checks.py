@@ -104,10 +104,10 @@ def test_snapshot_installs_and_membership_changes_are_counted() -> None:
     cluster.start("d", members=Configuration(cluster.nodes["a"].members))
     leader = cluster.nodes["a"]
     response = Outcome()
-    leader.add_learner(Member("d", "d:1", "", cluster.nodes["d"].node_id, False), response)
+    leader.changes.add_learner(Member("d", "d:1", "", cluster.nodes["d"].node_id, False), response)
     cluster.wait(response)
     cluster.until(lambda: leader.match_index("d") == leader.machine.applied_index)
-    leader.promote("d", promoted := Outcome())
+    leader.changes.promote("d", promoted := Outcome())
     cluster.wait(promoted)
     assert (response.error, promoted.error) == (None, None)
     assert cluster.counts.membership_changes == 2
@@ -121,7 +121,7 @@ def test_snapshot_installs_and_membership_changes_are_counted() -> None:
 
 def test_detects_two_leaders_in_one_term() -> None:
     cluster = start_cluster()
-    engine = cluster.nodes["b"]._engine
+    engine = cluster.nodes["b"]._driver.engine
     engine._core._SyncObj__raftState = 2
     engine.adopt_term(1)
     with expect_violation("election safety", "b (node", "after node", "a leader"):
@@ -131,7 +131,7 @@ def test_detects_two_leaders_in_one_term() -> None:
 def test_detects_leader_elected_without_majority() -> None:
     cluster = start_cluster()
     cluster.isolate("b")
-    engine = cluster.nodes["b"]._engine
+    engine = cluster.nodes["b"]._driver.engine
     engine.tick(campaign=True)
     engine.deliver("c", {"type": "response_vote", "term": engine.term})
     assert engine.is_leader
@@ -171,7 +171,7 @@ def test_detects_leader_missing_a_committed_entry() -> None:
     cluster.isolate("c")
     leader = cluster.nodes["a"]
     cluster.wait(cluster.propose(leader, "c does not have this"))
-    engine = cluster.nodes["c"]._engine
+    engine = cluster.nodes["c"]._driver.engine
     engine.tick(campaign=True)
     cluster.checks.ledger.record_vote("b", cluster.nodes["b"].node_id, engine.term, "c")
     engine.deliver("b", {"type": "response_vote", "term": engine.term})
@@ -186,10 +186,10 @@ def test_detects_commit_that_a_later_leader_lacks(monkeypatch: pytest.MonkeyPatc
     cluster.until(lambda: cluster.leader is not None and cluster.leader.config.name != "a")
     monkeypatch.setattr(ProcessMonitor, "_check_quorum", lambda *_args: None)
     old_leader = cluster.nodes["a"]
-    core = cluster.nodes["a"]._engine._core
-    assert old_leader._engine.is_leader
-    core._SyncObj__raftCommitIndex = old_leader._wal.last_index
-    old_leader._engine.tick()
+    core = cluster.nodes["a"]._driver.engine._core
+    assert old_leader._driver.engine.is_leader
+    core._SyncObj__raftCommitIndex = old_leader.storage.wal.last_index
+    old_leader._driver.engine.tick()
     with expect_violation("leader completeness", "leader of the later term"):
         cluster.run_checks()
 
@@ -198,7 +198,7 @@ def test_detects_vote_for_candidate_with_older_log() -> None:
     cluster = start_cluster()
     cluster.isolate("c")
     cluster.wait(cluster.propose(cluster.nodes["a"], "c does not have this"))
-    engine = cluster.nodes["c"]._engine
+    engine = cluster.nodes["c"]._driver.engine
     wal = cluster.wal("b")
     engine.tick(campaign=True)
     wal.set_term(engine.term, "c")
@@ -313,7 +313,7 @@ def test_detects_removal_of_committed_entry() -> None:
 
 def test_detects_follower_committing_ahead_of_leader() -> None:
     cluster = cluster_with_uncommitted("four")
-    engine = cluster.nodes["b"]._engine
+    engine = cluster.nodes["b"]._driver.engine
     engine._core._SyncObj__raftCommitIndex = cluster.wal("b").last_index
     engine.tick()
     with expect_violation("commit safety", "have committed only up to"):
@@ -330,7 +330,7 @@ def test_detects_follower_committing_conflicting_entry() -> None:
 
 def test_detects_decreasing_commit_index() -> None:
     cluster = start_cluster()
-    engine = cluster.nodes["b"]._engine
+    engine = cluster.nodes["b"]._driver.engine
     engine._core._SyncObj__raftCommitIndex -= 1
     engine.tick()
     with expect_violation("commit safety", "lowers its commit index"):
@@ -355,7 +355,7 @@ def test_detects_old_term_entry_committed_by_counting() -> None:
     leader = cluster.leader
     assert leader is not None
     monitor = cluster.monitor(leader.config.name)
-    term = leader._wal.term_at(2)
+    term = leader.storage.wal.term_at(2)
     with expect_broken_rule("commit safety"):
         monitor._check_quorum(2, term)
 
@@ -433,10 +433,10 @@ def test_detects_acknowledgement_of_conflicting_entry() -> None:
     leader = cluster.leader
     old_leader = cluster.nodes["a"]
     assert leader is not None
-    old_leader._engine.adopt_term(leader.term)
-    old_leader._wal.sync()
-    index = leader._wal.last_index
-    assert old_leader._wal.term_at(index) != leader._wal.term_at(index)
+    old_leader._driver.engine.adopt_term(leader.term)
+    old_leader.storage.wal.sync()
+    index = leader.storage.wal.last_index
+    assert old_leader.storage.wal.term_at(index) != leader.storage.wal.term_at(index)
     with expect_violation("acknowledged is proven"):
         send_and_check(cluster, "a", leader.config.name, AppendReply(leader.term, index + 1, True))
 
@@ -444,7 +444,7 @@ def test_detects_acknowledgement_of_conflicting_entry() -> None:
 def test_detects_match_index_beyond_peer_log() -> None:
     cluster = cluster_with_uncommitted("four")
     leader = cluster.nodes["a"]
-    leader._engine.deliver_ack("c", leader._wal.last_index + 1, True)
+    leader._driver.engine.deliver_ack("c", leader.storage.wal.last_index + 1, True)
     with expect_violation("acknowledged is proven", "a believes that c"):
         cluster.run_checks()
 
@@ -523,7 +523,7 @@ def test_unsynced_truncation_is_not_a_violation() -> None:
     cluster.crash("a")
     cluster.network.heal()
     cluster.start("b")
-    cluster.nodes["b"]._wal.truncate_from(cluster.wal("b").last_index)
+    cluster.nodes["b"].storage.wal.truncate_from(cluster.wal("b").last_index)
     cluster.crash("b")
     cluster.start("b", "a")
     cluster.elect()
@@ -576,7 +576,7 @@ def test_detects_uncommitted_state_at_startup() -> None:
 
 
 def test_detects_whole_log_treated_as_committed_at_startup(monkeypatch: pytest.MonkeyPatch) -> None:
-    build = RaftNode._build_engine
+    build = RaftNode._create_driver
 
     def build_and_commit_all(self: RaftNode) -> None:
         build(self)
@@ -584,7 +584,7 @@ def test_detects_whole_log_treated_as_committed_at_startup(monkeypatch: pytest.M
 
     cluster = cluster_with_uncommitted("four")
     cluster.crash("b")
-    monkeypatch.setattr(RaftNode, "_build_engine", build_and_commit_all)
+    monkeypatch.setattr(RaftNode, "_create_driver", build_and_commit_all)
     with expect_violation("commit safety", "have committed only up to"):
         cluster.start("b")
 
@@ -774,7 +774,7 @@ def test_detects_append_of_rejected_entry() -> None:
     entry = data("four")
     cluster.monitor("a").check_response(entry, None, Unavailable("no"))
     cluster.monitor("a").check_response(data("five"), None, OutcomeUnknown("who knows"))
-    leader._wal.append(entry, leader._wal.last_index + 1, leader.term)
+    leader.storage.wal.append(entry, leader.storage.wal.last_index + 1, leader.term)
     with expect_violation("responses", "after definitively rejecting"):
         cluster.run_checks()
 
@@ -796,7 +796,7 @@ def test_detects_stale_linearizable_read(monkeypatch: pytest.MonkeyPatch) -> Non
 
 def test_detects_configuration_that_differs_from_log() -> None:
     cluster = start_cluster()
-    cluster.nodes["b"]._members = Configuration(cluster.nodes["b"].members[:2])
+    cluster.nodes["b"].peers.members = Configuration(cluster.nodes["b"].members[:2])
     with expect_violation("configuration", "its log says a b c"):
         cluster.run_checks()
 
@@ -811,7 +811,7 @@ def test_detects_joined_node_that_votes_under_a_name_without_its_id(monkeypatch:
 
 def test_detects_engine_with_wrong_voters() -> None:
     cluster = start_cluster()
-    cluster.nodes["b"]._engine.set_members({"a", "b"}, {"c"})
+    cluster.nodes["b"]._driver.engine.set_members({"a", "b"}, {"c"})
     with expect_violation("configuration", "the engine of b"):
         cluster.run_checks()
 
@@ -821,7 +821,7 @@ def test_detects_concurrent_membership_changes(monkeypatch: pytest.MonkeyPatch) 
     monkeypatch.setattr(MembershipChanges, "_is_change_blocked", lambda _self: False)
     cluster.isolate("a")
     for name in ("d", "e"):
-        cluster.nodes["a"].add_learner(Member(name, f"{name}:1", "", f"id-{name}", False), Outcome())
+        cluster.nodes["a"].changes.add_learner(Member(name, f"{name}:1", "", f"id-{name}", False), Outcome())
     with expect_violation("configuration", "is not committed"):
         cluster.time.advance(0.1)
 
@@ -860,7 +860,7 @@ def test_detects_member_that_believes_it_was_removed() -> None:
 
 def test_removed_node_may_stop() -> None:
     cluster = start_cluster()
-    cluster.nodes["a"].remove("c", response := Outcome())
+    cluster.nodes["a"].changes.remove("c", response := Outcome())
     cluster.wait(response)
     cluster.until(lambda: cluster.nodes["c"].failure is not None)
     cluster.time.advance(0.5)

@@ -30,10 +30,10 @@ def test_partitions_and_transfers_break_no_rule() -> None:
 
 def test_detects_vote_while_leader_is_alive() -> None:
     cluster = start_cluster()
-    cluster.nodes["b"]._guard._sticks_to_leader = lambda _now: False  # type: ignore[method-assign]
+    cluster.nodes["b"]._driver.guard._sticks_to_leader = lambda _now: False  # type: ignore[method-assign]
     with expect_violation("leader stickiness", "b considers a vote for c", "the leader a"):
         term = cluster.nodes["b"].term + 1
-        actions = cluster.nodes["b"]._guard.receive("c", RequestVote(term, 100, term - 1), cluster.time.now_s)
+        actions = cluster.nodes["b"]._driver.guard.receive("c", RequestVote(term, 100, term - 1), cluster.time.now_s)
         assert actions
         cluster.run_checks()
 
@@ -41,7 +41,7 @@ def test_detects_vote_while_leader_is_alive() -> None:
 def test_detects_pre_vote_while_leader_is_alive() -> None:
     cluster = start_cluster()
     cluster.silence("a", "c")
-    cluster.nodes["b"]._guard._sticks_to_leader = lambda _now: False  # type: ignore[method-assign]
+    cluster.nodes["b"]._driver.guard._sticks_to_leader = lambda _now: False  # type: ignore[method-assign]
     with expect_violation("leader stickiness", "b considers a pre-vote for c"):
         cluster.time.advance(2.0)
 
@@ -60,7 +60,7 @@ def test_detects_unrequested_transfer() -> None:
 
 def test_detects_isolated_leader_that_keeps_leading() -> None:
     cluster = start_cluster()
-    cluster.nodes["a"]._engine._core._SyncObj__conf.leaderFallbackTimeout = 1e9
+    cluster.nodes["a"]._driver.engine._core._SyncObj__conf.leaderFallbackTimeout = 1e9
     cluster.isolate("a")
     with expect_violation("deaf leader", "heard from only 1 of the voters"):
         cluster.time.advance(3.0)
@@ -68,7 +68,7 @@ def test_detects_isolated_leader_that_keeps_leading() -> None:
 
 def test_detects_needless_resend() -> None:
     cluster = start_cluster()
-    cluster.nodes["a"]._engine.set_next_index("b", cluster.nodes["a"].status().last_index)
+    cluster.nodes["a"]._driver.engine.set_next_index("b", cluster.nodes["a"].status().last_index)
     with expect_violation("appends in order", "to b in term"):
         cluster.commit("more")
 

@@ -20,7 +20,8 @@ from kvstore.raft.health.damage_record import DamageRecord
 from kvstore.raft.log.storage_failure import HEADROOM_BYTES, is_damage_confirmed
 from kvstore.raft.log.wal import Wal
 from kvstore.raft.model.fsm import StateMachine
-from kvstore.raft.snapshot.snapshots import Snapshots, StateDirectory
+from kvstore.raft.snapshot.snapshots import Snapshots
+from kvstore.raft.snapshot.state_directory import StateDirectory
 from kvstore.system.env import Environment, Log
 from kvstore.system.shortage import exhausted_resource, is_io_error
 

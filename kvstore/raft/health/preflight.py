@@ -12,9 +12,14 @@ from typing import TypeVar
 
 from kvstore.protocol.errors import StartupError
 from kvstore.raft.log.wal import Wal
+from kvstore.raft.membership import proofs
+from kvstore.raft.membership.roster import own_identity
+from kvstore.raft.model.config import RaftConfig
 from kvstore.raft.model.fsm import StateMachine
+from kvstore.raft.model.members import newest_configuration
 from kvstore.raft.snapshot.state_directory import StateDirectory
-from kvstore.system.env import Files
+from kvstore.raft.wire.probe import check_not_a_copy
+from kvstore.system.env import Environment, Files
 
 M = TypeVar("M", bound=StateMachine)
 
@@ -43,6 +48,19 @@ def _conflict_error(data_dir: str, reason: str) -> StartupError:
         "docs/operate/operations.md",
         code="log_conflict",
     )
+
+
+async def check_directory(
+    config: RaftConfig, env: Environment, data_dir: str, open_read_only: Callable[[str], StateMachine]
+) -> None:
+    """Raise `StartupError` unless a node may start with this directory. Raises OSError."""
+    check_no_conflict(env.files, data_dir)
+    with open_checked(env.files, data_dir, open_read_only) as (wal, machine):
+        members, _ = newest_configuration(wal.member_entries, machine.members if machine else b"", (0, 0), ())
+    if config.listen_address:
+        credential = members.credential(config.name, wal.node_id)
+        proofs.check_key(env.files, f"{data_dir}/KEY", credential)
+        await check_not_a_copy(env, own_identity(config, wal.node_id), members)
 
 
 @contextmanager

@@ -188,7 +188,8 @@ class _BootstrapTransport(Transport):
     def __init__(
         self, env: Environment, identity: Identity, listen_address: str, bootstrap: Bootstrap, log: Log
     ) -> None:
-        super().__init__(env, identity, listen_address, bootstrap, log, frame_bytes_max=1024)  # fits an id or an error
+        frame_bytes_max = 1024  # fits an id or an error
+        super().__init__(env, identity, listen_address, bootstrap, bootstrap, log, frame_bytes_max=frame_bytes_max)
         self._bootstrap = bootstrap
 
     def check_peer(self, connection: Connection, hello: Hello) -> tuple[str, str] | None:

@@ -48,6 +48,7 @@ class MembershipChanges:
 
     The node keeps `members`, the current configuration, up to date. `contact_timeout_s` is how long a new leader needs
     to hear from every live member. `certify` adds keys and signed membership certificates to a new configuration.
+    `version_of(name, node_id)` returns the version that a node last advertised, or 0.
     """
 
     def __init__(
@@ -56,6 +57,7 @@ class MembershipChanges:
         leader: Consensus,
         wal: Wal,
         send: Callable[[str, Message], None],
+        version_of: Callable[[str, str], int],
         log: Log,
         contact_timeout_s: float = 1.0,
         certify: Callable[[Configuration], Configuration] = lambda new_config: new_config,
@@ -65,6 +67,7 @@ class MembershipChanges:
         self._leader = leader
         self._wal = wal
         self._send = send
+        self._version_of = version_of
         self._log = log
         self.members = Configuration()
         self._has_pending_change = False  # a proposed change has not completed yet
@@ -117,7 +120,7 @@ class MembershipChanges:
         """
         member = members.get(name)
         assert member is not None
-        reported_version = self._leader.version_of(name, member.node_id)
+        reported_version = self._version_of(name, member.node_id)
         if 0 < reported_version < version:
             raise StartupError(
                 f"{name} only supports versions up to {reported_version}, but the cluster is at {version}: upgrade "

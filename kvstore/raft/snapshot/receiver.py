@@ -137,14 +137,14 @@ class SnapshotReceiver:
         env: Environment,
         inspect: Callable[[str], Checkpoint],
         directory: StateDirectory,
-        handler: SnapshotHandler,
         log: Log,
     ) -> None:
         self._resume_timeout_s = RESUME_TIMEOUT_S
         self._env = env
         self._inspect = inspect
         self._directory = directory
-        self._handler = handler
+        self.handler: SnapshotHandler
+        """The owner must assign this before the transport starts."""
         self._log = log
         self._worker = Worker(env)
         self._transfer: _Transfer | None = None
@@ -192,7 +192,7 @@ class SnapshotReceiver:
             inbound.abort(Unavailable("this node is stopping", code="shutting_down"))
             return
         # The node may already have it, for example after a crash mid-install. An error would make the sender back off.
-        if offer.id == self._installed_id or self._handler.is_snapshot_redundant(offer.checkpoint):
+        if offer.id == self._installed_id or self.handler.is_snapshot_redundant(offer.checkpoint):
             inbound.send(Done())
             return
         transfer = self._transfer
@@ -200,7 +200,7 @@ class SnapshotReceiver:
             # Prefer the snapshot that has fully arrived. The sender will retry.
             inbound.abort(Unavailable("another snapshot is being installed", code="unavailable"))
             return
-        rejection = self._handler.snapshot_offered(inbound.peer, offer.checkpoint)
+        rejection = self.handler.snapshot_offered(inbound.peer, offer.checkpoint)
         if rejection is not None:
             inbound.send(Done(rejection.code, rejection.message))
             return
@@ -416,7 +416,7 @@ class SnapshotReceiver:
 
     def _request_install(self, transfer: _Transfer) -> None:
         transfer.install_attempts += 1
-        self._handler.snapshot_received(
+        self.handler.snapshot_received(
             transfer.peer,
             transfer.offer.checkpoint,
             transfer.path,

@@ -147,10 +147,11 @@ class Repair:
         key = proofs.NodeKey.open(files, env.rng, f"{data_dir}/KEY")
         self._roster = roster = Roster(own_identity(config, wal.node_id, key.public), config.members)
         roster.set_members(members, members_at, *committed_configuration(*sources))
-        self._transport = Transport(env, roster.own, config.listen_address, self, log)
+        self._transport = Transport(env, roster.own, config.listen_address, self, self, log)
         self._transport.identity_for = lambda peer: key.sign_identity(roster.own, peer)
         self._transport.on_refused = self._on_refused
-        self._receiver = SnapshotReceiver(env, inspect, self._directory.for_repair(), self, log)
+        self._receiver = SnapshotReceiver(env, inspect, self._directory.for_repair(), log)
+        self._receiver.handler = self
         self._transport.accept_streams(Purpose.SNAPSHOT, self._receiver.accept)
         self._requests = SnapshotRequester(roster, self._transport, self._receiver)
         self._request_timer = Countdown(env.scheduler.call_later)

@@ -3,7 +3,7 @@
 A peer that needs compacted entries receives a checkpoint of the state machine instead. The checkpoint is written in a
 thread and sent over a dedicated connection. Peers that need one while it is still being written share it.
 
-The node decides which peers need a snapshot, which may send one, and how an install affects the log.
+`raft/replicas.py` decides which peers need a snapshot, and `raft/installer.py` whether to install one.
 """
 
 from __future__ import annotations
@@ -18,14 +18,12 @@ from kvstore.protocol.errors import InternalError, KvError, Unavailable
 from kvstore.raft.model.fsm import Checkpoint, StateMachine
 from kvstore.raft.snapshot.files import take_snapshot
 from kvstore.raft.snapshot.messages import Offer
-from kvstore.raft.snapshot.receiver import SnapshotHandler, SnapshotReceiver, Worker
+from kvstore.raft.snapshot.receiver import SnapshotReceiver, Worker
 from kvstore.raft.snapshot.sender import BandwidthLimiter, SnapshotSender
 from kvstore.raft.snapshot.state_directory import StateDirectory
 from kvstore.raft.wire.transport import Purpose, Transport
 from kvstore.system.env import Environment, Log
 from kvstore.system.timing.throttle import Throttle
-
-__all__ = ["SnapshotHandler", "Snapshots", "StateDirectory"]
 
 # Half the throughput of a gigabit link or a modest disk, which leaves the other half for requests.
 BANDWIDTH_BYTES_PER_S = 64 * 1024 * 1024
@@ -57,7 +55,6 @@ class Snapshots:
         machine: StateMachine,
         directory: StateDirectory,
         transport: Transport,
-        handler: SnapshotHandler,
         log: Log,
         *,
         bytes_per_s: int = BANDWIDTH_BYTES_PER_S,
@@ -75,7 +72,8 @@ class Snapshots:
         self._all_finished: asyncio.Event | None = None
         self._is_stopped = False
         self._sent_count = self._failed_count = 0
-        self.receiver = SnapshotReceiver(env, lambda path: machine.inspect(path), directory, handler, log)
+        self.installed_count = 0
+        self.receiver = SnapshotReceiver(env, lambda path: machine.inspect(path), directory, log)
         transport.accept_streams(Purpose.SNAPSHOT, self.receiver.accept)
 
     def send(self, peer: str, done: Done) -> None:
@@ -145,6 +143,7 @@ class Snapshots:
         return {
             "snapshots_sent_total": self._sent_count,
             "snapshots_failed_total": self._failed_count,
+            "snapshots_installed_total": self.installed_count,
             "snapshots_sending": len(self._recipients),
             "snapshot_received_bytes": received_bytes,
             "snapshot_receiving_bytes": total_bytes,

@@ -7,8 +7,8 @@ breaks; retransmission is left to Raft.
 - `send` never blocks. It returns False if the peer's queue is full, and `peer_drained` is called once the queue falls
   below a quarter of `queue_bytes_max`.
 - If a peer reconnects for the same purpose, the old connection is closed before the new one delivers anything.
-- The handler is called on the event loop and, except for `accept` and `check_peer`, never re-entrantly.
-- The handler authorises every handshake, in both directions. Rejections are counted, and logged with a rate limit.
+- The handler is called on the event loop, and never re-entrantly.
+- The gatekeeper authorises every handshake, in both directions. Rejections are counted, and logged with a rate limit.
 
 Streams (`open_stream`, `accept_streams`) are separate, bidirectional connections. Snapshots and relayed client requests
 use them so as not to delay Raft messages.
@@ -43,7 +43,7 @@ from kvstore.system.rate_limited_log import RateLimitedLog
 from kvstore.system.timing.countdown import Countdown
 from kvstore.system.tls.transport import oldest_of_busiest_host
 
-__all__ = ["Connection", "Identity", "Purpose", "StreamHandler", "Transport", "TransportHandler"]
+__all__ = ["Connection", "Gatekeeper", "Identity", "MessageHandler", "Purpose", "StreamHandler", "Transport"]
 
 QUEUE_BYTES_MAX = 16 * 1024 * 1024
 # Reconnect quickly after a peer restarts, but back off while it stays unavailable.
@@ -63,7 +63,7 @@ _TLS_REQUIRED_FRAME = refusal_frame(
 )
 
 
-class TransportHandler(Protocol):
+class Gatekeeper(Protocol):
     def accept(self, identity: Identity) -> tuple[str, str] | None:
         """Return None to accept the peer, or (error code, message) to reject it.
 
@@ -73,6 +73,8 @@ class TransportHandler(Protocol):
     def check_peer(self, identity: Identity) -> tuple[str, str] | None:
         """Recheck a connected peer after a possible configuration change. Must have no side effects."""
 
+
+class MessageHandler(Protocol):
     def peer_up(self, name: str) -> None:
         """Handle a peer becoming available for `send`."""
 
@@ -138,7 +140,8 @@ class Transport:
         env: Environment,
         identity: Identity,
         listen_address: str,
-        handler: TransportHandler,
+        gatekeeper: Gatekeeper,
+        handler: MessageHandler,
         log: Log,
         *,
         queue_bytes_max: int = QUEUE_BYTES_MAX + 1024,  # room for two frames of the largest size, with headers
@@ -149,6 +152,7 @@ class Transport:
         self.identity_for: Callable[[str], Identity] = lambda _peer: self.identity
         self.on_refused: Callable[[str, str], None] = lambda _peer, _code: None
         self._listen_address = listen_address
+        self._gatekeeper = gatekeeper
         self._handler = handler
         self._log = RateLimitedLog(log, env.clock)
         self._created_at = env.clock.monotonic()
@@ -235,7 +239,7 @@ class Transport:
         for connection in list(self._connections):
             if connection.is_open:
                 assert connection.peer_identity is not None
-                rejection = self._handler.check_peer(connection.peer_identity)
+                rejection = self._gatekeeper.check_peer(connection.peer_identity)
                 if rejection is None:
                     continue
                 if connection.purpose is Purpose.RELAY:
@@ -384,7 +388,7 @@ class Transport:
             return "node_identity_changed", f"two nodes are running under the name {local.name}"
         if not connection.dialled and hello.purpose not in (Purpose.MESSAGES, *self._stream_acceptors):
             return "unknown_request", f"{local.name} does not accept {hello.purpose.name.lower()} streams"
-        return self._handler.accept(remote)
+        return self._gatekeeper.accept(remote)
 
     def opened(self, connection: Connection) -> None:
         peer = connection.peer

@@ -113,7 +113,7 @@ class Relay:
         self._usage = Usage()  # bytes in flight for non-admin clients
         self._retry_at: dict[str, float] = {}  # peer -> earliest time to retry
         self._check_timer = Countdown(env.scheduler.call_later)
-        raft.transport.accept_streams(Purpose.RELAY, lambda _peer: _Downstream(self))
+        raft.peers.transport.accept_streams(Purpose.RELAY, lambda _peer: _Downstream(self))
 
     @property
     def waiting(self) -> int:
@@ -123,7 +123,7 @@ class Relay:
     def is_ready(self) -> bool:
         """Whether this node is the leader or is connected to it."""
         leader = self._raft.leader
-        return leader == self._name or (self._can_try(leader) and self._raft.transport.connected(leader))
+        return leader == self._name or (self._can_try(leader) and self._raft.peers.transport.connected(leader))
 
     def stop(self) -> None:
         """Fail all pending requests and close the streams. The relay cannot be used afterwards."""
@@ -156,7 +156,7 @@ class Relay:
             upstream = self._upstreams.get(peer)
             if upstream is None:
                 upstream = self._upstreams[peer] = _Upstream(self, peer)
-                raft.transport.open_stream(peer, Purpose.RELAY, upstream)
+                raft.peers.transport.open_stream(peer, Purpose.RELAY, upstream)
             if not self._check_timer.is_pending:
                 self._check_timer.start(CHECK_INTERVAL_S, self._check_upstreams)
             certificate = None if connection is None else connection.certificate

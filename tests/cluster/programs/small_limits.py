@@ -12,7 +12,7 @@ from typing import Any, NoReturn
 
 from kvstore.cli import main as command
 from kvstore.raft import flush
-from kvstore.raft import node as raft_node
+from kvstore.raft import storage as raft_storage
 from kvstore.raft.health import preflight
 from kvstore.raft.log import wal
 from kvstore.raft.log.wal import Wal
@@ -39,7 +39,7 @@ def use_small_limits(log_tail_bytes: int = LOG_TAIL_BYTES) -> None:
     _patch(flush, "LOG_TAIL_BYTES", log_tail_bytes)
     _patch(wal, "ENTRY_OVERHEAD_BYTES", 0)  # it would leave hardly any entries in such a short tail
     _patch(wal, "_LEGACY_SEGMENT_BYTES", SEGMENT_BYTES)  # older releases run with these limits too
-    _patch(raft_node, "Wal", SmallWal)
+    _patch(raft_storage, "Wal", SmallWal)
     _patch(preflight, "Wal", SmallWal)
     _patch(repair, "Wal", SmallWal)
     _patch(sessions, "_DIRTY_ENTRIES_MAX", SESSION_DIRTY_ENTRIES)

@@ -8,9 +8,10 @@ from types import FrameType
 
 import pytest
 
+from kvstore.raft.applier import APPLY_BATCH_INTERVAL_S
 from kvstore.raft.engine import NOTICE_DELAY_S
 from kvstore.raft.log.wal import Wal
-from kvstore.raft.node import APPLY_BATCH_INTERVAL_S, RaftNode
+from kvstore.raft.node import RaftNode
 from kvstore.raft.wire.connection import Connection
 from tests.kvstore.raft.cluster import Cluster, three_node_cluster
 from tests.kvstore.raft.fixtures import Outcome
@@ -67,7 +68,7 @@ def busy_cluster(names: str = "abc") -> tuple[Cluster, RaftNode, list[RaftNode]]
     leader = cluster.elect()
     for _ in range(20):
         time_write(cluster, leader)
-        if skipped := [cluster.nodes[name] for name in leader._engine._deferred_peers]:
+        if skipped := [cluster.nodes[name] for name in leader._driver.engine._deferred_peers]:
             assert len(skipped) == len(names) // 2
             return cluster, leader, skipped
     raise AssertionError("expected the leader to defer sending to at least one follower")

@@ -56,7 +56,7 @@ def failovers(voters: str, condition: Condition, *, random_only: str = "") -> li
         for position, name in enumerate(followers):
             cluster.nodes[name]._elections._rng = FixedRandom(0.4 + 0.15 * ((position + shift) % len(followers)))
         for name in random_only:
-            cluster.nodes[name]._guard._predecessor = ""
+            cluster.nodes[name]._driver.guard._predecessor = ""
         cluster.commit("to all")
         condition(cluster)
         results.append(lose_leader(cluster))
@@ -93,22 +93,22 @@ def hung_disk(cluster: SlowDiskCluster) -> None:
     scheduler = cluster.schedulers["b"]
     scheduler.delay_s = 0.6
     cluster.write(within_s=1.0)
-    cluster.until(lambda: cluster.nodes["b"].is_syncing)
+    cluster.until(lambda: cluster.nodes["b"].storage.sync.running)
     scheduler.delay_s = 0.0
 
 
 def recently_stalled_disk(cluster: SlowDiskCluster) -> None:
     cluster.schedulers["b"].delay_s = 1.5
     cluster.commit("stalled")
-    cluster.until(lambda: not cluster.nodes["b"].is_syncing)
+    cluster.until(lambda: not cluster.nodes["b"].storage.sync.running)
     cluster.schedulers["b"].delay_s = 0.0
 
 
 def unapplied_entries(cluster: SlowDiskCluster) -> None:
     node = cluster.nodes["b"]
-    node._apply = lambda _now: None
+    node.applier.apply = lambda *_: False
     write(cluster)
-    cluster.time.call_later(0.6, delattr, node, "_apply")
+    cluster.time.call_later(0.6, delattr, node.applier, "apply")
 
 
 def damaged(cluster: SlowDiskCluster) -> None:
@@ -171,7 +171,7 @@ def test_successor_that_alone_loses_the_leader_causes_no_election(monkeypatch: p
     end_suspension(cluster)
     term = cluster.leader.term
     requests = []
-    handlers = cluster.nodes["c"]._guard._handlers
+    handlers = cluster.nodes["c"]._driver.guard._handlers
     handle = handlers[PreVote]
     monkeypatch.setitem(handlers, PreVote, lambda *arguments: requests.append(arguments) or handle(*arguments))
     cluster.network.cut("a", "b")

@@ -13,7 +13,7 @@ def test_tail_counts_the_cost_of_each_entry(monkeypatch: pytest.MonkeyPatch, pay
     monkeypatch.setattr(flush, "LOG_TAIL_BYTES", 64 * 1024)
     cluster, leader = cluster_led_by("a")
     cluster.commit(*(f"{number:{payload_bytes}}" for number in range(2 * retained)))
-    leader._flusher.is_requested = True
+    leader.storage.flusher.is_requested = True
     cluster.time.advance(1.0)
     assert len(cluster.wal("a").entries) == retained
 

@@ -97,7 +97,7 @@ def test_read_started_by_a_callback_during_snapshot_install_completes(is_awaitin
     cluster.until(lambda: leader.received_messages(ReadRequest))
     if is_awaiting_apply:
         leader.send("b", ReadReply(1, leader.received_messages(ReadRequest)[0].id, 60))
-        cluster.until(lambda: node._reads.is_awaiting_apply)
+        cluster.until(lambda: node._driver.reads.is_awaiting_apply)
     install(cluster, 50)
     cluster.wait(next_read)
     assert next_read.error is not None
@@ -111,7 +111,9 @@ def install(cluster: Cluster, index: int) -> None:
     path = f"/data/state/state-{index}"
     files.make_dirs(path)
     files.replace(f"{path}/image", encode_image(index, 1, configuration("abc"), [(index, b"from the snapshot")]))
-    cluster.nodes["b"].snapshot_received("a", Checkpoint(index, 1, configuration("abc").encode()), path, outcome)
+    cluster.nodes["b"].snapshots.receiver.handler.snapshot_received(
+        "a", Checkpoint(index, 1, configuration("abc").encode()), path, outcome
+    )
     cluster.wait(outcome)
     assert outcome.is_ok
 
@@ -132,11 +134,13 @@ def test_installed_snapshot_is_acknowledged_and_survives_power_loss() -> None:
 
 def test_leader_rejects_snapshots() -> None:
     _, leader = cluster_led_by("a")
-    rejection = leader.snapshot_offered("b", Checkpoint(100, 9, b""))
+    rejection = leader.snapshots.receiver.handler.snapshot_offered("b", Checkpoint(100, 9, b""))
     assert rejection is not None
     assert rejection.code == "unavailable"
     outcomes: list[Any] = []
-    leader.snapshot_received("b", Checkpoint(100, 9, b""), "/data/state/state-7", outcomes.append)
+    leader.snapshots.receiver.handler.snapshot_received(
+        "b", Checkpoint(100, 9, b""), "/data/state/state-7", outcomes.append
+    )
     assert [error.code for error in outcomes] == ["unavailable"]
 
 
@@ -150,7 +154,7 @@ def test_peer_gets_probes_instead_of_appends_during_snapshot() -> None:
     leader.machine.flush()
     cluster.wal("a").drop_before(leader.machine.applied_index, 0)
     lagging_peer = ScriptedPeer(cluster, "c", "a")
-    cluster.until(lambda: "c" in leader._replicas._receiving)
+    cluster.until(lambda: "c" in leader._driver.replicas._receiving)
     lagging_peer.inbox.clear()
     cluster.time.advance(5 * ELECTION_MAX_S)
     assert lagging_peer.received_messages(AppendEntries) == []
@@ -215,7 +219,7 @@ def test_dead_leader_is_replaced_within_election_timeout() -> None:
 def test_higher_term_causes_election_without_data_loss() -> None:
     cluster, leader = cluster_led_by("a")
     cluster.commit("x")
-    leader._engine.adopt_term(leader.term + 5)
+    leader._driver.engine.adopt_term(leader.term + 5)
     leader._wake()
     new_leader = cluster.elect()
     assert new_leader.term > 5
@@ -287,13 +291,13 @@ def test_proposal_outcome_is_unknown_if_tick_fails_after_append(monkeypatch: pyt
     for name in "abc":
         cluster.start(name)
     leader = cluster.elect()
-    tick = leader._tick
+    tick = leader._driver._tick
 
     def failing_tick(now: float) -> None:
         tick(now)
         raise MemoryError
 
-    monkeypatch.setattr(leader, "_tick", failing_tick)
+    monkeypatch.setattr(leader._driver, "_tick", failing_tick)
     response = cluster.propose(leader, "in the log")
     cluster.wait(response)
     assert isinstance(response.error, OutcomeUnknown)

@@ -17,7 +17,7 @@ def slow_down_disks(cluster: Cluster, sync_s: float) -> RaftNode:
     leader = cluster.elect()
     cluster.time.advance(2.0)
     for node in cluster.nodes.values():
-        node._sync._uses_thread = True
+        node.storage.sync._uses_thread = True
     cluster.time.thread_s = sync_s
     return leader
 
@@ -101,13 +101,13 @@ def test_sync_uses_thread_during_flush_or_compaction(monkeypatch: pytest.MonkeyP
     def is_threaded() -> bool:
         response = cluster.propose(leader, "x")
         cluster.time.advance(0.0)
-        running = leader._sync.running
+        running = leader.storage.sync.running
         cluster.wait(response)
         return running
 
     assert not is_threaded()
-    leader._flusher.is_requested = True
-    cluster.until(lambda: leader._flusher.running)
+    leader.storage.flusher.is_requested = True
+    cluster.until(lambda: leader.storage.flusher.running)
     assert is_threaded()
     cluster.time.advance(1.0)
     assert not is_threaded()
@@ -122,6 +122,6 @@ def test_long_log_is_dropped_in_batches_without_another_flush(monkeypatch: pytes
     leader = cluster.elect()
     for number in range(20):
         cluster.commit(number)
-    leader._flusher.is_requested = True
-    cluster.until(lambda: leader._wal.first_index == leader.machine.applied_index)
-    assert leader._wal.member_entries == []
+    leader.storage.flusher.is_requested = True
+    cluster.until(lambda: leader.storage.wal.first_index == leader.machine.applied_index)
+    assert leader.storage.wal.member_entries == []

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import random
 from collections.abc import Callable, Iterable
+from types import SimpleNamespace
 from typing import Any, cast
 
 from kvstore.protocol import codec, model, versions
@@ -167,7 +168,9 @@ class FakeRaft:
 
     def __init__(self, auto_complete: bool = False) -> None:
         self.machine = FakeMachine()
-        self.transport = FakeTransport()
+        self.peers = SimpleNamespace(transport=FakeTransport())
+        self.changes = self
+        self.snapshots = SimpleNamespace(statistics=dict)
         self.auto_complete = auto_complete
         self.is_leader = True
         self.term = 1
@@ -188,8 +191,8 @@ class FakeRaft:
         self.on_fatal: Callable[[KvError], None] = lambda error: None
         self.failure: KvError | None = None
         self.clocks = FakeClockPoller()
-        self.apply_times = Meter()
-        self.sync_times = Meter()
+        self.applier = SimpleNamespace(times=Meter())
+        self.storage = SimpleNamespace(sync_times=Meter())
         self.node_id = "a"
         self.running = False
         self.started = False
@@ -235,9 +238,6 @@ class FakeRaft:
     def confirm(self, error: KvError | None = None) -> None:
         """Complete the oldest read barrier, with `error` if given."""
         self.barriers.pop(0)(error)
-
-    def snapshot_statistics(self) -> dict[str, int]:
-        return {}
 
     def status(self) -> FakeStatus:
         return FakeStatus()

@@ -69,78 +69,17 @@ class ConductMonitor:
         # (peer, term) -> lowest index that the peer has rejected on this connection since its last acknowledgement
         self._lowest_rejected_indexes: dict[tuple[str, int], int] = {}
         self._hook_node(raft)
-        self._hook_appends(raft)
+        self._hook_driver(raft._driver)
 
     def _hook_node(self, raft: Any) -> None:
-        build_engine = raft._build_engine
-        tick = raft._tick
-        peer_down = raft.peer_down
-        send = raft._transport.send
-        run_actions = raft._run_actions
-        extend_timeouts = raft._extend_peer_timeouts
-
-        def extend_timeouts_hook(blocked_at: float) -> None:
-            if (now := raft._env.clock.monotonic()) - blocked_at > _BLOCKED_THRESHOLD_S:
-                self._quorum_timer_start = now
-            extend_timeouts(blocked_at)
-
-        def run_actions_hook(actions: list[Action], now: float) -> None:
-            if any(isinstance(action, Campaign) for action in actions):
-                self._campaign = (raft._engine.term + 1, self._monitor.configuration())
-            run_actions(actions, now)
-
-        def build_engine_hook() -> None:
-            build_engine()
-            self._hook_guard()
-            self._hook_replicas()
-
-        def tick_hook(now: float) -> None:
-            tick(now)
-            if raft._engine.is_leader:
-                self._monitor._run_check(self._check_quorum_contact, now)
-
-        def peer_down_hook(name: str) -> None:
-            if name in (self._leader, raft._engine.leader):
-                self._leader_contact_at = -math.inf
-            peer_down(name)
-
-        def send_hook(peer: str, body: bytes) -> bool:
-            if body[1] == _REQUEST_VOTE_TAG:
-                self._monitor._run_check(self._check_vote_request, messages.decode(body))
-            return send(peer, body)  # type: ignore[no-any-return]
-
-        raft._run_actions = run_actions_hook
-        raft._extend_peer_timeouts = extend_timeouts_hook
-        raft._build_engine = build_engine_hook
-        raft._tick = tick_hook
-        raft.peer_down = peer_down_hook
-        raft._transport.send = send_hook
-        self._hook_guard()
-
-    def _hook_guard(self) -> None:
-        guard = self._raft._guard
-        receive = guard.receive
-
-        def receive_hook(peer: str, message: Message, now: float) -> list[Action]:
-            term = self._raft._engine.term
-            actions: list[Action] = receive(peer, message, now)
-            self._monitor._run_check(self._check_received, peer, message, term, now, actions)
-            return actions
-
-        guard.receive = receive_hook
-
-    def _hook_appends(self, raft: Any) -> None:
-        outbox = raft._outbox
-        add_append = outbox.add_append
+        create_driver = raft._create_driver
         peer_up = raft.peer_up
         peer_down = raft.peer_down
+        send = raft.peers.transport.send
 
-        def add_append_hook(peer: str, append: dict[str, Any], position: int) -> bool:
-            if append["entries"]:
-                self._monitor._run_check(
-                    self._check_append_order, peer, append["term"], append["prevLogIdx"] + 1, len(append["entries"])
-                )
-            return add_append(peer, append, position)  # type: ignore[no-any-return]
+        def create_driver_hook() -> None:
+            create_driver()
+            self._hook_driver(raft._driver)
 
         def peer_up_hook(name: str) -> None:
             self._sent_positions.pop(name, None)
@@ -150,15 +89,69 @@ class ConductMonitor:
 
         def peer_down_hook(name: str) -> None:
             self._sent_positions.pop(name, None)
+            if name in (self._leader, raft._driver.engine.leader):
+                self._leader_contact_at = -math.inf
             peer_down(name)
 
-        outbox.add_append = add_append_hook
+        def send_hook(peer: str, body: bytes) -> bool:
+            if body[1] == _REQUEST_VOTE_TAG:
+                self._monitor._run_check(self._check_vote_request, messages.decode(body))
+            return send(peer, body)  # type: ignore[no-any-return]
+
+        raft._create_driver = create_driver_hook
         raft.peer_up = peer_up_hook
         raft.peer_down = peer_down_hook
+        raft.peers.transport.send = send_hook
+
+    def _hook_driver(self, driver: Any) -> None:
+        tick = driver._tick
+        run_actions = driver._run_actions
+        extend_timeouts = driver._extend_peer_timeouts
+        add_append = driver._outbox.add_append
+
+        def extend_timeouts_hook(blocked_at: float) -> None:
+            if (now := driver._env.clock.monotonic()) - blocked_at > _BLOCKED_THRESHOLD_S:
+                self._quorum_timer_start = now
+            extend_timeouts(blocked_at)
+
+        def run_actions_hook(actions: list[Action], now: float) -> None:
+            if any(isinstance(action, Campaign) for action in actions):
+                self._campaign = (driver.engine.term + 1, self._monitor.configuration())
+            run_actions(actions, now)
+
+        def tick_hook(now: float) -> None:
+            tick(now)
+            if driver.engine.is_leader:
+                self._monitor._run_check(self._check_quorum_contact, now)
+
+        def add_append_hook(peer: str, append: dict[str, Any], position: int) -> bool:
+            if append["entries"]:
+                self._monitor._run_check(
+                    self._check_append_order, peer, append["term"], append["prevLogIdx"] + 1, len(append["entries"])
+                )
+            return add_append(peer, append, position)  # type: ignore[no-any-return]
+
+        driver._run_actions = run_actions_hook
+        driver._extend_peer_timeouts = extend_timeouts_hook
+        driver._tick = tick_hook
+        driver._outbox.add_append = add_append_hook
+        self._hook_guard()
         self._hook_replicas()
 
+    def _hook_guard(self) -> None:
+        guard = self._raft._driver.guard
+        receive = guard.receive
+
+        def receive_hook(peer: str, message: Message, now: float) -> list[Action]:
+            term = self._raft._driver.engine.term
+            actions: list[Action] = receive(peer, message, now)
+            self._monitor._run_check(self._check_received, peer, message, term, now, actions)
+            return actions
+
+        guard.receive = receive_hook
+
     def _hook_replicas(self) -> None:
-        replicas = self._raft._replicas
+        replicas = self._raft._driver.replicas
         append_dropped = replicas.on_append_dropped
         snapshot_sent = replicas._on_snapshot_sent
 
@@ -251,7 +244,7 @@ class ConductMonitor:
                 self._actual_sent_indexes.setdefault(peer, last_index)
         elif reply.next_index < self._lowest_rejected_indexes.get((peer, reply.term), math.inf):
             self._lowest_rejected_indexes[peer, reply.term] = reply.next_index
-            resume_index = max(reply.next_index, self._raft._guard._acked_indexes.get(peer, 0) + 1)
+            resume_index = max(reply.next_index, self._raft._driver.guard._acked_indexes.get(peer, 0) + 1)
             self._sent_positions[peer] = (
                 reply.term,
                 min(last_index, resume_index - 1) if is_known else resume_index - 1,
@@ -274,8 +267,8 @@ class ConductMonitor:
         self._sent_positions[peer] = (term, first_index + count - 1)
 
     def _check_quorum_contact(self, now: float) -> None:
-        term = self._raft._engine.term
-        configuration = self._raft._members
+        term = self._raft._driver.engine.term
+        configuration = self._raft.peers.members
         if term != self._leader_term or configuration is not self._last_configuration:
             # The timeout restarts after an election or a configuration change.
             self._leader_term = term

@@ -72,13 +72,13 @@ async def _wait_for_stable_leader(world: World) -> Machine:
 def _is_snapshot_pending(leader: Machine) -> bool:
     """Return whether a peer needs a snapshot. An interrupted snapshot is retried only after several seconds."""
     assert leader.node is not None
-    return bool(leader.node.raft._replicas._need_snapshot)
+    return bool(leader.node.raft._driver.replicas._need_snapshot)
 
 
 def _all_connected(world: World) -> bool:
     nodes = {name: machine.node for name, machine in world.machines.items()}
     return all(
-        node is not None and (name == other or node.raft._transport.connected(other))  # type: ignore[attr-defined]
+        node is not None and (name == other or node.raft.peers.transport.connected(other))  # type: ignore[attr-defined]
         for name, node in nodes.items()
         for other in nodes
     )

@@ -54,8 +54,8 @@ class ProcessMonitor:
         self.node_id = raft.node_id
         self.has_joined = not machine.is_initial_member  # the simulation's own record, not the node's
         self.alive = True
-        self.wal = raft._wal
-        self.entries = raft._wal.entries  # the log mutates this list in place
+        self.wal = raft.storage.wal
+        self.entries = raft.storage.wal.entries  # the log mutates this list in place
         self.engine: Engine
         self.core: Any  # the underlying pysyncobj object
         self.leader_term = 0  # the last term in which this node led
@@ -332,7 +332,7 @@ class ProcessMonitor:
     # --- the engine ---------------------------------------------------------------------------------------------------
 
     def _hook_engine(self) -> None:
-        engine: Any = self.raft._engine
+        engine: Any = self.raft._driver.engine
         self.engine, self.core = engine, engine._core
         self.engine_commit = 0
         self.commit = self.raft.committed
@@ -478,13 +478,15 @@ class ProcessMonitor:
     # --- promises to peers --------------------------------------------------------------------------------------------
 
     def _hook_transport(self) -> None:
-        transport: Any = self.raft._transport
+        transport: Any = self.raft.peers.transport
         send = transport.send
         last_promise: tuple[str, bytes, int] = ("", b"", 0)
 
         def send_hook(peer: str, body: bytes) -> bool:
             nonlocal last_promise
-            if self.raft._is_sole_voter:  # it commits by syncing, and may tell a learner before it applies the entry
+            if (
+                self.raft._driver._is_sole_voter
+            ):  # it commits by syncing, and may tell a learner before it applies the entry
                 self._run_check(self.check_commit)
             if body[1] in _PROMISE_TAGS and last_promise != (promise := (peer, body, self.disk.removals_in_memory)):
                 last_promise = promise  # heartbeat replies are identical, so check only the first
@@ -621,7 +623,7 @@ class ProcessMonitor:
         raft: Any = self.raft
         propose = raft.propose_entry
         read_index = raft.read_index
-        build_engine = raft._build_engine
+        create_driver = raft._create_driver
 
         def propose_hook(entry: bytes, done: Callable[[Any, KvError | None], None]) -> None:
             def on_response(result: Any, error: KvError | None) -> None:
@@ -629,7 +631,7 @@ class ProcessMonitor:
                 done(result, error)
 
             if entry[0] == _DATA and isinstance(raft.machine, StoreMachine):
-                self.checks.redis_time.on_proposed(entry[1:], len(raft._members.voters))
+                self.checks.redis_time.on_proposed(entry[1:], len(raft.peers.members.voters))
             propose(entry, on_response)
 
         def read_index_hook(done: Callable[[KvError | None], None]) -> None:
@@ -642,14 +644,14 @@ class ProcessMonitor:
 
             read_index(on_ready)
 
-        def build_engine_hook() -> None:
-            build_engine()
+        def create_driver_hook() -> None:
+            create_driver()
             self._hook_engine()
             self.after_step()
 
         raft.propose_entry = propose_hook
         raft.read_index = read_index_hook
-        raft._build_engine = build_engine_hook
+        raft._create_driver = create_driver_hook
 
     def check_response(self, entry: bytes, result: Any, error: KvError | None) -> None:
         if error is None:
@@ -700,20 +702,19 @@ class ProcessMonitor:
     def check_members(self) -> None:
         raft = self.raft
         core = self.core
-        self.checked_members, self.checked_voters = raft._members, core._SyncObj__otherNodes
+        self.checked_members, self.checked_voters = raft.peers.members, core._SyncObj__otherNodes
         expected = self.configuration()
         self._count_old_configuration()
-        if raft._members.is_voter(self.name) and not self._may_vote(expected):
+        if raft.peers.members.is_voter(self.name) and not self._may_vote(expected):
             message = f"{self.name} has joined, but votes in {describe_members(expected)}, which lacks its id"
             raise InvariantViolation("configuration", message)
         expected_members = tuple(
             replace(member, voter=False) if member.name == self.name and not self._may_vote(expected) else member
             for member in expected.members
         )
-        if raft._members.members != expected_members:
-            message = (
-                f"{self.name} uses {describe_members(raft._members)}, but its log says {describe_members(expected)}"
-            )
+        if raft.peers.members.members != expected_members:
+            used = describe_members(raft.peers.members)
+            message = f"{self.name} uses {used}, but its log says {describe_members(expected)}"
             raise InvariantViolation("configuration", message)
         voters = {node.id for node in core._SyncObj__otherNodes}
         learners = {node.id for node in core._SyncObj__readonlyNodes}

@@ -139,10 +139,10 @@ class Checks:
             self.on_boot(machine)
             monitor = self.monitors[machine.name]
         raft = monitor.raft
-        if raft._failure is not monitor.checked_failure:
+        if raft.failure is not monitor.checked_failure:
             self._check_failure(monitor)
         if (
-            raft._members is not monitor.checked_members
+            raft.peers.members is not monitor.checked_members
             or monitor.core._SyncObj__otherNodes is not monitor.checked_voters
         ):
             try:
@@ -272,7 +272,7 @@ class Checks:
             raise InvariantViolation("log matching", message, index)
 
     def _check_failure(self, monitor: ProcessMonitor) -> None:
-        monitor.checked_failure = failure = monitor.raft._failure
+        monitor.checked_failure = failure = monitor.raft.failure
         if failure is None:
             return
         expected: set[str] = getattr(monitor.machine, "expected_failures", set())
@@ -332,8 +332,8 @@ class Checks:
         for monitor in self.monitors.values():
             raft, wal, disk = monitor.raft, monitor.wal, monitor.disk
             role = "down" if not monitor.alive else "leader" if monitor.engine.is_leader else "follower"
-            if monitor.alive and raft._failure is not None:
-                role = f"failed ({raft._failure.code})"
+            if monitor.alive and raft.failure is not None:
+                role = f"failed ({raft.failure.code})"
             terms = "".join(
                 f"; at {index} {_describe_term(wal.term_at(index), disk.term_at(index))}"
                 for index in sorted(set(indexes))

@@ -486,7 +486,7 @@ class Machine:
         if self.node is None:
             return False
         raft: Any = self.node.raft
-        return not raft._flusher.running and not raft._snapshots.is_using_machine
+        return not raft.storage.flusher.running and not raft.snapshots.is_using_machine
 
     def block(self, seconds: float) -> None:
         """Block the machine for `seconds`, or only the worker thread if called from one."""

@@ -31,7 +31,7 @@ from kvstore.protocol import model
 from kvstore.protocol.errors import KvError
 from kvstore.protocol.model import Member
 from kvstore.raft import engine, flush
-from kvstore.raft import node as raft_node
+from kvstore.raft import storage as raft_storage
 from kvstore.raft.health import preflight
 from kvstore.raft.log import wal as write_ahead_log
 from kvstore.raft.log.storage_failure import StorageFailure
@@ -156,7 +156,7 @@ def _small_limits(rng: Random, overrides: Mapping[str, int]) -> Iterator[None]:
         (engine, "APPEND_BYTES_MAX", append_bytes),
         # An entry and its header must fit in an append, or the engine would split it.
         (batcher, "ENTRY_BYTES_MAX", min(batcher.ENTRY_BYTES_MAX, append_bytes - 64)),
-        (raft_node, "Wal", SmallWal),
+        (raft_storage, "Wal", SmallWal),
         (preflight, "Wal", SmallWal),
         (repair, "Wal", SmallWal),
         (write_ahead_log, "SEGMENT_BYTES", segment_bytes),

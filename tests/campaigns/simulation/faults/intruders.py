@@ -37,7 +37,7 @@ class Intruders:
     def on_boot(self, machine: Machine) -> None:
         if machine.node is not None:
             raft = cast("Any", machine.node.raft)
-            self._stolen_credentials[raft.node_id] = raft._roster, raft._key
+            self._stolen_credentials[raft.node_id] = raft.peers.roster, raft.peers._key
 
     def attack(self, victim: Machine) -> None:
         """Run every attack. Must be called as a callback of the victim's process."""
@@ -51,9 +51,9 @@ class Intruders:
         if not applied.number:
             return
         for identity, key in self._outsiders(raft, applied) + self._former_members(raft):
-            if raft.accept(key.sign_identity(replace(identity, key=key.public), victim.name)) is None:
+            if raft.peers.accept(key.sign_identity(replace(identity, key=key.public), victim.name)) is None:
                 self._send_forgeries(raft, identity.name)
-        for learner in sorted(applied.learners - raft._roster.voters - {victim.name}):
+        for learner in sorted(applied.learners - raft.peers.roster.voters - {victim.name}):
             self._send_forgeries(raft, learner)
         if voters := sorted(applied.voters - {victim.name}):
             # The first term must be rejected. The second is the highest that earlier versions accepted, and the cluster
@@ -76,7 +76,7 @@ class Intruders:
                 cluster_id, "stranger", "id", member_at=(_HUGE_NUMBER, _HUGE_NUMBER), admissions=(forged_admission,)
             )
         ]
-        if credential.name != raft.config.name and raft._members.has_member(member.name, member.node_id):
+        if credential.name != raft.config.name and raft.peers.members.has_member(member.name, member.node_id):
             identities.append(Identity(cluster_id, member.name, member.node_id))
         return [(identity, _ATTACKER_KEY) for identity in identities]
 
@@ -88,13 +88,15 @@ class Intruders:
         identities = []
         for node_id, (roster, key) in self._stolen_credentials.items():
             identity = roster.own
-            is_member = ledger.is_member(identity.name, node_id) or raft._members.has_member(identity.name, node_id)
+            is_member = ledger.is_member(identity.name, node_id) or raft.peers.members.has_member(
+                identity.name, node_id
+            )
             if node_id in ledger.removed and not is_member and identity.name != raft.config.name:
                 identities.append((replace(identity, member_at=(_HUGE_NUMBER, _HUGE_NUMBER)), key))
         return identities
 
     def _send_forgeries(self, raft: Any, name: str) -> None:
-        wal = raft._wal
+        wal = raft.storage.wal
         term = wal.term + 1000
         entry = bytes([EntryKind.NOOP]) + b"forged"
         for message in (

@@ -1300,7 +1300,7 @@ class Nemesis:
                 f"{self._fake_learner_count}",
                 voter=False,
             )
-            leader.process.run(leader.node.raft.add_learner, fake_learner, lambda _error: None)
+            leader.process.run(leader.node.raft.changes.add_learner, fake_learner, lambda _error: None)
         if self.rng.random() < 0.5:
             self._propose_many(leader, 1)
         for machine in isolated if has_slow_disks else []:
@@ -1439,12 +1439,12 @@ class Nemesis:
         if self.rng.random() < 0.5:
             body = self.rng.choice(MALFORMED_FRAMES)
         else:
-            wal = receiver_raft._wal
+            wal = receiver_raft.storage.wal
             body = messages.encode(
-                self._invalid_append(max(sender_raft._engine.term, 1), wal.last_index, wal.last_term)
+                self._invalid_append(max(sender_raft._driver.engine.term, 1), wal.last_index, wal.last_term)
             )
         # Bypass the hook on `transport.send`, or the checks would treat the junk as the node's own message.
-        transport = sender_raft._transport
+        transport = sender_raft.peers.transport
         sender.process.run(type(transport).send, transport, receiver.name, body)
 
     def _invalid_append(self, term: int, last_index: int, last_term: int) -> messages.AppendEntries:
@@ -1611,7 +1611,7 @@ class Nemesis:
 
     def _hook_snapshots(self, machine: Machine) -> None:
         assert machine.node is not None
-        receiver: Any = machine.node.raft._snapshots.receiver  # type: ignore[attr-defined]
+        receiver: Any = machine.node.raft.snapshots.receiver  # type: ignore[attr-defined]
         verify = receiver._verify
 
         def verify_hook(transfer: Any) -> list[int]:
@@ -1712,7 +1712,7 @@ class Nemesis:
 
         def force_snapshot() -> None:
             if raft.is_leader:
-                raft._replicas.schedule_snapshot(peer)
+                raft._driver.replicas.schedule_snapshot(peer)
                 raft._wake()
 
         leader.process.run(force_snapshot)
@@ -1775,8 +1775,8 @@ class Nemesis:
                 )
             for other in world.machines.values():
                 raft: Any = other.node and other.node.raft
-                if raft is not None and raft.transport.connected(name) and node.options.cluster_id:
-                    peer = raft.transport._links[name].connection.peer_identity
+                if raft is not None and raft.peers.transport.connected(name) and node.options.cluster_id:
+                    peer = raft.peers.transport._links[name].connection.peer_identity
                     if peer.cluster_id != world.cluster_id:
                         world.fail(
                             IDENTITY_RULE, f"{other.name} is connected to {name}, which belongs to another cluster"

@@ -58,7 +58,7 @@ def capture_state(machine: Machine) -> NodeState:
         return NodeState(name=machine.name, failure=machine.broken_reason)
     raft = node.raft
     status = raft.status()
-    wal = raft._wal  # type: ignore[attr-defined]  # the interface does not expose the log
+    wal = raft.storage.wal  # type: ignore[attr-defined]  # the interface does not expose the log
     try:
         entries = wal.load_payloads(wal.entries)
     except OSError:  # the disk is failing, so show only the entries in memory

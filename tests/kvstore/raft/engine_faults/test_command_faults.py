@@ -257,7 +257,7 @@ def test_fault_10_ours_disconnects_unauthenticated_peer(sent: bytes) -> None:
     cluster.time.advance(0.01)
     assert attacker.is_lost
     assert executed_markers == []
-    assert sum(node._transport.refused.values()) == 1
+    assert sum(node.peers.transport.refused.values()) == 1
     assert node.failure is None
 
 

@@ -18,10 +18,10 @@ import pytest
 from pysyncobj.journal import FileJournal, MetaStorer
 
 from kvstore.protocol.errors import Unavailable
+from kvstore.raft.applier import APPLY_BATCH_INTERVAL_S
 from kvstore.raft.engine import NOTICE_DELAY_S
 from kvstore.raft.log.sync import VERY_SLOW_SYNC_S
 from kvstore.raft.log.wal import Wal
-from kvstore.raft.node import APPLY_BATCH_INTERVAL_S
 from kvstore.raft.wire.messages import AppendEntries, AppendReply, ReadProbe, RequestVote, TermNotice, VoteReply
 from tests.kvstore.raft.cluster import Cluster, ScriptedPeer, three_node_cluster
 from tests.kvstore.raft.fixtures import NOOP, LoneNode, acked_index, append, data
@@ -361,7 +361,7 @@ def test_fault_16_ours_waits_for_slow_disk(monkeypatch: pytest.MonkeyPatch) -> N
     wal = cluster.wal("a")
     response = cluster.propose(node, "x")
     cluster.until(lambda: wal.last_index > wal.durable_index)
-    assert node._sync.running
+    assert node.storage.sync.running
     assert not response.is_done
     assert cluster.machine("a").payloads == [b"makes it slow"] * 2
     cluster.wait(response)
@@ -375,7 +375,7 @@ def test_fault_16_ours_accepts_proposals_during_slow_sync(monkeypatch: pytest.Mo
     cluster.elect()
     slow_down_disk(cluster, monkeypatch)
     responses = [cluster.propose(node, 0)]
-    cluster.until(lambda: node._sync.running)
+    cluster.until(lambda: node.storage.sync.running)
     responses += [cluster.propose(node, number) for number in range(1, 4)]
     cluster.wait(*responses)
     assert [response.error for response in responses] == [None] * 4

@@ -38,7 +38,7 @@ def test_fault_07_ours_accepts_one_change_at_a_time() -> None:
     cluster.time.advance(1.0)  # wait for the node ids to be recorded
     responses = [Outcome(), Outcome(), Outcome()]
     for name, response in zip("def", responses, strict=True):
-        leader.add_learner(new_learner(name), response)
+        leader.changes.add_learner(new_learner(name), response)
     assert [response.error and response.error.code for response in responses] == [
         None,
         "membership_busy",
@@ -47,7 +47,7 @@ def test_fault_07_ours_accepts_one_change_at_a_time() -> None:
     cluster.wait(responses[0])
     assert responses[0].is_ok
     retry = Outcome()
-    leader.add_learner(new_learner("e"), retry)
+    leader.changes.add_learner(new_learner("e"), retry)
     cluster.wait(retry)
     assert retry.is_ok
     assert [member.name for member in leader.members] == ["a", "b", "c", "d", "e"]
@@ -66,14 +66,14 @@ def test_fault_07_ours_leader_transfers_leadership_and_leaves() -> None:
     rejected = Outcome()
     transfer = Outcome()
     removal = Outcome()
-    old_leader.remove("a", rejected)
+    old_leader.changes.remove("a", rejected)
     assert rejected.error is not None
     assert rejected.error.code == "cannot_remove_leader"
     old_leader.transfer("", transfer)
     cluster.wait(transfer)
     leader = cluster.elect()
     cluster.time.advance(1.0)
-    leader.remove("a", removal)
+    leader.changes.remove("a", removal)
     cluster.wait(removal)
     assert removal.is_ok
     assert [member.name for member in leader.members] == ["b", "c"]
@@ -154,7 +154,7 @@ def test_fault_17_ours_reads_members_from_state_if_log_has_none() -> None:
     leader = cluster.elect()
     cluster.time.advance(1.0)
     added = Outcome()
-    leader.add_learner(new_learner("d"), added)
+    leader.changes.add_learner(new_learner("d"), added)
     cluster.wait(added)
     cluster.commit("x")
     machine = cluster.machine("b")
@@ -214,12 +214,12 @@ def test_fault_18_ours_promotes_learner_under_its_own_name() -> None:
     (new_node,) = cluster.start("d", members=configuration("abc", "d"))
     added = Outcome()
     promoted = Outcome()
-    leader.add_learner(Member("d", "d:1", "", new_node.node_id, False), added)
+    leader.changes.add_learner(Member("d", "d:1", "", new_node.node_id, False), added)
     cluster.wait(added)
     assert added.is_ok
     cluster.until(lambda: new_node.machine.applied_index == leader.machine.applied_index == leader.match_index("d"))
     assert new_node.status().role == "learner"
-    leader.promote("d", promoted)
+    leader.changes.promote("d", promoted)
     cluster.wait(promoted)
     assert promoted.is_ok
     cluster.commit("x")

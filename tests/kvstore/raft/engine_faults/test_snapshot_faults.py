@@ -106,7 +106,9 @@ def test_fault_14_ours_acknowledges_nothing_when_install_fails() -> None:
     leader = ScriptedPeer(cluster, "a", "b")
     outcomes: list[Any] = []
     # The received state is missing, so the machine cannot restore from it.
-    node.snapshot_received("a", Checkpoint(100, 3, b""), "/data/state/state-7", outcomes.append)
+    node.snapshots.receiver.handler.snapshot_received(
+        "a", Checkpoint(100, 3, b""), "/data/state/state-7", outcomes.append
+    )
     cluster.time.advance(0.2)
     assert [error.code for error in outcomes] == ["storage_failed"]
     assert node.failure is not None
@@ -132,10 +134,10 @@ def test_fault_15_ours_skips_snapshot_covered_by_log() -> None:
     entries = [(1, data(index)) for index in range(2, 201)]
     assert leader.request("b", append(1, (1, 0), *entries), AppendReply) == AppendReply(1, 201, True)
     checkpoint = Checkpoint(150, 1, configuration("abc").encode())
-    assert node.is_snapshot_redundant(checkpoint)
+    assert node.snapshots.receiver.handler.is_snapshot_redundant(checkpoint)
     # The log may also catch up while the snapshot is in transit.
     outcomes: list[Any] = []
-    node.snapshot_received("a", checkpoint, "/data/state/state-7", outcomes.append)
+    node.snapshots.receiver.handler.snapshot_received("a", checkpoint, "/data/state/state-7", outcomes.append)
     assert outcomes == [None]
     assert cluster.wal("b").last_index == 200
     assert node.machine.applied_index == 1
@@ -148,8 +150,8 @@ def test_fault_15_ours_skips_snapshot_below_commit_index() -> None:
     leader.request("b", append(1, (1, 0), *[(1, data(index)) for index in range(2, 21)], commit=20), AppendReply)
     cluster.machine("b").flush()
     cluster.wal("b").drop_before(15, 0)
-    assert node.is_snapshot_redundant(Checkpoint(10, 1, b""))
-    assert not node.is_snapshot_redundant(Checkpoint(21, 1, b""))
+    assert node.snapshots.receiver.handler.is_snapshot_redundant(Checkpoint(10, 1, b""))
+    assert not node.snapshots.receiver.handler.is_snapshot_redundant(Checkpoint(21, 1, b""))
 
 
 def test_fault_15_ours_replaces_conflicting_log() -> None:
@@ -266,8 +268,8 @@ def test_fault_20_ours_limits_bytes_per_iteration_to_lagging_peer(monkeypatch: p
     for _ in range(50):
         cluster.wait(cluster.propose(leader, "x" * size))
     sizes_by_iteration: list[list[int]] = [[]]
-    transport_send = leader._transport.send
-    end_iteration = leader._outbox.end_iteration
+    transport_send = leader.peers.transport.send
+    end_iteration = leader._driver._outbox.end_iteration
 
     def recording_send(peer: str, body: bytes) -> bool:
         accepted = transport_send(peer, body)
@@ -279,8 +281,8 @@ def test_fault_20_ours_limits_bytes_per_iteration_to_lagging_peer(monkeypatch: p
         end_iteration()
         sizes_by_iteration.append([])
 
-    monkeypatch.setattr(leader._transport, "send", recording_send)
-    monkeypatch.setattr(leader._outbox, "end_iteration", recording_end_iteration)
+    monkeypatch.setattr(leader.peers.transport, "send", recording_send)
+    monkeypatch.setattr(leader._driver._outbox, "end_iteration", recording_end_iteration)
     cluster.start("c")
     cluster.until(lambda: cluster.machine("c").applied_index == leader.machine.applied_index)
     assert sum(map(sum, sizes_by_iteration)) > 50 * size

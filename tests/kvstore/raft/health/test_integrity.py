@@ -125,7 +125,7 @@ def test_record_is_retried_at_a_bounded_rate_while_the_disk_is_full(monkeypatch:
     monkeypatch.setattr(cluster.disk("c"), "replace", write)
     monkeypatch.setattr(cluster.disk("c"), "make_dirs", write)
     monkeypatch.setattr(cluster.machine("c"), "flush", lambda: 0)
-    monkeypatch.setattr(cluster.nodes["c"]._saved_members, "save", Mock())
+    monkeypatch.setattr(cluster.nodes["c"].storage._saved_members, "save", Mock())
     scrub(cluster, CORRUPTION)
     scrub(cluster, "")
     write.reset_mock()

@@ -112,7 +112,7 @@ def test_follower_that_cannot_catch_up_is_not_ready_and_fails_waiting_reads() ->
     assert node.status().behind == "it has not caught up since it started"
     node.read_index(outcome)
     cluster.time.advance(0.05)
-    leader.send("b", ReadReply(1, node._reads._request_id, 500))
+    leader.send("b", ReadReply(1, node._driver.reads._request_id, 500))
     cluster.time.advance(LAG_MAX_S / 2)
     assert not outcome.is_done
     cluster.until(lambda: outcome.is_done, within_s=LAG_MAX_S)

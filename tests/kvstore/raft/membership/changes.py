@@ -19,21 +19,21 @@ def start_cluster() -> tuple[Cluster, RaftNode]:
 def add_learner(cluster: Cluster, leader: RaftNode, host: str) -> None:
     node = cluster.nodes[host]
     outcome = Outcome()
-    leader.add_learner(Member(node.config.name, f"{host}:1", "", node.node_id, False), outcome)
+    leader.changes.add_learner(Member(node.config.name, f"{host}:1", "", node.node_id, False), outcome)
     cluster.wait(outcome)
     assert outcome.error is None
 
 
 def promote(cluster: Cluster, leader: RaftNode, name: str) -> None:
     outcome = Outcome()
-    leader.promote(name, outcome)
+    leader.changes.promote(name, outcome)
     cluster.wait(outcome)
     assert outcome.error is None
 
 
 def remove(cluster: Cluster, leader: RaftNode, name: str) -> None:
     outcome = Outcome()
-    leader.remove(name, outcome)
+    leader.changes.remove(name, outcome)
     cluster.wait(outcome)
     assert outcome.error is None
 

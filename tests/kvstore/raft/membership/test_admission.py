@@ -38,7 +38,7 @@ class Attacker(NullPeerHandler):
         self.victim = victim
         self.inbox: list[bytes] = []
         identity = replace(identity, peer_address="evil:1", key=key.public)
-        self.transport = Transport(cluster.environment("evil"), identity, "evil:1", self, LibraryLog())
+        self.transport = Transport(cluster.environment("evil"), identity, "evil:1", self, self, LibraryLog())
         self.transport.identity_for = lambda to: key.sign_identity(identity, to)
         run(self.transport.start())
         self.transport.set_peers({victim: f"{victim}:1"})
@@ -66,18 +66,18 @@ class Attacker(NullPeerHandler):
 
 
 def steal_credentials(node: RaftNode) -> tuple[Identity, proofs.NodeKey]:
-    assert node._key is not None
-    return node._roster.own, node._key
+    assert node.peers._key is not None
+    return node.peers.roster.own, node.peers._key
 
 
 def assert_rejected(cluster: Cluster, victim: str, identity: Identity, key: proofs.NodeKey) -> None:
     node = cluster.nodes[victim]
-    before = node.term, node.status().last_index, node._roster.addresses()
-    rejections_before = node._transport.refused.total()
+    before = node.term, node.status().last_index, node.peers.roster.addresses()
+    rejections_before = node.peers.transport.refused.total()
     attacker = Attacker(cluster, victim, identity, key)
     attacker.attack(TermNotice((1 << 62) - 1))
-    assert (node.term, node.status().last_index, node._roster.addresses()) == before
-    assert node._transport.refused.total() > rejections_before
+    assert (node.term, node.status().last_index, node.peers.roster.addresses()) == before
+    assert node.peers.transport.refused.total() > rejections_before
     assert not attacker.inbox
 
 
@@ -99,28 +99,30 @@ def join(cluster: Cluster, leader: RaftNode, name: str, *, as_voter: bool = True
 def test_node_that_was_never_admitted_cannot_connect(victim: str, is_isolated: bool) -> None:
     """The attacker knows every member's id, public key and admission chain, but no private key."""
     cluster, leader = start_cluster()
-    member_identity = join(cluster, leader, "d")._roster.own
+    member_identity = join(cluster, leader, "d").peers.roster.own
     if is_isolated:
         cluster.isolate(victim)
         cluster.time.advance(3.0)
     self_signed = ATTACKER_KEY.admit("cluster", ATTACKER_KEY.public, 99)
-    forged_signer = replace(self_signed, signer=leader._roster.own.key)
+    forged_signer = replace(self_signed, signer=leader.peers.roster.own.key)
     for identity in (
         Identity("cluster", "x", "id"),
         Identity("cluster", "x", "id", member_at=HUGE_LOG_POSITION),
         Identity("cluster", "x", "id", member_at=HUGE_LOG_POSITION, admissions=(self_signed,)),
         Identity("cluster", "x", "id", member_at=HUGE_LOG_POSITION, admissions=(forged_signer,)),
         Identity("cluster", "c", "another", member_at=HUGE_LOG_POSITION, admissions=member_identity.admissions),
-        cluster.nodes["c"]._roster.own,
+        cluster.nodes["c"].peers.roster.own,
     ):
         assert_rejected(cluster, victim, identity, ATTACKER_KEY)
 
 
 def test_handshake_cannot_be_replayed_to_another_node() -> None:
     cluster, leader = start_cluster()
-    assert cluster.nodes["b"].check_peer(leader._identity_for("b")) is None
-    assert cluster.nodes["b"].check_peer(leader._identity_for("c")) is not None
-    assert cluster.nodes["b"].check_peer(replace(leader._identity_for("b"), peer_address="evil:1")) is not None
+    assert cluster.nodes["b"].peers.check_peer(leader.peers._identity_for("b")) is None
+    assert cluster.nodes["b"].peers.check_peer(leader.peers._identity_for("c")) is not None
+    assert (
+        cluster.nodes["b"].peers.check_peer(replace(leader.peers._identity_for("b"), peer_address="evil:1")) is not None
+    )
 
 
 @pytest.mark.parametrize("has_restarted", [False, True])
@@ -175,8 +177,8 @@ def test_learner_cannot_act_as_leader() -> None:
     after = victim.status()
     assert (after.term, after.last_index, after.role) == (before.term, before.last_index, before.role)
     assert after.dropped["not_allowed"] == 4
-    assert victim.snapshot_offered("d", Checkpoint(1000, victim.term, b"")) is not None
-    assert victim.snapshot_offered("a", Checkpoint(1000, victim.term, b"")) is None
+    assert victim.snapshots.receiver.handler.snapshot_offered("d", Checkpoint(1000, victim.term, b"")) is not None
+    assert victim.snapshots.receiver.handler.snapshot_offered("a", Checkpoint(1000, victim.term, b"")) is None
 
 
 def test_keyless_cluster_with_leader_ignores_non_members() -> None:
@@ -190,7 +192,7 @@ def test_keyless_cluster_with_leader_ignores_non_members() -> None:
         Attacker(cluster, victim, Identity("cluster", "x", "id", member_at=HUGE_LOG_POSITION), ATTACKER_KEY).attack(
             TermNotice(term + 1)
         )
-        assert not cluster.nodes[victim]._members.credentials
+        assert not cluster.nodes[victim].peers.members.credentials
     cluster.commit("after")
     assert (cluster.elect().term, cluster.machine("b").payloads) == (term, [b"before", b"after"])
 
@@ -320,4 +322,7 @@ def test_logs_at_max_term_of_older_version_can_elect_leader() -> None:
 def test_snapshot_with_excessive_index_or_term_is_rejected() -> None:
     cluster, _ = start_cluster()
     for index, term in ((1 << 47, 1), (1000, messages.NUMBER_MAX - 1)):
-        assert cluster.nodes["b"].snapshot_offered("a", Checkpoint(index, term, b"")) is not None
+        assert (
+            cluster.nodes["b"].snapshots.receiver.handler.snapshot_offered("a", Checkpoint(index, term, b""))
+            is not None
+        )

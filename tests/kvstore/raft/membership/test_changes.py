@@ -56,7 +56,9 @@ class Harness:
         self.wal = Wal.open(FaultyFiles(), "/wal", node_id="1", segment_bytes=SEGMENT_BYTES)
         self.wal.append(NOOP, 1, 0)
         self.wal.append(NOOP, 2, 2)
-        self.changes = MembershipChanges("a", self.leader, self.wal, self.leader.send, LogRecorder())
+        self.changes = MembershipChanges(
+            "a", self.leader, self.wal, self.leader.send, self.leader.version_of, LogRecorder()
+        )
         self.set_members(configuration("abc"))
 
     def set_members(self, members: Configuration) -> None:

@@ -9,11 +9,12 @@ import pytest
 
 from kvstore.protocol.errors import StartupError
 from kvstore.raft import engine
+from kvstore.raft.conflicts import CONFLICT_TIMEOUTS
 from kvstore.raft.membership import proofs
 from kvstore.raft.membership.roster import Roster
 from kvstore.raft.model.fsm import Checkpoint
 from kvstore.raft.model.members import Configuration
-from kvstore.raft.node import CONFLICT_TIMEOUTS, RaftNode
+from kvstore.raft.node import RaftNode
 from tests.kvstore.raft.cluster import Cluster
 from tests.kvstore.raft.fixtures import ELECTION_MAX_S, Outcome, configuration
 from tests.kvstore.raft.membership.changes import add_learner, has_caught_up, promote, remove
@@ -180,7 +181,7 @@ def test_new_voter_does_not_rely_on_the_clock_of_the_former_sole_voter() -> None
     clocks.poll()
     cluster.until(clocks.real_time)
     cluster.network.cut("b", "a", one_way=True)
-    cluster.nodes["a"].promote("b", Outcome())
+    cluster.nodes["a"].changes.promote("b", Outcome())
     cluster.until(lambda: cluster.nodes["b"].status().role == "follower")
     assert clocks.real_time() is None
 
@@ -189,7 +190,7 @@ def test_new_voter_does_not_rely_on_the_clock_of_the_former_sole_voter() -> None
 
 
 def slow_down_syncs(cluster: Cluster, name: str) -> None:
-    cluster.nodes[name]._sync._uses_thread = True
+    cluster.nodes[name].storage.sync._uses_thread = True
     cluster.time.thread_s = 0.3
 
 
@@ -209,7 +210,7 @@ def test_two_voters_elect_a_leader_after_it_lost_a_removal() -> None:
     join(cluster, "b")
     leader = cluster.make_leader("a")
     slow_down_syncs(cluster, "a")
-    leader.remove("b", Outcome())
+    leader.changes.remove("b", Outcome())
     crash_during_sync(cluster, "a")
     cluster.commit("after")
 
@@ -222,7 +223,7 @@ def test_three_of_four_voters_elect_a_leader_after_it_lost_a_removal() -> None:
     leader = cluster.make_leader("a")
     cluster.network.cut("a", "c", one_way=True)
     slow_down_syncs(cluster, "a")
-    leader.remove("b", Outcome())
+    leader.changes.remove("b", Outcome())
     cluster.time.call_later(0.2, cluster.network.break_streams, "a", "c")  # the removal never reaches c
     crash_during_sync(cluster, "a")
     cluster.network.heal()
@@ -233,7 +234,7 @@ def test_sole_voter_that_lost_a_promotion_is_not_mistaken_for_rolled_back() -> N
     cluster = single_node()
     join_as_learner(cluster, "b")
     slow_down_syncs(cluster, "a")
-    cluster.nodes["a"].promote("b", Outcome())
+    cluster.nodes["a"].changes.promote("b", Outcome())
     cluster.time.call_later(0.01, cluster.network.break_streams, "a", "b")  # the leader resends after reconnecting
     crash_during_sync(cluster, "a")
     cluster.commit("after")
@@ -384,8 +385,8 @@ def test_snapshot_with_an_earlier_configuration_is_no_conflict_if_a_learner_send
     cluster.isolate("a")
     (node,) = cluster.start("a")
     assert node.committed < later.index
-    assert node.snapshot_offered("b", later) is None
-    rejection = node.snapshot_offered("d", old._replace(index=1000))
+    assert node.snapshots.receiver.handler.snapshot_offered("b", later) is None
+    rejection = node.snapshots.receiver.handler.snapshot_offered("d", old._replace(index=1000))
     assert rejection is not None
     assert rejection.code == "not_voter"
     cluster.time.advance(SETTLE_S)

@@ -9,7 +9,7 @@ from tests.kvstore.raft.membership.changes import add_learner, has_caught_up, pr
 
 def connected_ids(node: RaftNode) -> set[str]:
     """Return the node ids of all connected peers, inbound and outbound."""
-    return {connection.peer_identity.node_id for connection in node._transport._connections if connection.is_open}
+    return {connection.peer_identity.node_id for connection in node.peers.transport._connections if connection.is_open}
 
 
 def test_replacement_with_same_name_does_not_inherit_match_index() -> None:
@@ -20,7 +20,7 @@ def test_replacement_with_same_name_does_not_inherit_match_index() -> None:
     cluster.crash("b")
     remove(cluster, leader, "b")
     (replacement,) = cluster.start("b2", members=configuration("ac"), member_name="b")
-    cluster.until(lambda: not leader._transport.connected("b"))
+    cluster.until(lambda: not leader.peers.transport.connected("b"))
     add_learner(cluster, leader, "b2")
     assert leader.match_index("b") <= replacement.status().last_index
     cluster.until(lambda: has_caught_up(replacement, leader))
@@ -46,7 +46,7 @@ def test_replaced_node_cannot_vote_over_its_old_connections() -> None:
     for host, other_host in (("b2", "b"), ("b2", "c"), ("a", "b")):
         cluster.network.cut(host, other_host)
     assert old_node.node_id in connected_ids(follower)
-    old_node._transport.on_refused = lambda _peer, _code: None
+    old_node.peers.transport.on_refused = lambda _peer, _code: None
     remove(cluster, leader, "b")
     add_learner(cluster, leader, "b2")
     cluster.until(lambda: has_caught_up(successor, leader))
@@ -73,14 +73,14 @@ def test_new_leader_counts_only_responsive_members_as_alive() -> None:
     cluster.wait(transfer)
     successor = cluster.nodes["c"]
     cluster.until(lambda: successor.accepting and successor.committed == successor.status().last_index)
-    assert successor._transport.connected("b")
-    successor.remove("a", removal)
+    assert successor.peers.transport.connected("b")
+    successor.changes.remove("a", removal)
     cluster.wait(removal)
     assert removal.error is not None
     assert removal.error.code == "membership_busy", "a new leader should wait to hear from all members"
     cluster.time.advance(2.0)
     removal = Outcome()
-    successor.remove("a", removal)
+    successor.changes.remove("a", removal)
     cluster.wait(removal)
     assert removal.error is not None
     assert removal.error.code == "would_lose_quorum"

@@ -39,7 +39,7 @@ def test_rejected_snapshot_is_not_retried_on_every_heartbeat(monkeypatch: pytest
 
     monkeypatch.setattr(leader.machine, "checkpoint", recording_checkpoint)
     with monkeypatch.context() as patch:
-        patch.setattr(node._snapshots.receiver, "_prepare", no_space)
+        patch.setattr(node.snapshots.receiver, "_prepare", no_space)
         cluster.time.advance(4 * SNAPSHOT_BACKOFF_S)
         assert 2 <= len(checkpoint_paths) <= 5
         assert leader.status().alarms == ("snapshot_failed:c",)
@@ -58,7 +58,7 @@ def test_flush_after_snapshot_retains_log_for_peer_up_to_limit(
     monkeypatch.setattr("kvstore.raft.replicas.LOG_MARGIN_BYTES", log_bytes_max)
     monkeypatch.setattr("kvstore.raft.replicas.LOG_TO_SNAPSHOT_RATIO_MAX", 0)
     cluster, leader, node = cluster_with_lagging_node()
-    on_sent = leader._replicas._on_snapshot_sent
+    on_sent = leader._driver.replicas._on_snapshot_sent
     snapshots = []
 
     def delayed_on_sent(peer: str, error: KvError | None, checkpoint: Checkpoint | None) -> None:
@@ -70,20 +70,20 @@ def test_flush_after_snapshot_retains_log_for_peer_up_to_limit(
 
         def finish_and_flush() -> None:
             on_sent(peer, None, checkpoint)
-            leader._flusher._on_flush_done(leader.machine.flush(), None)
+            leader.storage.flusher._on_flush_done(leader.machine.flush(), None)
 
         for number in range(100, 110):
             cluster.propose(leader, number)
         leader.propose(b"the last before the flush", lambda _result, _error: cluster.time.call_soon(finish_and_flush))
 
-    monkeypatch.setattr(leader._replicas, "_on_snapshot_sent", delayed_on_sent)
+    monkeypatch.setattr(leader._driver.replicas, "_on_snapshot_sent", delayed_on_sent)
     cluster.until(
         lambda: node.machine.applied_index == leader.machine.applied_index > 30, within_s=4 * SNAPSHOT_BACKOFF_S
     )
     assert cluster.machine("c").payloads == cluster.machine("a").payloads
     cluster.time.advance(0.5)
     assert len(snapshots) == (1 if log_bytes_max else 2)
-    leader._flusher._on_flush_done(leader.machine.flush(), None)
+    leader.storage.flusher._on_flush_done(leader.machine.flush(), None)
     assert cluster.wal("a").first_index == leader.machine.applied_index, "the log should no longer be retained"
 
 
@@ -100,7 +100,7 @@ def cluster_with_slow_link(monkeypatch: pytest.MonkeyPatch, write_ratio: float) 
     cluster.commit("x" * 200_000)
     cluster.crash_and_compact_others("c")
     cluster.machine("a").flush_every = 2
-    on_sent = leader._replicas._on_snapshot_sent
+    on_sent = leader._driver.replicas._on_snapshot_sent
     snapshots = []
 
     def delayed_on_sent(peer: str, error: KvError | None, checkpoint: Checkpoint | None) -> None:
@@ -110,7 +110,7 @@ def cluster_with_slow_link(monkeypatch: pytest.MonkeyPatch, write_ratio: float) 
             cluster.time.call_later(step / 10, cluster.propose, leader, f"{step:{int(10_000 * write_ratio)}}")
         cluster.time.call_later(2.0, on_sent, peer, error, checkpoint)
 
-    monkeypatch.setattr(leader._replicas, "_on_snapshot_sent", delayed_on_sent)
+    monkeypatch.setattr(leader._driver.replicas, "_on_snapshot_sent", delayed_on_sent)
     return cluster, snapshots
 
 
@@ -119,11 +119,9 @@ def test_one_snapshot_suffices_if_link_is_faster_than_writes(monkeypatch: pytest
     cluster, snapshots = cluster_with_slow_link(monkeypatch, 0.9)
     leader = cluster.nodes["a"]
     wal = cluster.wal("a")
-    send = leader._snapshots.send
+    send = leader.snapshots.send
     # Keep the snapshot in flight for at least one heartbeat.
-    monkeypatch.setattr(
-        leader._snapshots, "send", lambda *args: (send(*args), leader._snapshots._limiter.consume(2**24))
-    )
+    monkeypatch.setattr(leader.snapshots, "send", lambda *args: (send(*args), leader.snapshots._limiter.consume(2**24)))
     cluster.start("c")
     cluster.until(lambda: wal.size_bytes > 150_000)
     assert sum(len(payload) for payload, _, _ in wal.entries if isinstance(payload, bytes)) < 50_000
@@ -145,14 +143,14 @@ def test_disk_reads_per_iteration_are_bounded(monkeypatch: pytest.MonkeyPatch) -
         cluster.commit(str(number))
     wal.unload_before(leader.machine.applied_index)
     read_counts = [0]
-    end_iteration = leader._outbox.end_iteration
+    end_iteration = leader._driver._outbox.end_iteration
 
     def counting_decode(seed: int, record: bytes, position: int) -> bytes | None:
         read_counts[-1] += 1
         return decode_payload(seed, record, position)
 
     monkeypatch.setattr("kvstore.raft.log.wal.decode_payload", counting_decode)
-    monkeypatch.setattr(leader._outbox, "end_iteration", lambda: (end_iteration(), read_counts.append(0)))
+    monkeypatch.setattr(leader._driver._outbox, "end_iteration", lambda: (end_iteration(), read_counts.append(0)))
     cluster.start("c")
     cluster.until(lambda: cluster.machine("c").payloads == cluster.machine("a").payloads)
     assert max(read_counts) == 4
@@ -182,7 +180,7 @@ def test_node_stops_if_snapshot_cannot_be_restored(monkeypatch: pytest.MonkeyPat
     cluster.until(lambda: node.failure is not None)
     assert [error.code for error in fatal_errors] == ["state_damaged"]
     assert node.status().role == "failed"
-    cluster.until(lambda: not leader._replicas._receiving, within_s=60.0)
+    cluster.until(lambda: not leader._driver.replicas._receiving, within_s=60.0)
     assert cluster.leader is leader
     # After a restart it has its old state, and receives the snapshot again.
     cluster.crash("c")
@@ -195,7 +193,9 @@ def test_snapshot_is_not_installed_if_its_sender_is_no_longer_a_voter() -> None:
     cluster, leader = cluster_led_by("a")
     outcome = Outcome()
     checkpoint = Checkpoint(100, leader.term, leader.machine.members)
-    cluster.nodes["b"].snapshot_received("removed", checkpoint, "/data/state/state-1", outcome)
+    cluster.nodes["b"].snapshots.receiver.handler.snapshot_received(
+        "removed", checkpoint, "/data/state/state-1", outcome
+    )
     assert outcome.error is not None
     assert outcome.error.code == "not_voter"
     assert not cluster.has_logged("b", "installing a snapshot")

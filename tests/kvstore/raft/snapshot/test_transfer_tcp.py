@@ -28,8 +28,9 @@ class Node(NullPeerHandler):
         self.machine = FileMachine(env.files, state, index=len(state))
         self.directory = StateDirectory(env.files, str(self.data / "state"))
         self.machine.checkpoint(self.directory.current())
-        self.transport = Transport(env, Identity("c", name, f"id-{name}"), "127.0.0.1:0", self, LibraryLog())
-        self.snapshots = Snapshots(env, self.machine, self.directory, self.transport, self, LibraryLog())
+        self.transport = Transport(env, Identity("c", name, f"id-{name}"), "127.0.0.1:0", self, self, LibraryLog())
+        self.snapshots = Snapshots(env, self.machine, self.directory, self.transport, LibraryLog())
+        self.snapshots.receiver.handler = self
 
     def peer_up(self, name: str) -> None:
         self.connected_peers.add(name)

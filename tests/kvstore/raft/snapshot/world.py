@@ -102,10 +102,11 @@ class Node(NullPeerHandler):
         self.install_error: KvError | None = None
         self.deferred_installs: list[Callable[[], None]] | None = None
         self.results: dict[str, tuple[KvError | None, Checkpoint | None]] = {}
-        self.transport = Transport(env, Identity("c", name, f"id-{name}"), f"{name}:1", self, LibraryLog())
+        self.transport = Transport(env, Identity("c", name, f"id-{name}"), f"{name}:1", self, self, LibraryLog())
         self.snapshots = Snapshots(
-            env, self.machine, self.directory, self.transport, self, LibraryLog(), bytes_per_s=bytes_per_s
+            env, self.machine, self.directory, self.transport, LibraryLog(), bytes_per_s=bytes_per_s
         )
+        self.snapshots.receiver.handler = self
         run(self.transport.start())
 
     def received(self, name: str, body: bytes) -> None:

@@ -35,6 +35,7 @@ class Node:
             address or f"{name}:1",
             self,
             self,
+            self,
             queue_bytes_max=4 * FRAME_BYTES_MAX,
             frame_bytes_max=FRAME_BYTES_MAX,
         )

@@ -93,7 +93,7 @@ def test_tls_can_be_enabled_with_rolling_restarts(pki: Pki) -> None:
             cluster.start(name)
             cluster.commit(f"with {name}")
         cluster.time.advance(3)
-        assert count_plaintext_connections(node._transport for node in cluster.nodes.values()) == 0
+        assert count_plaintext_connections(node.peers.transport for node in cluster.nodes.values()) == 0
     assert len(cluster.machine("n1").payloads) == 13
 
 

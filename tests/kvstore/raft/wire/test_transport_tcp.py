@@ -27,7 +27,7 @@ class Node(NullPeerHandler):
         self.down_events: list[str] = []
         self.drain_count = 0
         self.bodies: list[bytes] = []
-        self.transport = Transport(env, Identity("c", name, f"id-{name}"), address, self, LibraryLog())
+        self.transport = Transport(env, Identity("c", name, f"id-{name}"), address, self, self, LibraryLog())
 
     def peer_up(self, name: str) -> None:
         self.up_events.append(name)

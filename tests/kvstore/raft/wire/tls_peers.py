@@ -21,7 +21,7 @@ class Node(NullPeerHandler):
         env = Environment(
             cluster.time, random.Random(1), cluster.time, cluster.network.host(name), SystemFiles(), tls=tls
         )
-        self.transport = Transport(env, Identity("c", name, f"id-{name}"), f"{name}:1", self, log=self)
+        self.transport = Transport(env, Identity("c", name, f"id-{name}"), f"{name}:1", self, self, log=self)
         run(self.transport.start())
         self.transport.set_peers({other: f"{other}:1" for other in cluster.names if other != name})
 

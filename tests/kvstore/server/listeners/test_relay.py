@@ -155,7 +155,7 @@ class Attacker:
     def __init__(self, cluster: Cluster) -> None:
         self.responses: list[Any] = []
         self.stream: Connection | None = None
-        cluster.nodes["n2"].raft.transport.open_stream("n1", Purpose.RELAY, self)
+        cluster.nodes["n2"].raft.peers.transport.open_stream("n1", Purpose.RELAY, self)
         cluster.until(lambda: self.stream)
 
     def opened(self, stream: Connection) -> None:
@@ -231,7 +231,7 @@ def test_revocation_in_snapshot_takes_effect_immediately(pki: Pki) -> None:
         kv = cluster.client("n1")
         for before_s in range(1, 6):
             cluster.run(kv.certificates_revoke("thief", before_s))
-        leader.raft._wal.drop_before(leader.machine.flush(), 0)
+        leader.raft.storage.wal.drop_before(leader.machine.flush(), 0)
         cluster.network.heal()
         cluster.until(lambda: isolated.machine.access.revoked)
         assert "installing a snapshot" in {line.event for line in isolated._log.events}
@@ -264,7 +264,7 @@ def test_client_behind_load_balancer_leaves_partitioned_node(cluster: Cluster, o
 
 def test_relay_backs_off_if_leader_does_not_support_it(cluster: Cluster) -> None:
     """An older leader rejects the relay stream, and the client keeps retrying."""
-    leader = cluster.nodes["n1"].raft.transport
+    leader = cluster.nodes["n1"].raft.peers.transport
     accept = leader._stream_acceptors.pop(Purpose.RELAY)
     kv = cluster.client("n2")
     node = cluster.nodes["n2"]

@@ -111,7 +111,7 @@ async def test_revocation_after_admission_applies_equally_on_all_replicas(
         assert error_code(await add_result) == code
         leader = cluster.node.machine
         follower = StateNode().machine
-        for entry, index, term in cluster.node.raft._wal.entries[: leader.applied_index]:
+        for entry, index, term in cluster.node.raft.storage.wal.entries[: leader.applied_index]:
             follower.apply(index, term, entry[0], entry[1:])
         assert follower.digest() == leader.digest()
 

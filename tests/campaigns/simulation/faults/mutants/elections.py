@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from kvstore.raft.driver import Driver
 from kvstore.raft.elections import Elections
 from kvstore.raft.engine import Engine
 from kvstore.raft.guard import Guard
@@ -76,7 +77,9 @@ def higher_term_is_not_adopted(patches: Patches) -> None:
 def accept_proposals_during_transfer(patches: Patches) -> None:
     """A leader keeps accepting proposals during a leadership transfer."""
     patches.rewrite(
-        RaftNode, "accepting", ("return self.is_leader and not self._changes.is_transferring", "return self.is_leader")
+        RaftNode,
+        "accepting",
+        ("return self.is_leader and not self._driver.changes.is_transferring", "return self.is_leader"),
     )
 
 
@@ -143,7 +146,7 @@ def leader_removes_itself(patches: Patches) -> None:
 @mutant("G9h", aim="short lives")
 def node_receives_its_own_removal(patches: Patches) -> None:
     """The leader sends a removal to the removed node too, and may then lose it."""
-    patches.replace(RaftNode, "_is_being_removed", lambda _self, _peer: False)
+    patches.replace(Driver, "_is_being_removed", lambda _self, _peer: False)
 
 
 @mutant("G9e", aim="absent members")

@@ -5,8 +5,7 @@ from __future__ import annotations
 import pysyncobj.syncobj
 
 from kvstore.raft import engine as engine_module
-from kvstore.raft import node as node_module
-from kvstore.raft import node as raft_node
+from kvstore.raft import peers, storage
 from kvstore.raft.engine import Engine, _WalJournal
 from kvstore.raft.guard import Guard
 from kvstore.raft.membership.roster import Roster
@@ -58,7 +57,7 @@ def whole_log_is_committed_at_start(patches: Patches) -> None:
 def skip_stale_log_reset(patches: Patches) -> None:
     """A log that lacks the last applied entry is not reset at startup."""
     patches.rewrite(
-        raft_node,
+        storage,
         "reconcile",
         ("if applied and wal.term_at(applied) != machine.applied_term:", "if False:"),
     )
@@ -68,7 +67,7 @@ def skip_stale_log_reset(patches: Patches) -> None:
 def activate_configuration_on_apply(patches: Patches) -> None:
     """A configuration takes effect when it is applied, not when it is appended."""
     patches.replace(
-        node_module,
+        peers,
         "newest_configuration",
         lambda _entries, applied, at, initial: (
             (Configuration.decode(applied), at) if applied else (Configuration.of(initial), (0, 0))

@@ -5,10 +5,11 @@ from __future__ import annotations
 import math
 
 from kvstore.raft import guard as guard_module
+from kvstore.raft.driver import Driver
 from kvstore.raft.engine import Engine
 from kvstore.raft.guard import Guard
+from kvstore.raft.installer import SnapshotInstaller
 from kvstore.raft.log.wal import Wal
-from kvstore.raft.node import RaftNode
 from tests.campaigns.simulation.faults.mutants.mutant import Catalogue, Patches
 
 catalogue = Catalogue()
@@ -101,9 +102,9 @@ def leader_counts_unsynced_entries(patches: Patches) -> None:
 @mutant("G4d", aim="one node")
 def sole_voter_commits_unsynced_entries(patches: Patches) -> None:
     """A sole voter commits and responds before syncing."""
-    patches.rewrite(RaftNode, "_must_wait_for_sync", ("return self._is_sole_voter and", "return False and"))
+    patches.rewrite(Driver, "_must_wait_for_sync", ("return self._is_sole_voter and", "return False and"))
     patches.rewrite(
-        RaftNode,
+        Driver,
         "committed",
         ("return min(commit, self._wal.durable_index) if self._is_sole_voter else commit", "return commit"),
     )
@@ -124,13 +125,11 @@ def stale_durable_index_after_truncation(patches: Patches) -> None:
 def snapshot_acknowledged_when_offered(patches: Patches) -> None:
     """A follower acknowledges a snapshot when it is offered, not when it is installed."""
     patches.rewrite(
-        RaftNode,
+        SnapshotInstaller,
         "snapshot_offered",
         (
             "    return None",
-            "    reply = AppendReply(self._engine.term, checkpoint.index + 1, True)\n"
-            "    self._outbox.add(peer, reply, self._wal.position)\n"
-            "    return None",
+            "    self._acknowledge(peer, checkpoint.index)\n    return None",
         ),
     )
 
@@ -138,13 +137,13 @@ def snapshot_acknowledged_when_offered(patches: Patches) -> None:
 @mutant("G8c", aim="needless snapshots")
 def snapshot_replaces_a_longer_log(patches: Patches) -> None:
     """A snapshot is installed even if the log contains its last entry or is committed beyond it."""
-    patches.replace(RaftNode, "_log_covers", lambda _self, _checkpoint: False)
+    patches.replace(SnapshotInstaller, "_log_covers", lambda _self, _checkpoint: False)
 
 
 @mutant("G11b")
 def unreadable_message_raises(patches: Patches) -> None:
     """An undecodable message raises an exception instead of being dropped."""
-    patches.rewrite(RaftNode, "_receive_all", ('self._guard.dropped["malformed"] += 1', "raise"))
+    patches.rewrite(Driver, "receive_all", ('self.guard.dropped["malformed"] += 1', "raise"))
 
 
 @mutant("G11d")

@@ -5,10 +5,10 @@ from __future__ import annotations
 from kvstore.raft.flush import StateFlusher
 from kvstore.raft.health.health import StateHealth
 from kvstore.raft.membership.roster import Roster
-from kvstore.raft.node import RaftNode
 from kvstore.raft.snapshot.receiver import SnapshotReceiver
 from kvstore.raft.snapshot.repair import Repair
 from kvstore.raft.snapshot.state_directory import StateDirectory
+from kvstore.raft.storage import NodeStorage
 from kvstore.server import node as server_node
 from kvstore.server.node import ServerNode
 from kvstore.server.scrub import Scrub
@@ -24,12 +24,12 @@ mutant = catalogue.mutant
 def reset_log_before_state_switch(patches: Patches) -> None:
     """A snapshot install resets the log before switching to the received state."""
     patches.rewrite(
-        RaftNode,
-        "snapshot_received",
-        ("            self._state_directory.switch(path)\n", ""),
+        NodeStorage,
+        "install",
+        ("    self.directory.switch(path)\n", ""),
         (
-            "            self._wal.sync()\n",
-            "            self._wal.sync()\n            self._state_directory.switch(path)\n",
+            "    self.wal.sync()\n",
+            "    self.wal.sync()\n    self.directory.switch(path)\n",
         ),
     )
 

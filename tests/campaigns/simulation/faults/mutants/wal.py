@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from kvstore.raft.driver import Driver
 from kvstore.raft.engine import _WalJournal
 from kvstore.raft.health.integrity import IntegrityChecker
 from kvstore.raft.log import record_format
@@ -18,7 +19,7 @@ mutant = catalogue.mutant
 def ack_before_sync(patches: Patches) -> None:
     """A follower acknowledges entries before they are synced."""
     patches.rewrite(
-        RaftNode,
+        Driver,
         "_send_when_durable",
         ("self._outbox.add(peer, message, wal.position)", "self._outbox.add(peer, message, 0)"),
     )
@@ -28,7 +29,7 @@ def ack_before_sync(patches: Patches) -> None:
 def vote_before_sync(patches: Patches) -> None:
     """A node sends a vote before its term and vote are synced."""
     patches.rewrite(
-        RaftNode,
+        Driver,
         "_emit",
         (
             'self._outbox.add(peer, VoteReply(raw["term"]), position)',
@@ -41,7 +42,7 @@ def vote_before_sync(patches: Patches) -> None:
 def request_votes_before_sync(patches: Patches) -> None:
     """A candidate asks for votes before its new term and its vote for itself are synced."""
     patches.rewrite(
-        RaftNode, "_emit", ("self._outbox.add(peer, message, position)", "self._outbox.add(peer, message, 0)")
+        Driver, "_emit", ("self._outbox.add(peer, message, position)", "self._outbox.add(peer, message, 0)")
     )
 
 

@@ -68,8 +68,8 @@ def install_loses_the_next_barrier(patches: Patches) -> None:
     """An install fails pending reads before replacing their queue, so a barrier that a callback starts is lost."""
     patches.rewrite(
         RaftNode,
-        "snapshot_received",
-        ("interrupted_reads = self._reads", "self._reads.fail_all()"),
+        "_on_snapshot_installed",
+        ("interrupted_reads = self._driver.reads", "self._driver.reads.fail_all()"),
         ("interrupted_reads.fail_all()", "pass"),
     )
 
