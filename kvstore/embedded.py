@@ -236,7 +236,7 @@ class EmbeddedClient(DualClient):
         except ModuleNotFoundError as missing:
             raise missing_dependency_error(missing) or missing from missing
         from kvstore.raft.membership.bootstrap import bootstrap_hash
-        from kvstore.server.node import ServerOptions
+        from kvstore.server.options import ServerOptions
 
         loop = asyncio.get_running_loop()
         _opener_pid[:] = [os.getpid()]

@@ -12,7 +12,8 @@ from kvstore.protocol import versions
 from kvstore.raft.model.config import RaftConfig
 from kvstore.raft.node import RaftNode
 from kvstore.redis.node.extension import RedisExtension
-from kvstore.server.node import ServerNode, ServerOptions
+from kvstore.server.node import ServerNode
+from kvstore.server.options import ServerOptions
 from kvstore.state.extension import Extension
 from kvstore.state.machine import Machine
 from kvstore.state.mvcc import Retention

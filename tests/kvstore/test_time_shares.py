@@ -202,7 +202,7 @@ def test_lone_key_is_not_throttled_for_its_own_keepalives(cluster: SlowCluster) 
     cluster.repeat(lambda: costly.keep_lease(lease))
     cluster.run(_run_as_write(costly, commands(*[b"SUNIONSTORE c a b"] * 4)))
     cluster.run(costly.put(b"k", b"v"))
-    assert cluster.nodes["n1"].time_by_key()["costly"][1] == 0
+    assert cluster.nodes["n1"].reporter.time_by_key()["costly"][1] == 0
 
 
 def test_queued_admin_writes_do_not_block_other_connections(
@@ -225,9 +225,9 @@ def test_write_barrier_does_not_wait_for_a_throttled_key(cluster: SlowCluster, m
     leader = cluster.nodes["n1"]
     cluster.repeat(lambda: other.get(b"k"))
     cluster.repeat(lambda: costly.run_commands(UNION, writes=True, timeout=60.0), 30)
-    cluster.until(lambda: leader._batcher.waiting > 20)
+    cluster.until(lambda: leader.components.batcher.waiting > 20)
     queue_lengths: list[int] = []
-    leader._batcher.after_earlier_writes(lambda: queue_lengths.append(leader._batcher.waiting))
+    leader.components.batcher.after_earlier_writes(lambda: queue_lengths.append(leader.components.batcher.waiting))
     cluster.until(lambda: queue_lengths)
     assert queue_lengths[0] > 20
 
@@ -262,7 +262,7 @@ def test_writer_keeps_a_third_of_its_throughput_with_many_watches(
     baseline = cluster.measure_rate(puts, 0.2)
     watch = codec.Watch(0, b"k", None, 0, prev=False, puts=True, deletes=True, future=True, window_bytes=2**20)
     send_with_hello(cluster, [replace(watch, id=id, **options) for id in range(2, 1002)])
-    cluster.until(lambda: cluster.nodes["n1"].watch_counts()[0] == 1000)
+    cluster.until(lambda: cluster.nodes["n1"].components.watches.count == 1000)
     assert cluster.measure_rate(puts) > baseline / 3
 
 
@@ -281,13 +281,13 @@ def test_read_only_requests_do_not_enter_the_log(cluster: SlowCluster) -> None:
 
     for kv in (reader, writer):
         cluster.run(read(kv))  # this opens a session
-        before = leader.proposal_counts()
+        before = leader.components.batcher.proposed_requests
         cluster.run(read(kv))
-        assert leader.proposal_counts() == before
+        assert leader.components.batcher.proposed_requests == before
     responses = cluster.run(_run_as_write(reader, commands(b"SCARD a", b"SET k v"))).answers
     assert responses[0] == b":%d\r\n" % SET_SIZE
     assert b"NOPERM" in responses[1]
-    assert leader.proposal_counts() == before
+    assert leader.components.batcher.proposed_requests == before
     assert cluster.run(writer.add(b"n", 1)).value == 1, "the session must still be usable"
 
 
@@ -304,10 +304,12 @@ def test_read_that_needs_the_time_appends_only_the_time_to_the_log(cluster: Slow
     exists, time = cluster.run(_run_as_write(reader, commands(b"EXISTS short", b"TIME"))).answers
     assert (exists, time[:2]) == (b":0\r\n", b"*2")
     assert not any(b"EXISTS" in bytes(entry[0]) for entry in wal.entries[:])
-    _, before = cluster.nodes["n1"].proposal_counts()
+    before = cluster.nodes["n1"].components.batcher.proposed_requests
     calls = [cluster.loop.create_task(_run_as_write(reader, commands(b"TIME"))) for _ in range(100)]
     cluster.until(lambda: all(call.done() and call.result() for call in calls))
-    assert cluster.nodes["n1"].proposal_counts()[1] - before < 20, "concurrent TIME commands should share proposals"
+    assert cluster.nodes["n1"].components.batcher.proposed_requests - before < 20, (
+        "concurrent TIME commands should share proposals"
+    )
 
 
 # --- the gateway ------------------------------------------------------------------------------------------------------

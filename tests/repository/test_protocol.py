@@ -46,7 +46,7 @@ async def test_node_responds_as_in_documented_exchange(tmp_path: Path) -> None:
                 if documented_session in expected:
                     session = str(response[2][1])
                 expected = expected.replace(documented_session, session).replace(
-                    "127.0.0.1:7421", cluster.node.status().leader_client_address
+                    "127.0.0.1:7421", cluster.node.reporter.status().leader_client_address
                 )
                 assert response == ast.literal_eval(expected)
         finally:

@@ -19,7 +19,8 @@ from typing import Any
 from kvstore.cli.shared import GC_THRESHOLDS
 from kvstore.protocol.errors import KvError
 from kvstore.server.assembly import build_node
-from kvstore.server.node import ServerNode, ServerOptions
+from kvstore.server.node import ServerNode
+from kvstore.server.options import ServerOptions
 from kvstore.system.descriptors import raise_limit
 from kvstore.system.env import Environment, Log, LoopScheduler, system_environment
 

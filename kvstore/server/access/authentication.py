@@ -28,9 +28,7 @@ AuthCallback = Callable[[KvError | None], None]
 
 
 class Authenticator:
-    def __init__(
-        self, env: Environment, raft: RaftNode, machine: Callable[[], Machine], *, needs_key: Callable[[], bool]
-    ) -> None:
+    def __init__(self, env: Environment, raft: RaftNode, machine: Machine, *, needs_key: Callable[[], bool]) -> None:
         """While `needs_key()` is true, clients are rejected until the cluster's first access key exists."""
         self._env = env
         self._raft = raft
@@ -39,7 +37,7 @@ class Authenticator:
 
     def admit(self, hello: codec.Hello, connection: ClientConnection, done: AuthCallback) -> None:
         """Authenticate the client and call `done`, possibly later, with None on success or with the error."""
-        if self._machine().access.is_open and self._needs_key() and connection.credential_id != NODE:
+        if self._machine.access.is_open and self._needs_key() and connection.credential_id != NODE:
             done(Unavailable("this cluster is still creating its first access key; try again in a moment"))
             return
         if self._check_credentials(hello, connection):
@@ -59,7 +57,7 @@ class Authenticator:
 
     def _check_credentials(self, hello: codec.Hello, connection: ClientConnection) -> bool:
         """Set the connection's credential id from its credentials. Return False if they are missing or invalid."""
-        access = self._machine().access
+        access = self._machine.access
         credential_id = connection.credential_id  # an embedded store's client is already `NODE`
         if hello.name or hello.secret:
             authenticated = access.authenticate(hello.name, hello.secret)
@@ -83,7 +81,7 @@ class Authenticator:
                 )
             else:
                 message += ": put its name and secret in the URL, as in kvstore://NAME:SECRET@host:port"
-        elif self._machine().access.is_open:
+        elif self._machine.access.is_open:
             message = (
                 f"this cluster has no access keys, so {hello.name!r} is unknown. If your cluster does use keys, you "
                 "have reached a different or newly created one: check the endpoints and the nodes' disks. Otherwise, "
@@ -91,7 +89,7 @@ class Authenticator:
             )
         else:
             message = f"the access key {hello.name!r} does not exist, or its secret is wrong or has expired"
-        if not self._machine().revision and not self._machine().access.is_open:
+        if not self._machine.revision and not self._machine.access.is_open:
             message += ". This cluster is empty: if it should contain data, first check that its disks are mounted"
         return Refused(message, code="unauthenticated")
 

@@ -6,8 +6,6 @@ an active follower, a new leader first gives it time to reconnect.
 
 from __future__ import annotations
 
-from collections.abc import Callable
-
 from cachetools import TTLCache
 
 from kvstore.protocol import model
@@ -22,7 +20,7 @@ _UNKNOWN_FOLLOWER = -1
 
 
 class BackupFollowers:
-    def __init__(self, clock: Clock, machine: Callable[[], Machine]) -> None:
+    def __init__(self, clock: Clock, machine: Machine) -> None:
         self._clock = clock
         self._machine = machine
         # By follower id.
@@ -32,11 +30,11 @@ class BackupFollowers:
 
     def record_poll(self, request: model.ReadChanges) -> None:
         """Record a poll. Without a revision, the follower keeps its position or starts at the next revision."""
-        position = self._next_revisions.get(request.follower, self._machine().revision + 1)
+        position = self._next_revisions.get(request.follower, self._machine.revision + 1)
         self._next_revisions[request.follower] = request.revision or position
 
     def on_elected(self) -> None:
-        if self._machine().backups.has_active_follower(self._clock.wall_ms()):
+        if self._machine.backups.has_active_follower(self._clock.wall_ms()):
             self._next_revisions[_UNKNOWN_FOLLOWER] = 0
 
     def should_delay_compaction(self, revision: int) -> bool:
@@ -45,7 +43,7 @@ class BackupFollowers:
         Returns False after `model.COMPACTION_WAIT_S` regardless of the followers. That timeout restarts if calls are
         `FOLLOWER_TTL_S` or more apart.
         """
-        machine = self._machine()
+        machine = self._machine
         now = self._clock.monotonic()
         is_valid = machine.compacted_revision < revision <= machine.revision  # the state machine rejects others
         if not is_valid or revision < min(self._next_revisions.values(), default=model.INT64_MAX):

@@ -7,8 +7,6 @@ and the client starts a new export.
 
 from __future__ import annotations
 
-from collections.abc import Callable
-
 from msgspec import Struct
 
 from kvstore.protocol import codec, model
@@ -36,7 +34,7 @@ class _ExportCursor(Struct):
 
 
 class Exports:
-    def __init__(self, env: Environment, machine: Callable[[], Machine]) -> None:
+    def __init__(self, env: Environment, machine: Machine) -> None:
         self._env = env
         self._machine = machine
         self._cursors: dict[int, _ExportCursor] = {}
@@ -59,7 +57,7 @@ class Exports:
                 del self._cursors[old_id]
             # Ids are random so that a client cannot accidentally continue an export from before a restart.
             export_id = self._env.rng.getrandbits(62) + 1
-            self._cursors[export_id] = _ExportCursor(self._machine().start_export(), now, share_owner)
+            self._cursors[export_id] = _ExportCursor(self._machine.start_export(), now, share_owner)
             if not self._countdown.is_pending:
                 self._countdown.start(IDLE_TIMEOUT_S / 2, self._close_idle)
         cursor = self._cursors.get(export_id)

@@ -34,7 +34,7 @@ class Job(NamedTuple):
 
 
 class LongReads:
-    def __init__(self, env: Environment, machine: Callable[[], Machine], time_shares: TimeShares) -> None:
+    def __init__(self, env: Environment, machine: Machine, time_shares: TimeShares) -> None:
         self._env = env
         self._time_shares = time_shares
         self._machine = machine
@@ -72,7 +72,7 @@ class LongReads:
                 job.fail(error)
 
     def _mark_started(self) -> None:
-        machine = self._machine()
+        machine = self._machine
         self._job_started, self._slice_count, self._compacted_revision = True, 0, machine.compacted_revision
         machine.paused_read = self._running
 
@@ -130,7 +130,7 @@ class LongReads:
             self._mark_started()
             running.start(job.run)
         elif not running.is_paused or (
-            not job.is_scan and self._machine().compacted_revision != self._compacted_revision
+            not job.is_scan and self._machine.compacted_revision != self._compacted_revision
         ):
             running.cancel()
             job.fail(Unavailable("this read was cancelled by a snapshot or a compaction; try again", code="overloaded"))

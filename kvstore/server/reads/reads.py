@@ -96,7 +96,7 @@ class Reads:
         self,
         env: Environment,
         raft: RaftNode,
-        machine: Callable[[], Machine],
+        machine: Machine,
         failure: Callable[[int, KvError], codec.Failure],
         log_time_ms: Callable[[], int],
         command_time_ms: Callable[[], int | None],
@@ -151,7 +151,7 @@ class Reads:
     def local(self, read: PendingRead, min_revision: int) -> None:
         if self._reject_if_full(read):
             return
-        if self._machine().revision >= min_revision:
+        if self._machine.revision >= min_revision:
             # Batch it with the other reads that arrive in this loop iteration.
             self._ready.append(read)
             self._serve_soon()
@@ -168,7 +168,7 @@ class Reads:
         """Serve the reads whose minimum revision has now been applied."""
         if not self._revision_waiters:
             return
-        revision = self._machine().revision
+        revision = self._machine.revision
         if revision < self._lowest_awaited_revision:
             return
         ready = [entry.read for entry in self._revision_waiters if entry.min_revision <= revision]
@@ -262,7 +262,7 @@ class Reads:
     def _prefetch(self, count: int) -> None:
         # Any error will recur in the read that needs the record, which reports it to the client.
         with suppress(OSError):
-            self._machine().prefetch([read.request for read in islice(self._ready, count)])
+            self._machine.prefetch([read.request for read in islice(self._ready, count)])
 
     def _serve_postponed(self, read: PendingRead) -> None:
         """Serve a read that was postponed by congestion. After `stop`, reject it, because the state may be stale."""
@@ -314,29 +314,29 @@ class Reads:
         request = read.request
         credential_id = NOBODY if read.connection is None else read.connection.credential_id
         is_command_batch = type(request) is model.RunCommands  # its commands are authorised as they run
-        rejection = None if is_command_batch else self._machine().authorize_read(request, credential_id)
+        rejection = None if is_command_batch else self._machine.authorize_read(request, credential_id)
         if rejection is not None:
             read.reply(codec.Answer(read.id, Raw(rejection)))
             return len(rejection)
         try:
             if type(request) is model.Range:
-                result = self._machine().read(request)
+                result = self._machine.read(request)
             elif type(request) is model.RunCommands:
                 now_ms = 0 if read.at_state_time else self._command_time_ms()
                 bounds = self._raft.clocks.real_time()
                 latest_ms = bounds and bounds.high_ms
-                result = self._machine().run_commands(request, credential_id, now_ms, latest_ms, self._cluster_id)
+                result = self._machine.run_commands(request, credential_id, now_ms, latest_ms, self._cluster_id)
             elif type(request) is model.DescribeLease:
-                result = self._machine().read(request, self._log_time_ms())
+                result = self._machine.read(request, self._log_time_ms())
             elif type(request) is model.Report:
                 result = codec.encode_result(self._report(credential_id))
             elif type(request) is model.Export:
                 result = self._exports.read(request, read.share_owner)
             elif type(request) is model.ReadChanges:
                 self.followers.record_poll(request)
-                result = self._machine().changes_page(request, self._env.clock.wall_ms(), self._log_time_ms())
+                result = self._machine.changes_page(request, self._env.clock.wall_ms(), self._log_time_ms())
             else:
-                result = self._machine().read(request)
+                result = self._machine.read(request)
         except Unavailable as error:
             read.reply(self._failure(read.id, error))
             return 0
@@ -364,7 +364,7 @@ class Reads:
         expired = [entry for entry in self._revision_waiters if entry.deadline <= now]
         if expired:
             self._revision_waiters = [entry for entry in self._revision_waiters if entry.deadline > now]
-            revision = self._machine().revision
+            revision = self._machine.revision
             for entry in expired:
                 self._usage.add(entry.read.share_owner, -1)
                 if self._raft.is_leader:

@@ -122,9 +122,9 @@ class _Watcher:
         "watches",
     )
 
-    def __init__(self, connection: ClientConnection, machine: Callable[[], Machine]) -> None:
-        self.share_owner = machine().access.share_owner(connection.credential_id)
-        self.cpu_account = machine().access.cpu_account(connection.credential_id)
+    def __init__(self, connection: ClientConnection, machine: Machine) -> None:
+        self.share_owner = machine.access.share_owner(connection.credential_id)
+        self.cpu_account = machine.access.cpu_account(connection.credential_id)
         self.machine = machine
         self.connection = connection
         self.watches: dict[int, _Watch] = {}
@@ -204,7 +204,7 @@ class _Watch:
         self.credit -= size_bytes
         self.watcher.unsent_bytes -= size_bytes
         frame = codec.RawWatchEvents(
-            self.id, through_revision, self._pending, size_bytes, more, self.watcher.machine().fingerprint
+            self.id, through_revision, self._pending, size_bytes, more, self.watcher.machine.fingerprint
         )
         self.watcher.connection.push(frame)
         self._pending = []
@@ -301,7 +301,7 @@ class WatchHub:
         self,
         env: Environment,
         raft: RaftNode,
-        machine: Callable[[], Machine],
+        machine: Machine,
         failure: Callable[[int, KvError], codec.Failure],
         time_shares: TimeShares,
     ) -> None:
@@ -310,7 +310,7 @@ class WatchHub:
         self._raft = raft
         self._machine = machine
         self._failure = failure
-        self._revision = machine().revision
+        self._revision = machine.revision
         self._index = _Index()
         self._watchers: dict[ClientConnection, _Watcher] = {}
         self._count = 0
@@ -360,7 +360,7 @@ class WatchHub:
         except Refused as error:
             reply(error_response(frame.id, error))
             return
-        share_owner = self._machine().access.share_owner(connection.credential_id)
+        share_owner = self._machine.access.share_owner(connection.credential_id)
         can_skip_barrier = frame.from_revision > 0 and (frame.future or frame.from_revision <= self._revision + 1)
         if self._stopped:
             reply(self._failure(frame.id, shutdown_error()))
@@ -427,7 +427,7 @@ class WatchHub:
             )
 
     def _check_permissions(self, start: bytes, end: bytes | None, connection: ClientConnection) -> None:
-        permissions = self._machine().access.rights(connection.credential_id)
+        permissions = self._machine.access.rights(connection.credential_id)
         if permissions is None:
             raise key_revoked_error()
         permissions.check_read(start, end)
@@ -455,11 +455,11 @@ class WatchHub:
     def _open_now(self, frame: codec.Watch, reply: Reply, connection: ClientConnection) -> None:
         pace(_WATCH_COST_US)
         try:
-            is_lost = frame.fingerprint is not None and self._machine().has_lost(frame.fingerprint)
+            is_lost = frame.fingerprint is not None and self._machine.has_lost(frame.fingerprint)
         except OSError as error:
             reply(self._failure(frame.id, read_error(error)))
             return
-        newest = self._machine().revision
+        newest = self._machine.revision
         first = frame.from_revision or newest + 1
         try:
             self._check_permissions(frame.start, frame.end, connection)
@@ -476,8 +476,8 @@ class WatchHub:
                     "all new changes, or set `future` to wait for a later revision",
                     code="revision_in_future",
                 )
-            if first <= self._machine().compacted_revision:
-                raise _compacted_error(first, self._machine().compacted_revision)
+            if first <= self._machine.compacted_revision:
+                raise _compacted_error(first, self._machine.compacted_revision)
         except Refused as error:
             reply(error_response(frame.id, error))
             return
@@ -490,7 +490,7 @@ class WatchHub:
         self._count += 1
         self._usage.add(watcher.share_owner)
         self._index.add(watch)
-        reply(codec.Watching(frame.id, first, self._machine().fingerprint))
+        reply(codec.Watching(frame.id, first, self._machine.fingerprint))
         if first > self._revision:
             watch.state = _State.LIVE
         else:
@@ -504,7 +504,7 @@ class WatchHub:
         if can_use_record and watch.has_room and watch.watcher.cpu_account not in self._time_shares.waiting:
             pace(_WATCH_COST_US)
             with suppress(OSError):  # reading the history will report the error
-                missed = self._machine().changes_for_key(watch.start, first)
+                missed = self._machine.changes_for_key(watch.start, first)
         if missed is None:
             watch.state = _State.BEHIND
             self._behind[watch] = None
@@ -512,7 +512,7 @@ class WatchHub:
             return
         for change in missed:
             if watch.wants_puts and change.revision <= self._revision:  # later changes are delivered live
-                watch.add(change, event := self._machine().event(change, watch.prev))
+                watch.add(change, event := self._machine.event(change, watch.prev))
                 pace(len(event) // _SENT_BYTES_PER_US)
         watch.flush(make_cursor(self._revision + 1))
         watch.state = _State.LIVE
@@ -570,12 +570,12 @@ class WatchHub:
         if self._count or not self.order.is_idle:
             self._send_applied()
         else:
-            self._revision = max(self._revision, self._machine().revision)
+            self._revision = max(self._revision, self._machine.revision)
 
     @in_order
     def _send_applied(self) -> None:
         self._authorize()
-        machine = self._machine()
+        machine = self._machine
         revision = machine.revision
         first = self._revision + 1
         if revision < first:
@@ -598,7 +598,7 @@ class WatchHub:
         if not self._count:
             return set()
         keys = (
-            self._machine().recent_keys(first_revision, _PREFILTER_KEYS_MAX)
+            self._machine.recent_keys(first_revision, _PREFILTER_KEYS_MAX)
             if len(self._index.multi_key) <= _PREFILTER_RANGES_MAX
             else None
         )
@@ -626,7 +626,7 @@ class WatchHub:
         `changes` must not be empty. Returns the cursor after the last change, or `end` if that is later. Pass `end`
         only if `changes` includes every watched change before it.
         """
-        machine = self._machine()
+        machine = self._machine
         encode = machine.event
         matching = self._index.matching
         touched: dict[_Watch, None] = {}
@@ -752,7 +752,7 @@ class WatchHub:
                 self._pause_watch(watch, watch.cursor)
         if not self._behind:
             return
-        machine = self._machine()
+        machine = self._machine
         started_at = time_shares.now()
         watch = next(iter(self._behind))
         first = watch.cursor
@@ -782,7 +782,7 @@ class WatchHub:
             yield change
             if watch.state is not _State.BEHIND or now() >= deadline:
                 return
-            if change.revision <= self._machine().compacted_revision:  # compacted while we were suspended
+            if change.revision <= self._machine.compacted_revision:  # compacted while we were suspended
                 return
 
     def _advance(self, first: Cursor, cursor: Cursor) -> None:
@@ -818,10 +818,10 @@ class WatchHub:
             if watcher.notified_revision < self._revision and not watcher.connection.congested:
                 behind = tuple(watch.id for watch in watcher.watches.values() if watch.state is not _State.LIVE)
                 watcher.notified_revision = -1 if behind else self._revision
-                watcher.connection.push(codec.WatchProgress(0, self._revision, behind, self._machine().fingerprint))
+                watcher.connection.push(codec.WatchProgress(0, self._revision, behind, self._machine.fingerprint))
 
     def _close_compacted(self) -> None:
-        compacted = self._machine().compacted_revision
+        compacted = self._machine.compacted_revision
         for watch in self._all_watches():
             next_revision = cursor_revision(watch.cursor)
             if watch.state is not _State.LIVE and next_revision <= compacted:

@@ -60,6 +60,18 @@ def not_leader_error(raft: RaftNode) -> Unavailable:
     return Unavailable("no leader is known; an election may be in progress", code="no_leader")
 
 
+def leader_address(raft: RaftNode) -> str:
+    """Return the address at which clients reach the leader, or "" if it is unknown."""
+    leader = raft.leader
+    return next((member.client_address for member in raft.members if member.name == leader), "")
+
+
+def failure_response(raft: RaftNode, request_id: int, error: KvError) -> codec.Failure:
+    """Build the response to a request that was not accepted, or whose outcome is unknown."""
+    leader = leader_address(raft) if error.code == "not_leader" else ""
+    return codec.Failure(request_id, error.code, error.message, leader)
+
+
 def starting_error() -> Unavailable:
     return Unavailable("this node is starting; try again")
 

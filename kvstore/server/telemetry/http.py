@@ -9,16 +9,9 @@
 
 All endpoints are read-only and ignore the request body. If the node has certificates, the port serves HTTPS. On a
 loopback address it also serves plain HTTP, for local probes and scrapers.
-
-Idle and slow connections time out. At `CONNECTIONS_MAX`, a new connection evicts the least recently used one. Otherwise
-a scraper that leaks connections could block an orchestrator's health checks and get a healthy node killed.
 """
 
 from __future__ import annotations
-
-import asyncio
-from collections.abc import Callable
-from typing import cast
 
 from aiohttp import web
 from prometheus_client.exposition import CONTENT_TYPE_LATEST, generate_latest
@@ -28,21 +21,13 @@ from kvstore.protocol.alarms import DISK_STALLED
 from kvstore.protocol.errors import KvError
 from kvstore.server.telemetry.metrics import MetricsSource, create_registry
 from kvstore.server.writes.quota import QUOTA
-from kvstore.system.env import Environment, Listener, Log, Timer, listen
+from kvstore.system.env import Environment, Listener, Log, listen
+from kvstore.system.monitoring_server import MonitoringServer
 from kvstore.system.pauses import LoopPauses
 from kvstore.system.rate_limited_log import RateLimitedLog
 
-# Long enough for scrapers that poll once a minute. Others reconnect.
-KEEP_ALIVE_TIMEOUT_S = 75.0
 # Enough for a few scrapers, probes and users, at about 50 KiB each. The open file limit may lower this cap.
 CONNECTIONS_MAX = 100
-# The timeout for the first request's headers, which usually arrive in one packet. `KEEP_ALIVE_TIMEOUT_S` covers later
-# requests.
-HEADERS_TIMEOUT_S = 10.0
-# How long a client may leave responses unread. Even `/metrics` fits in the socket buffers, so this only affects clients
-# that send many requests without reading.
-WRITE_TIMEOUT_S = 30.0
-_SHUTDOWN_TIMEOUT_S = 1.0
 _TLS_REQUIRED_RESPONSE = (
     b"HTTP/1.1 400 Bad Request\r\nContent-Type: text/plain\r\nContent-Length: 23\r\nConnection: close\r\n\r\n"
     b"this port speaks https\n"
@@ -57,19 +42,18 @@ class HttpListener:
         self._pauses = LoopPauses(env.clock, env.scheduler)
         self._registry = create_registry(node, self._pauses)
         self._socket: Listener | None = None
-        self._server: web.Server | None = None
-        self._connections: dict[_Connection, None] = {}  # least recently used first
+        self._server: MonitoringServer | None = None
 
     async def start(self, address: str) -> None:
         """Start listening. Raises OSError if the address cannot be bound."""
-        server = self._server = web.Server(self._handle)
+        self._server = MonitoringServer(self._respond, self._connection_limit, self._env.scheduler.call_later)
         self._socket = await listen(
             self._env,
             address,
-            lambda: _Connection(self, server),
+            self._server.accept,
             self._log_handshake_failure,
             None if is_loopback_address(address) else _TLS_REQUIRED_RESPONSE,
-            lambda: self._connection_limit,
+            self._connection_limit,
         )
         self._pauses.start()
 
@@ -83,23 +67,8 @@ class HttpListener:
         if self._socket is not None:
             self._socket.close()
         if self._server is not None:
-            self._server.pre_shutdown()  # otherwise `shutdown` waits for idle connections
-            await self._server.shutdown(_SHUTDOWN_TIMEOUT_S)
-        for connection in tuple(self._connections):  # any that remain are not reading their responses
-            connection.abort()
+            await self._server.stop()
 
-    def register(self, connection: _Connection) -> None:
-        if len(self._connections) >= self._connection_limit:
-            next(iter(self._connections)).abort()
-        self._connections[connection] = None
-
-    def unregister(self, connection: _Connection) -> None:
-        self._connections.pop(connection, None)
-
-    def call_later(self, delay_s: float, callback: Callable[[], object]) -> Timer:
-        return self._env.scheduler.call_later(delay_s, callback)
-
-    @property
     def _connection_limit(self) -> int:
         return min(CONNECTIONS_MAX, self._env.shares.scrapers)
 
@@ -113,7 +82,7 @@ class HttpListener:
         expires_in_s = self._node.certificate_expires_in_s()
         if expires_in_s is not None and expires_in_s <= 0:
             return "the certificate or one of its CAs has expired; run `kvstore certs show` for details"
-        status = self._node.status()
+        status = self._node.reporter.status()
         if status.storage_error:
             return f"the node is out of service: {status.storage_error}"
         if status.behind:
@@ -125,16 +94,11 @@ class HttpListener:
     def alarm(self) -> str:
         """Return the alarm that makes this node unhealthy, or "". Alarms about peers are ignored."""
         local_alarms = (
-            alarm for alarm in self._node.status().alarms if alarm.partition(":")[0] in (QUOTA, DISK_STALLED)
+            alarm for alarm in self._node.reporter.status().alarms if alarm.partition(":")[0] in (QUOTA, DISK_STALLED)
         )
         return next((f"alarm: {alarm}" for alarm in local_alarms), "")
 
-    async def _handle(self, request: web.BaseRequest) -> web.StreamResponse:
-        connection = cast(_Connection, request.protocol)
-        if connection in self._connections:
-            del self._connections[connection]
-            self._connections[connection] = None
-            connection.headers_received()
+    def _respond(self, request: web.BaseRequest) -> web.Response:
         if request.method not in ("GET", "HEAD"):
             return _text_response(405, "use GET or HEAD\n")
         if request.path == "/livez":
@@ -151,52 +115,6 @@ class HttpListener:
             body = generate_latest(self._registry)
             return web.Response(body=body, headers={"Content-Type": CONTENT_TYPE_LATEST})
         return _text_response(404, "this address serves /livez, /readyz, /health and /metrics\n")
-
-
-class _Connection(web.RequestHandler):
-    """An aiohttp connection handler with timeouts."""
-
-    __slots__ = ("_deadline", "_listener", "_stream")
-
-    def __init__(self, listener: HttpListener, server: web.Server) -> None:
-        super().__init__(server, loop=asyncio.get_running_loop(), keepalive_timeout=KEEP_ALIVE_TIMEOUT_S)
-        self._listener = listener
-        self._deadline: Timer | None = None
-        self._stream: asyncio.Transport | None = None
-
-    def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        super().connection_made(transport)
-        self._stream = cast(asyncio.Transport, transport)
-        self._listener.register(self)
-        self._set_timeout(HEADERS_TIMEOUT_S)
-
-    def connection_lost(self, exc: BaseException | None) -> None:
-        self._stream = None
-        self._set_timeout(None)
-        self._listener.unregister(self)
-        super().connection_lost(exc)
-
-    def pause_writing(self) -> None:
-        super().pause_writing()
-        self._set_timeout(WRITE_TIMEOUT_S)
-
-    def resume_writing(self) -> None:
-        super().resume_writing()
-        self._set_timeout(None)
-
-    def headers_received(self) -> None:
-        if not self.writing_paused:
-            self._set_timeout(None)
-
-    def abort(self) -> None:
-        self._listener.unregister(self)
-        if self._stream is not None:
-            self._stream.abort()
-
-    def _set_timeout(self, seconds: float | None) -> None:
-        if self._deadline is not None:
-            self._deadline.cancel()
-        self._deadline = None if seconds is None else self._listener.call_later(seconds, self.abort)
 
 
 def _text_response(status: int, text: str) -> web.Response:

@@ -8,9 +8,10 @@ from typing import Any, Protocol
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily
 from prometheus_client.registry import CollectorRegistry
 
-from kvstore.protocol import model
 from kvstore.protocol.alarms import ADVICE
+from kvstore.server.components import Components
 from kvstore.server.listeners.native import NativeStats
+from kvstore.server.telemetry.reporter import Reporter
 from kvstore.server.writes.quota import QUOTA
 from kvstore.state.backup_notes import BACKUP_FAILED, BACKUP_LATE
 from kvstore.system.pauses import LoopPauses
@@ -18,32 +19,17 @@ from kvstore.system.timing.meters import BUCKET_BOUNDS_S, Meter
 
 
 class MetricsSource(Protocol):
-    """The part of the node that metrics and health checks use."""
+    """The part of the node that metrics and health checks use. The first two attributes need `has_started`."""
 
-    def status(self) -> model.NodeStatus: ...
+    components: Components
+    reporter: Reporter
+    leader_changes: int
 
     def damage_alarms(self) -> tuple[str, ...]: ...
 
     def has_started(self) -> bool: ...
 
     def unavailable_reason(self) -> str: ...
-
-    @property
-    def leader_changes(self) -> int: ...
-
-    def queue_lengths(self) -> dict[str, int]: ...
-
-    def latency_histograms(self) -> dict[str, Meter]: ...
-
-    def time_by_key(self) -> dict[str, tuple[float, float]]: ...
-
-    def proposal_counts(self) -> tuple[int, int]: ...
-
-    def watch_counts(self) -> tuple[int, int]: ...
-
-    def state(self) -> dict[str, int | str]: ...
-
-    def statistics(self) -> dict[str, float]: ...
 
     def certificate_expires_in_s(self) -> float | None: ...
 
@@ -89,15 +75,15 @@ class NodeCollector:
 
     def collect(self) -> Iterator[Any]:
         node = self._node
-        knows_leader = node.has_started() and bool(node.status().leader)
+        knows_leader = node.has_started() and bool(node.reporter.status().leader)
         yield _gauge("kvstore_has_leader", "1 if this node knows the current leader.", knows_leader)
-        alarms = node.status().alarms if node.has_started() else node.damage_alarms()
+        alarms = node.reporter.status().alarms if node.has_started() else node.damage_alarms()
         active_alarms = {alarm.partition(":")[0] for alarm in alarms}
         yield _labelled("kvstore_alarm", "1 while the alarm is active.", ("alarm",),
                         [((alarm,), alarm in active_alarms) for alarm in _ALARMS])  # fmt: skip
         if not node.has_started():  # waiting for the cluster bootstrap or a repair
             return
-        status = node.status()
+        status = node.reporter.status()
         yield _labelled("kvstore_node", "The name, cluster and version of this node.", ("name", "cluster", "version"),
                         [((status.name, status.cluster_id, status.version), 1)])  # fmt: skip
         roles = ("leader", "follower", "candidate", "learner", "removed", "failed")
@@ -120,26 +106,26 @@ class NodeCollector:
                         lags if status.role == "leader" else [])  # fmt: skip
         yield _labelled("kvstore_peer_connected", "1 if this node is connected to the peer.", ("peer",),
                         [((peer.name,), peer.connected) for peer in status.peers])  # fmt: skip
-        entries, requests = node.proposal_counts()
-        yield _counter("kvstore_proposed_entries", "Log entries that this node proposed.", entries)
-        yield _counter("kvstore_proposed_requests", "Requests in the proposed log entries.", requests)
-        for name, meter in node.latency_histograms().items():
+        batcher = node.components.batcher
+        yield _counter("kvstore_proposed_entries", "Log entries that this node proposed.", batcher.proposed_entries)
+        yield _counter("kvstore_proposed_requests", "Requests in the proposed log entries.", batcher.proposed_requests)
+        for name, meter in node.reporter.latency_histograms().items():
             yield _histogram(f"kvstore_{name}_seconds", _HISTOGRAM_HELP[name], meter)
         yield _histogram("kvstore_loop_pause_seconds", "Event loop pauses of 10 ms or more.", self._pauses.lengths)
         totals = [((cause,), total_s) for cause, total_s in self._pauses.by_cause_s.items()]
         yield _labelled("kvstore_loop_paused_seconds", "Total event loop pause time, by cause.", ("cause",), totals,
                         CounterMetricFamily)  # fmt: skip
         yield _labelled("kvstore_waiting", "Pending requests or entries, by queue.", ("queue",),
-                        [((queue,), depth) for queue, depth in node.queue_lengths().items()])  # fmt: skip
-        by_key = node.time_by_key().items()
+                        [((queue,), depth) for queue, depth in node.reporter.queue_lengths().items()])  # fmt: skip
+        by_key = node.reporter.time_by_key().items()
         yield _labelled("kvstore_key_busy_seconds", "Processing time used by an access key.", ("key",),
                         [((key,), used_s) for key, (used_s, _) in by_key], CounterMetricFamily)  # fmt: skip
         yield _labelled("kvstore_key_held_seconds", "Time spent throttled, by access key.", ("key",),
                         [((key,), waited_s) for key, (_, waited_s) in by_key], CounterMetricFamily)  # fmt: skip
-        watches, lagging = node.watch_counts()
-        yield _gauge("kvstore_watches", "Watches on this node.", watches)
-        yield _gauge("kvstore_watches_lagging", "Watches that are behind or paused.", lagging)
-        state = node.state()
+        watches = node.components.watches
+        yield _gauge("kvstore_watches", "Watches on this node.", watches.count)
+        yield _gauge("kvstore_watches_lagging", "Watches that are behind or paused.", watches.lagging)
+        state = node.components.machine.describe(False)
         sizes = [((kind,), int(state[f"{kind}_bytes"])) for kind in ("records", "history")]
         yield _labelled("kvstore_size_bytes", "Size of the records and of the retained history.", ("of",), sizes)
         for name, help_text in (
@@ -148,7 +134,7 @@ class NodeCollector:
             ("compacted_revision", "Last compacted revision."),
         ):
             yield _gauge(f"kvstore_{name}", help_text, int(state[name]))
-        for name, number in node.statistics().items():
+        for name, number in node.reporter.statistics().items():
             yield (_counter if name.endswith("_total") else _gauge)(f"kvstore_{name}", STATISTICS[name], number)
         expires_in_s = node.certificate_expires_in_s()
         if expires_in_s is not None:

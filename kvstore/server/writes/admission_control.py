@@ -48,7 +48,7 @@ class AdmissionControl:
         self,
         env: Environment,
         raft: RaftNode,
-        machine: Callable[[], Machine],
+        machine: Machine,
         batcher: Batcher,
         failure: Callable[[int, KvError], codec.Failure],
     ) -> None:
@@ -64,7 +64,7 @@ class AdmissionControl:
         self._refilled_at: dict[int, float] = {}  # read-only key -> time at which its allowance is fully restored
 
     def submit(self, write: codec.Write, mutation: model.Mutation, reply: Reply, credential_id: int) -> None:
-        machine = self._machine()
+        machine = self._machine
         share_owner = machine.access.share_owner(credential_id)
         size_bytes = max(len(write.request), _REQUEST_BYTES_MIN)
         if not self._usage.allows(PENDING_BYTES_MAX, share_owner, size_bytes):
@@ -79,7 +79,7 @@ class AdmissionControl:
 
     def _admit(self, write: codec.Write, mutation: model.Mutation, reply: Reply, credential_id: int) -> None:
         """Submit a write that has just been authorised, subject to the rate limit for read-only keys."""
-        access = self._machine().access
+        access = self._machine.access
         permissions = access.rights(credential_id)
         if permissions is not None and not permissions.puts:
             now = self._now()
@@ -115,7 +115,7 @@ class AdmissionControl:
             self._start_barrier()
 
     def _recheck(self, write: codec.Write, reply: Reply, credential_id: int) -> None:
-        machine = self._machine()
+        machine = self._machine
         mutation = codec.decode_mutation(write.request)
         rejection = machine.authorize_write(mutation, credential_id)
         if rejection is None:

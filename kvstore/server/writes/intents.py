@@ -151,7 +151,7 @@ class WriteIntents:
     def __init__(
         self,
         env: Environment,
-        machine: Callable[[], Machine],
+        machine: Machine,
         batcher: Batcher,
         failure: Callable[[int, KvError], codec.Failure],
     ) -> None:
@@ -172,7 +172,7 @@ class WriteIntents:
 
     def handle(self, frame: codec.Intent, reply: Reply, connection: ClientConnection | None) -> None:
         credential_id = NOBODY if connection is None else connection.credential_id
-        access = self._machine().access
+        access = self._machine.access
         permissions = access.rights(credential_id)
         try:
             request = decode_intent(frame.request)
@@ -246,7 +246,7 @@ class WriteIntents:
                 break
         if not blockers:
             return False
-        machine = self._machine()
+        machine = self._machine
         write_id = (credential_id, write.session, write.seq)
         share_owner = machine.access.share_owner(credential_id)
         size_bytes = max(len(write.request), _DELAYED_WRITE_BYTES_MIN)
@@ -293,14 +293,14 @@ class WriteIntents:
 
     def _conflicting_keys(self, request: model.RunCommands, credential_id: int) -> Iterator[tuple[int, bytes]]:
         """Yield (block index, key) for each written key that a granted intent reads. Ranges are ignored."""
-        permissions = self._machine().access.rights(credential_id)
+        permissions = self._machine.access.rights(credential_id)
         argument_count = 0
         key_count = 0
         for index, block in enumerate(request.blocks):
             argument_count += sum(map(len, block.commands))
             if permissions is None or argument_count > _ARGUMENTS_MAX:
                 return
-            written = list(islice(self._machine().extension.written_keys(request.root, block), _KEYS_MAX - key_count))
+            written = list(islice(self._machine.extension.written_keys(request.root, block), _KEYS_MAX - key_count))
             key_count += len(written)
             for key in dict.fromkeys(written):
                 if key in self._readers and permissions.writes.contains(key, None):

@@ -44,7 +44,7 @@ class Maintenance:
         self,
         env: Environment,
         raft: RaftNode,
-        machine: Callable[[], Machine],
+        machine: Machine,
         log_clock: LogClock,
         batcher: Batcher,
         log: Log,
@@ -83,10 +83,10 @@ class Maintenance:
         """
         if await _wait_for_callback(self._raft.read_index) is not None:
             return
-        is_due = self._machine().has_leases
+        is_due = self._machine.has_leases
         while is_due:
             response = await _wait_for_callback(partial(self._batcher.submit_internal, model.ExpireLeases()))
-            is_due = isinstance(response, codec.Answer) and self._machine().lease_expiry_due(self._log_clock.now_ms())
+            is_due = isinstance(response, codec.Answer) and self._machine.lease_expiry_due(self._log_clock.now_ms())
 
     def _tick(self) -> None:
         self._countdown.start(_CHECK_INTERVAL_S, self._tick)
@@ -95,21 +95,21 @@ class Maintenance:
             self._raise_version()
             self._expire_leases()
             now_ms = self._log_clock.now_ms()
-            if self._machine().log_time_due(now_ms):
+            if self._machine.log_time_due(now_ms):
                 self._propose("recording log time", model.ExpireLeases())  # only expires leases that are due
             self._expire_sessions()
-            revision = self._machine().compaction_due(now_ms)
+            revision = self._machine.compaction_due(now_ms)
             if revision is not None and not self._followers.should_delay_compaction(revision):
                 self._propose("compacting history", model.Compact(revision))
             self._maintain_access_keys()
 
     def _raise_version(self) -> None:
         common_version = min(self._raft.status().common_version, versions.VERSION)
-        if common_version > self._machine().version:
+        if common_version > self._machine.version:
             self._propose(_RAISE_VERSION_TASK, model.RaiseVersion(common_version))
 
     def _maintain_access_keys(self) -> None:
-        access = self._machine().access
+        access = self._machine.access
         create_key = self._admin_keys.pending_request(access)
         if create_key is not None:
             self._propose("creating an admin key", create_key)
@@ -119,11 +119,11 @@ class Maintenance:
 
     def _expire_leases(self) -> None:
         """Expire the leases that are due, with back-to-back entries if one is not enough."""
-        if self._raft.accepting and self._machine().lease_expiry_due(self._log_clock.now_ms()):
+        if self._raft.accepting and self._machine.lease_expiry_due(self._log_clock.now_ms()):
             self._propose("expiring leases", model.ExpireLeases(), self._expire_leases)
 
     def _expire_sessions(self) -> None:
-        if self._raft.accepting and self._machine().expiry_due(self._log_clock.now_ms()):
+        if self._raft.accepting and self._machine.expiry_due(self._log_clock.now_ms()):
             self._propose("expiring sessions", model.ExpireSessions(), self._expire_sessions)
 
     def _propose(self, task: str, request: model.Mutation, repeat: Callable[[], None] | None = None) -> None:

@@ -19,7 +19,7 @@ the quota:
 
 from __future__ import annotations
 
-from collections.abc import Callable, Set
+from collections.abc import Set
 from typing import Final, assert_never
 
 from kvstore.protocol import model
@@ -42,7 +42,7 @@ _EXISTENCE_TARGETS: Final = (model.Target.MOD_REVISION, model.Target.CREATE_REVI
 class Quota:
     """Enforces the quota. Call `update_alarm` after every apply, and `check` before accepting a write."""
 
-    def __init__(self, quota_bytes: int, machine: Callable[[], Machine], log: Log) -> None:
+    def __init__(self, quota_bytes: int, machine: Machine, log: Log) -> None:
         """A `quota_bytes` of 0 means unlimited."""
         self._quota_bytes = quota_bytes
         self._machine = machine
@@ -52,7 +52,7 @@ class Quota:
     def update_alarm(self) -> None:
         if not self._quota_bytes:
             return
-        size_bytes = self._machine().size_bytes
+        size_bytes = self._machine.size_bytes
         if self.exceeded:
             if size_bytes < self._quota_bytes * _ALARM_CLEAR_RATIO:
                 self.exceeded = False
@@ -72,12 +72,12 @@ class Quota:
         if not self.exceeded:
             return
         if isinstance(mutation, model.RunCommands):
-            growth = self._machine().extension.growth(mutation)
+            growth = self._machine.extension.growth(mutation)
             may_grow = growth != "none"
             only_adds = growth == "only"
         else:
             may_grow, only_adds = _may_grow(mutation), _only_adds(mutation)
-        has_reserve = self._machine().size_bytes < self._quota_bytes * _HARD_LIMIT_RATIO
+        has_reserve = self._machine.size_bytes < self._quota_bytes * _HARD_LIMIT_RATIO
         if may_grow and (only_adds or not has_reserve):
             accepted = "no new permanent records" if has_reserve else "only deletes and reads"
             raise Refused(

@@ -12,7 +12,6 @@ which is harmless because sessions accept numbers in any order and reads can saf
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from functools import partial
 
 from msgspec import Raw
@@ -24,7 +23,7 @@ from kvstore.state.machine import Machine
 
 
 class ReadOnlyWrites:
-    def __init__(self, machine: Callable[[], Machine], reads: Reads, batcher: Batcher) -> None:
+    def __init__(self, machine: Machine, reads: Reads, batcher: Batcher) -> None:
         self._machine = machine
         self._reads = reads
         self._batcher = batcher
@@ -37,18 +36,18 @@ class ReadOnlyWrites:
             return limits.is_read_only(request)
         if type(request) is not model.RunCommands:
             return type(request) is model.Range
-        machine = self._machine()
+        machine = self._machine
         return bool(request.blocks) and machine.extension.only_reads(request, machine.access.rights(credential_id))
 
     def serve(self, write: codec.Write, credential_id: int, read: PendingRead) -> None:
         """Serve a request that passed `only_reads`. `write` and `read` are two forms of the same request."""
 
         def respond(response: codec.ServerFrame) -> None:
-            if (cached := self._machine().stored_response(write, credential_id)) is not None:
+            if (cached := self._machine.stored_response(write, credential_id)) is not None:
                 read.reply(codec.Answer(read.id, Raw(cached)))  # an earlier attempt ran while the key had write access
             elif not self.only_reads(read.request, credential_id):
                 read.reply(_retry_response(read))  # the key has since been granted write access
-            elif type(response) is codec.Answer and _contains_response(response, self._machine().extension.needs_log):
+            elif type(response) is codec.Answer and _contains_response(response, self._machine.extension.needs_log):
                 self._awaiting_timestamp.append(read)
                 self._write_timestamp()
             else:
@@ -59,7 +58,7 @@ class ReadOnlyWrites:
     def _write_timestamp(self) -> None:
         if self._awaiting_timestamp and not self._timestamp_in_flight:
             reads, self._awaiting_timestamp, self._timestamp_in_flight = self._awaiting_timestamp, [], True
-            empty_request = model.RunCommands(self._machine().extension.prefix, ())
+            empty_request = model.RunCommands(self._machine.extension.prefix, ())
             self._batcher.submit_internal(empty_request, partial(self._on_timestamp_written, reads))
 
     def _on_timestamp_written(self, reads: list[PendingRead], response: codec.ServerFrame) -> None:

@@ -29,7 +29,7 @@ from bench.rig.forks import Fork
 from bench.rig.patience import PATIENCE_S
 from kvstore.protocol.model import Member
 from kvstore.raft.membership.bootstrap import bootstrap_hash
-from kvstore.server.node import ServerOptions
+from kvstore.server.options import ServerOptions
 from tests.cluster.histories import Ledger, random_write, read_all
 from tests.cluster.programs.power_loss_node import Disk, Report, StartEmbedded, StartNode, kill_together, start_process
 from tests.support.length import length

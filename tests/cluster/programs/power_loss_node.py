@@ -28,7 +28,7 @@ from kvstore.cli.nodes.serve import SWITCH_INTERVAL_S, run_node
 from kvstore.cli.shared import GC_THRESHOLDS
 from kvstore.cli.shared.logs import server_log
 from kvstore.embedded import EmbeddedClient
-from kvstore.server.node import ServerOptions
+from kvstore.server.options import ServerOptions
 from kvstore.system.env import Environment, File, Files, LoopScheduler, SystemClock, TcpNetwork
 from tests.cluster.histories import random_write, read_all
 from tests.cluster.programs.small_limits import use_small_limits

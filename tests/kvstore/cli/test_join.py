@@ -12,7 +12,8 @@ from kvstore.cli.nodes import join
 from kvstore.client.client import Client
 from kvstore.protocol.errors import Refused
 from kvstore.protocol.model import Member
-from kvstore.server.node import ServerNode, ServerOptions
+from kvstore.server.node import ServerNode
+from kvstore.server.options import ServerOptions
 from tests.kvstore.server.fakes import RecordingLog
 
 # One entry arrives per status poll, until this many have arrived.

@@ -15,7 +15,8 @@ from kvstore.client.client import Client
 from kvstore.protocol import versions
 from kvstore.protocol.errors import StartupError
 from kvstore.protocol.model import Member
-from kvstore.server.node import ServerNode, ServerOptions
+from kvstore.server.node import ServerNode
+from kvstore.server.options import ServerOptions
 from tests.kvstore.server.fakes import RecordingLog
 
 LEARNER = Member("n2", "n2:1", "n2:2", "id", False)

@@ -34,7 +34,7 @@ from kvstore.protocol.errors import (
     Unavailable,
     error_for,
 )
-from kvstore.server.node import ServerOptions
+from kvstore.server.options import ServerOptions
 
 
 def test_peers_parse_with_optional_client_address() -> None:

@@ -112,7 +112,7 @@ def test_effects_and_changes_require_full_access_to_redis_keys(access: SetAccess
 def test_full_store_rejects_effects() -> None:
     node = ExactClockNode()
     node.run(block("SET a 1"))
-    quota = Quota(node.machine.size_bytes, lambda: node.machine, None)  # type: ignore[arg-type]
+    quota = Quota(node.machine.size_bytes, node.machine, None)  # type: ignore[arg-type]
     quota.exceeded = True
     with pytest.raises(Refused, match="quota"):
         quota.check(RunCommands(ROOT, (effects_block({B: b""}),)))

@@ -13,6 +13,7 @@ from bench.rig.patience import PATIENCE_S
 from kvstore.server.telemetry import http as http_module
 from kvstore.server.telemetry.http import HttpListener
 from kvstore.server.telemetry.metrics import MetricsSource
+from kvstore.system import monitoring_server
 from kvstore.system.env import system_environment
 from tests.kvstore.server.fakes import RecordingLog
 
@@ -42,7 +43,7 @@ async def listener() -> AsyncIterator[Listener]:
     await listener.start("127.0.0.1:0")
     yield listener
     await listener.stop()
-    assert not listener._connections
+    assert not listener._server._connections
     for writer in listener.client_writers:
         writer.transport.abort()
     await asyncio.sleep(0)
@@ -76,7 +77,7 @@ async def wait_closed(stream: Stream) -> None:
 
 @pytest.mark.idle_clock
 async def test_slow_first_request_times_out(listener: Listener, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(http_module, "HEADERS_TIMEOUT_S", 0.3)
+    monkeypatch.setattr(monitoring_server, "HEADERS_TIMEOUT_S", 0.3)
     silent = await listener.connect()
     slow = await listener.connect()
     good = await listener.connect()
@@ -95,7 +96,7 @@ async def test_slow_first_request_times_out(listener: Listener, monkeypatch: pyt
 
 
 async def test_keep_alive_connection_times_out(listener: Listener, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(http_module, "KEEP_ALIVE_TIMEOUT_S", 0.3)
+    monkeypatch.setattr(monitoring_server, "KEEP_ALIVE_TIMEOUT_S", 0.3)
     idle = await listener.connect()
     slow = await listener.connect()
     assert await is_live(idle)
@@ -115,26 +116,26 @@ async def test_least_recently_active_connection_is_evicted_at_limit(
     newest = await listener.connect()
     assert await is_live(newest)
     await wait_closed(streams[1])
-    assert len(listener._connections) == 3
+    assert len(listener._server._connections) == 3
     for stream in (streams[0], streams[2], newest):
         assert await is_live(stream)
     # Health checks still get through during a connection flood.
     for _ in range(50):
         await listener.connect()
     assert await is_live(await listener.connect())
-    assert len(listener._connections) == 3
+    assert len(listener._server._connections) == 3
 
 
 async def test_connection_that_reads_no_responses_is_closed(
     listener: Listener, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(http_module, "WRITE_TIMEOUT_S", 0.3)
+    monkeypatch.setattr(monitoring_server, "WRITE_TIMEOUT_S", 0.3)
     stalled_reader = await listener.connect()
     good = await listener.connect()
     stalled_reader[1].transport.pause_reading()  # type: ignore[attr-defined]
     stalled_reader[1].write(LIVEZ_REQUEST.replace(b"livez", b"metrics") * 500)
     async with asyncio.timeout(PATIENCE_S):
-        while len(listener._connections) > 1:
+        while len(listener._server._connections) > 1:
             assert await is_live(good)
             await asyncio.sleep(0.01)
     assert await is_live(good)
@@ -148,10 +149,10 @@ async def test_stop_ends_all_connections(listener: Listener) -> None:
     stalled_reader[1].transport.pause_reading()  # type: ignore[attr-defined]
     stalled_reader[1].write(LIVEZ_REQUEST.replace(b"livez", b"metrics") * 500)
     async with asyncio.timeout(PATIENCE_S):
-        while not any(connection.writing_paused for connection in listener._connections):
+        while not any(connection.writing_paused for connection in listener._server._connections):
             await asyncio.sleep(0.01)
         await listener.stop()
-    assert not listener._connections
+    assert not listener._server._connections
     stalled_reader[1].transport.resume_reading()  # type: ignore[attr-defined]
     for stream in (silent, idle, stalled_reader):
         await wait_closed(stream)

@@ -298,7 +298,7 @@ async def test_invalid_options_fail_startup_and_release_resources(tmp_path: Path
         await create_node(tmp_path / "embedded", FakeRaft()).start()
     restarted = create_node(tmp_path, FakeRaft(), cluster_id="")  # the id is read from the data directory
     await restarted.start()
-    assert restarted.status().cluster_id == CLUSTER_ID
+    assert restarted.reporter.status().cluster_id == CLUSTER_ID
     await restarted.stop()
 
 
@@ -487,9 +487,7 @@ class ReadSetup:
         self.responses = RecordingReply()
         self.env: Environment = virtual_environment(self.world)
         time = time_shares(self.world)
-        self.reads = Reads(
-            self.env, self.raft, lambda: self.raft.machine, self._failure, int, int, Mock(), Mock(), time
-        )  # type: ignore[arg-type]
+        self.reads = Reads(self.env, self.raft, self.raft.machine, self._failure, int, int, Mock(), Mock(), time)  # type: ignore[arg-type]
         self.raft.on_applied = self.reads.applied
 
     @staticmethod

@@ -17,7 +17,8 @@ from kvstore.protocol import codec, model
 from kvstore.protocol.keys import key_bytes
 from kvstore.raft.membership.bootstrap import bootstrap_hash
 from kvstore.server.assembly import build_node
-from kvstore.server.node import ServerNode, ServerOptions
+from kvstore.server.node import ServerNode
+from kvstore.server.options import ServerOptions
 from kvstore.server.reads import reads
 from kvstore.server.requests.slow_requests import SlowRequests
 from kvstore.server.telemetry.metrics import STATISTICS, create_registry

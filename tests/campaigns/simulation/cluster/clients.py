@@ -227,7 +227,7 @@ class Operator:
                     )
                 elif member.voter:
                     return
-                elif node.status().applied_index >= status.commit_index and world.time.now_s >= promote_at:
+                elif node.reporter.status().applied_index >= status.commit_index and world.time.now_s >= promote_at:
                     await self.client.member_promote(name)
             except KvError as error:
                 world.story.log("operator", "join: retrying", name=name, code=error.code)

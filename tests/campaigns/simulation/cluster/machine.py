@@ -27,7 +27,8 @@ from kvstore.raft.log.storage_failure import DiskUnresponsive, StateDamaged
 from kvstore.raft.membership.bootstrap import bootstrap_hash
 from kvstore.raft.snapshot.repair import REPAIRS_MAX
 from kvstore.server.assembly import build_node
-from kvstore.server.node import ServerNode, ServerOptions
+from kvstore.server.node import ServerNode
+from kvstore.server.options import ServerOptions
 from kvstore.system.env import Environment
 from tests.campaigns.simulation.checks import alarms
 from tests.campaigns.simulation.cluster.loop import VirtualLoop

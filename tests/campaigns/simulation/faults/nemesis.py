@@ -456,7 +456,7 @@ class Nemesis:
         world = self.world
         leader = world.leader()
         watch_counts = {
-            name: machine.node._watches.count
+            name: machine.node.components.watches.count
             for name, machine in world.machines.items()
             if machine.node is not None and machine is not leader
         }

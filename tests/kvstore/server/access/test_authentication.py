@@ -25,11 +25,8 @@ ACCESS_WITH_KEY = EMPTY_ACCESS.with_change(KEY, 0, 0)
 
 class Setup:
     def __init__(self, access: Access, *, needs_key: bool = False) -> None:
-        self.world, self.raft, self.access = World(), FakeRaft(), access
-
-        def machine() -> Machine:
-            return cast(Machine, SimpleNamespace(access=self.access, revision=1))
-
+        self.world, self.raft = World(), FakeRaft()
+        self.machine = machine = cast(Machine, SimpleNamespace(access=access, revision=1))
         env = virtual_environment(self.world)
         raft = cast(RaftNode, self.raft)
         self.authenticator = Authenticator(env, raft, machine, needs_key=lambda: needs_key)
@@ -66,7 +63,7 @@ def test_lagging_node_catches_up_before_rejecting_key() -> None:
     setup = Setup(EMPTY_ACCESS)
     setup.admit("ops")
     assert setup.responses == []
-    setup.access = ACCESS_WITH_KEY
+    setup.machine.access = ACCESS_WITH_KEY
     setup.raft.confirm()
     assert setup.codes() == [""]
 
@@ -116,6 +113,6 @@ def test_node_is_unavailable_until_initial_key_exists() -> None:
     setup = Setup(EMPTY_ACCESS, needs_key=True)
     setup.admit()
     assert setup.codes() == ["unavailable"]
-    setup.access = ACCESS_WITH_KEY
+    setup.machine.access = ACCESS_WITH_KEY
     setup.admit("ops")
     assert setup.codes() == ["unavailable", ""]

@@ -63,7 +63,7 @@ def test_client_that_reaches_leader_uses_no_relay(cluster: Cluster) -> None:
     kv = cluster.client("n2", "n1")
     cluster.run(kv.put(b"a", b"1"))
     assert cluster.direct_write_count("n1") > 0
-    assert not cluster.nodes["n2"]._relay._upstreams
+    assert not cluster.nodes["n2"].components.relay._upstreams
 
 
 def test_client_stops_relaying_once_leader_is_reachable(cluster: Cluster) -> None:
@@ -235,8 +235,8 @@ def test_revocation_in_snapshot_takes_effect_immediately(pki: Pki) -> None:
         cluster.network.heal()
         cluster.until(lambda: isolated.machine.access.revoked)
         assert "installing a snapshot" in {line.event for line in isolated._log.events}
-        cluster.until(lambda: leader.statistics()["snapshots_sent_total"] == 1)
-        assert isolated.statistics()["snapshots_installed_total"] == 1
+        cluster.until(lambda: leader.reporter.statistics()["snapshots_sent_total"] == 1)
+        assert isolated.reporter.statistics()["snapshots_installed_total"] == 1
         assert isolated._env.tls is not None
         assert isolated._env.tls.trust._revoked == {"thief": 5}
 
@@ -297,7 +297,7 @@ def peak_relayed_writes(cluster: Cluster, kv: Client, node: ServerNode, value: b
     task = cluster.loop.create_task(write_all())
     while not task.done():
         cluster.time.advance(0.001)
-        peak = max(peak, node.queue_lengths()["relayed"])
+        peak = max(peak, node.reporter.queue_lengths()["relayed"])
     task.result()
     return peak
 
@@ -311,9 +311,11 @@ def test_unanswered_requests_are_bounded_and_idle_streams_close(
     assert peak_relayed_writes(cluster, kv, node, b"") == 3
     assert node.listener is not None
     assert node.listener.responses["relayed", "overloaded"] > 0
-    assert node._relay._upstreams
+    assert node.components.relay._upstreams
     cluster.run(kv.close())  # or session keep-alives would hold the stream open
-    cluster.until(lambda: not node._relay._upstreams, 2 * relay_module.IDLE_CHECKS_MAX * relay_module.CHECK_INTERVAL_S)
+    cluster.until(
+        lambda: not node.components.relay._upstreams, 2 * relay_module.IDLE_CHECKS_MAX * relay_module.CHECK_INTERVAL_S
+    )
 
 
 def test_access_key_is_limited_to_its_share_of_stream(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:

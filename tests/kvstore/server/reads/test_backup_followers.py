@@ -15,7 +15,7 @@ class Leader:
         self.now = 0.0
         self.machine: Any = SimpleNamespace(revision=100, compacted_revision=0, backups=BackupNotes())
         clock: Any = SimpleNamespace(monotonic=lambda: self.now, wall_ms=lambda: 10**9)
-        self.followers = BackupFollowers(clock, lambda: self.machine)
+        self.followers = BackupFollowers(clock, self.machine)
 
     def compaction_delay_s(self, revision: int, *polls: ReadChanges) -> float:
         started_at = self.now

@@ -36,7 +36,7 @@ class Harness:
     def __init__(self, open_storage: OpenStorage, path: str) -> None:
         self.machine = open_machine(open_storage, path)
         self.world = World()
-        self.exports = Exports(virtual_environment(self.world), lambda: self.machine)
+        self.exports = Exports(virtual_environment(self.world), self.machine)
         self.put(b"old", range(RECORD_COUNT))
 
     def put(self, value: bytes, numbers: range) -> None:

@@ -100,7 +100,7 @@ class Setup:
         self.hub = WatchHub(
             virtual_environment(self.world),
             self.raft,
-            lambda: self.machine,
+            self.machine,
             lambda request_id, error: codec.Failure(request_id, error.code, error.message),
             time_shares(self.world),
         )

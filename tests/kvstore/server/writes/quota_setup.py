@@ -16,7 +16,7 @@ class Setup:
     def __init__(self, quota_bytes: int = 1000) -> None:
         self.machine = FakeMachine()
         self.log = RecordingLog()
-        self.quota = Quota(quota_bytes, lambda: self.machine, self.log)  # type: ignore[arg-type, return-value]
+        self.quota = Quota(quota_bytes, self.machine, self.log)  # type: ignore[arg-type, return-value]
 
     def resize(self, size_bytes: int) -> bool:
         self.machine.size_bytes = size_bytes

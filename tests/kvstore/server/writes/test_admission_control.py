@@ -44,7 +44,7 @@ async def test_rejected_writes_do_not_reach_log(tmp_path: Path) -> None:
     async with running_cluster(tmp_path, admin_key=ADMIN_KEY) as cluster, cluster.client("ops") as ops:
         await ops.access_add("none")
         await ops.access_add("narrow", read=[b"redis/0/own"], write=[b"redis/0/own"])
-        before = cluster.node.status().last_index
+        before = cluster.node.reporter.status().last_index
         commands = RunCommands(b"redis/", (Block(0, 3, ((b"SET", b"other", LARGE_VALUE),)),))
         for name in ("none", "narrow"):
             for request in (
@@ -54,7 +54,7 @@ async def test_rejected_writes_do_not_reach_log(tmp_path: Path) -> None:
                 Put(b"redis/0/own", LARGE_VALUE),
             ):
                 assert error_code(await send(cluster, name, request)) == "access_denied"
-        assert cluster.node.status().last_index == before
+        assert cluster.node.reporter.status().last_index == before
 
 
 async def test_log_writes_by_read_only_key_are_rate_limited(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -106,7 +106,7 @@ async def test_revocation_after_admission_applies_equally_on_all_replicas(
         change_result = send(cluster, "ops", change)
         await asyncio.sleep(0)  # the change is now proposed, but not yet applied
         add_result = send(cluster, "shop", Add(b"a", 1))
-        assert cluster.node.queue_lengths()["writes"] == 1, "the write should have passed admission control"
+        assert cluster.node.reporter.queue_lengths()["writes"] == 1, "the write should have passed admission control"
         assert isinstance(await change_result, model.DoneResult)
         assert error_code(await add_result) == code
         leader = cluster.node.machine
@@ -127,7 +127,7 @@ async def test_retry_gets_original_response_despite_revocation_or_quota(
         assert await send(cluster, "shop", Add(b"n", 1), session, 1) == first
         assert error_code(await send(cluster, "shop", Add(b"n", 1), session, 2)) == "access_denied"
         await ops.access_change("shop", write=[b"n"])
-        monkeypatch.setattr(cluster.node, "_quota", Quota(1, lambda: cluster.node.machine, cluster.log))
+        monkeypatch.setattr(cluster.node.components, "quota", Quota(1, cluster.node.machine, cluster.log))
         await ops.put(b"full", b"")
         assert await send(cluster, "shop", Add(b"n", 1), session, 1) == first
         async with cluster.client("shop", secret) as shop:

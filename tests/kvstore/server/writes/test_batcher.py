@@ -433,9 +433,9 @@ def test_stamps_from_earlier_term_are_discarded() -> None:
 def start_maintenance(setup: Setup, followers: BackupFollowers | None = None) -> tuple[Maintenance, RecordingLog]:
     log = RecordingLog()
     keys = AdminKeys(setup.env.files, setup.env.clock, log, "data", lambda: None)
-    followers = followers or BackupFollowers(setup.env.clock, lambda: setup.raft.machine)
+    followers = followers or BackupFollowers(setup.env.clock, setup.raft.machine)
     maintenance = Maintenance(
-        setup.env, setup.raft, lambda: setup.raft.machine, setup.log_clock, setup.batcher, log, keys, followers
+        setup.env, setup.raft, setup.raft.machine, setup.log_clock, setup.batcher, log, keys, followers
     )
     maintenance.start()
     return maintenance, log
@@ -459,7 +459,7 @@ def test_leader_proposes_one_expiry_and_one_compaction_at_a_time(setup: Setup) -
 
 
 def test_automatic_compaction_waits_for_backup_follower(setup: Setup) -> None:
-    followers = BackupFollowers(setup.env.clock, lambda: setup.raft.machine)
+    followers = BackupFollowers(setup.env.clock, setup.raft.machine)
     maintenance, _ = start_maintenance(setup, followers)
     setup.raft.machine.compaction = setup.raft.machine.revision = 42
     for needed, proposed in ((42, []), (43, [1])):

@@ -27,7 +27,7 @@ B = b"bank/b"
 def cluster() -> Iterator[Cluster]:
     with use_virtual_loop(Cluster()) as cluster:
         yield cluster
-        tables = [node._intents for node in cluster.nodes.values()]
+        tables = [node.components.intents for node in cluster.nodes.values()]
         cluster.until(
             lambda: not any(table._intents or table._held or table._readers or table.granted for table in tables)
         )
@@ -155,7 +155,7 @@ def test_transactions_survive_leader_change(cluster: Cluster) -> None:
     async def scenario(kv: Client) -> None:
         all_done = asyncio.gather(*(transfer(kv, lambda _: asyncio.sleep(0.01)) for _ in range(30)))
         await asyncio.sleep(0.15)
-        assert cluster.nodes["n1"]._intents.granted
+        assert cluster.nodes["n1"].components.intents.granted
         await kv.transfer_leader("n2")
         await all_done
         assert [record.value async for record in kv.scan()] == [b"-30", b"30"]
@@ -241,7 +241,9 @@ def test_request_too_large_for_deferral_markers_ignores_intent(
         intent = WriteIntent(kv, Random(1))
         await intent.acquire([b"redis/0/n"], 5, 0)
         assert (await kv.run_commands(largest, writes=True)).answers == (expected, b"+OK\r\n", b"+OK\r\n")
-        assert any(node._intents.granted for node in cluster.nodes.values()), "the intent should still be held"
+        assert any(node.components.intents.granted for node in cluster.nodes.values()), (
+            "the intent should still be held"
+        )
         intent.release()
 
     cluster.run(scenario(cluster.client(*NAMES)))

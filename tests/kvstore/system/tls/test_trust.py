@@ -387,7 +387,7 @@ async def test_certificate_expires_with_the_earliest_in_its_chain(
     async with run_node(tmp_path, fresh_pki.files("n1")) as cluster, aiohttp.ClientSession() as session:
         assert DAY_S < cluster.node.certificate_expires_in_s() <= 2 * DAY_S
         assert "certificate_expires" in cluster.log.names()
-        assert "certificate_expires:n1" in cluster.node.status().alarms
+        assert "certificate_expires:n1" in cluster.node.reporter.status().alarms
         async with session.get(f"http://{cluster.node.http.address}/health") as response:
             assert response.status == 200
         monkeypatch.setattr(type(cluster.node._env.clock), "wall_ms", lambda _: int(time.time() + 3 * DAY_S) * 1000)

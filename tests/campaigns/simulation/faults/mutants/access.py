@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from kvstore.server.node import ServerNode
+from kvstore.server.components import Components
 from kvstore.server.reads.reads import Reads
 from kvstore.state.machine import Machine
 from tests.campaigns.simulation.faults.mutants.mutant import Catalogue, Patches
@@ -27,20 +27,20 @@ def authorise_reads_on_arrival(patches: Patches) -> None:
         (
             "    self._next_round.append(read)",
             "    credential_id = NOBODY if read.connection is None else read.connection.credential_id\n"
-            "    refused = self._machine().authorize_read(read.request, credential_id)\n"
+            "    refused = self._machine.authorize_read(read.request, credential_id)\n"
             "    if refused is not None:\n"
             "        read.reply(codec.Answer(read.id, Raw(refused)))\n"
             "        return\n"
             "    self._next_round.append(read)",
         ),
     )
-    patches.rewrite(Reads, "_respond", ("self._machine().authorize_read(request, credential_id)", "None"))
+    patches.rewrite(Reads, "_respond", ("self._machine.authorize_read(request, credential_id)", "None"))
 
 
 @mutant("X17c", aim="changing rights")
 def watch_survives_revocation(patches: Patches) -> None:
     """A watch continues after its access key loses permission."""
-    patches.rewrite(ServerNode, "_access_changed", ("self._watches.access_changed()", "pass"))
+    patches.rewrite(Components, "_access_changed", ("self.watches.access_changed()", "pass"))
 
 
 @mutant("X17h", aim="changing rights")

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from kvstore.client.client import Client
+from kvstore.client.submitter import Submitter
 from kvstore.raft.reads import ReadIndex
 from kvstore.server.reads.reads import Reads
 from tests.campaigns.simulation.faults.mutants.mutant import Catalogue, Patches
@@ -54,7 +54,9 @@ def read_skips_apply_wait(patches: Patches) -> None:
 @mutant("X9")
 def non_monotonic_local_reads(patches: Patches) -> None:
     """A local read omits the client's last seen revision, so a lagging replica may serve it."""
-    patches.rewrite(Client, "_submit_read", ("min_revision = max(self._revision, revision)", "min_revision = revision"))
+    patches.rewrite(
+        Submitter, "submit_read", ("min_revision = max(self.revision, revision)", "min_revision = revision")
+    )
 
 
 @mutant("X12", aim="slow reads")

@@ -96,7 +96,7 @@ def world() -> Iterator[World]:
         world = World(cluster)
         yield world
         cluster.run(world.close())
-        intent_tables = [node._intents for node in cluster.nodes.values()]
+        intent_tables = [node.components.intents for node in cluster.nodes.values()]
         cluster.until(lambda: not any(table._intents or table._held or table._readers for table in intent_tables))
 
 
@@ -292,7 +292,7 @@ def test_endless_script_briefly_delays_only_keys_it_may_write(world: World) -> N
     world.time_iterations("hostile", 3)
     world.stop("push")
     should_hang.set()
-    intents = world.cluster.nodes["n1"]._intents
+    intents = world.cluster.nodes["n1"].components.intents
     world.cluster.time.advance(0.05)
     assert intents.granted
     assert world.timed(world.execute(primary, (b"INCR", b"other"), INCR_OTHER)) < 0.1
@@ -314,7 +314,7 @@ def test_writes_apply_exactly_once_across_a_leader_change(world: World) -> None:
             for command in (INCR_OTHER, (b"INCR", b"other"))
         ]
     )
-    world.cluster.until(lambda: world.cluster.nodes["n1"]._intents._held)
+    world.cluster.until(lambda: world.cluster.nodes["n1"].components.intents._held)
     for name in ("n2", "n3"):
         world.cluster.network.cut("n1", name)
     world.cluster.until(work.done)
