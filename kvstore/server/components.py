@@ -170,7 +170,7 @@ class Components:
 
         Followers do this too, so that they know which keys are active and have the usage at hand if they become leader.
         """
-        charged_work = self.machine.charged_work
+        charged_work = self.machine.applier.charged_work
         if len(charged_work) == 1:
             self.time.charge_entry(charged_work[0][0], seconds, now)
         elif charged_work:
@@ -198,7 +198,8 @@ class Components:
         """Close the connections and watches of clients that have lost their access."""
         changed_keys = access.changed_since(self.access)
         self.access = access
-        self._on_access_changed(bool(changed_keys))
         if changed_keys:
             self._log.info("access_changed", keys=changed_keys, index=self.machine.applied_index)
+        self._on_access_changed(bool(changed_keys))
+        if changed_keys:
             self.watches.access_changed()

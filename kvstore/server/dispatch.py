@@ -93,10 +93,10 @@ class Dispatcher:
             if components.batcher.entry_version < versions.VERSION:
                 versions.check(mutation, components.batcher.entry_version)
             if raft.machine.damage:  # once committed, a write that cannot be applied would stop this node
-                self._machine.check_readable(mutation)
+                self._machine.reader.check_readable(mutation)
         except Refused as error:
             # An earlier attempt may have succeeded, say before the quota was exceeded. If so, replay its response.
-            cached = self._machine.stored_response(frame, credential_id)
+            cached = self._machine.reader.stored_response(frame, credential_id)
             reply(error_response(frame.id, error) if cached is None else codec.Answer(frame.id, msgspec.Raw(cached)))
             return
         except (Unavailable, OSError) as error:
@@ -158,7 +158,7 @@ class Dispatcher:
             if not self._raft.is_leader:
                 reply(self._failure(frame.id, not_leader_error(self._raft)))
                 return
-            if self._machine.authorize_read(request, credential_id) is None:
+            if self._machine.reader.authorize_read(request, credential_id) is None:
                 components.time.refund_changes(cpu_account)
         read = PendingRead(
             frame.id, request, reply, connection, components.access.share_owner(credential_id), cpu_account

@@ -39,7 +39,7 @@ class Scrub:
         self._countdown.stop()
 
     def _hash_page(self, hasher: PagedHash) -> None:
-        scan = self._machine.scrub
+        scan = self._machine.scrub.scan
         has_more = None
         if scan is not None and scan.records.is_open:  # installing a snapshot closes the scan
             try:
@@ -48,7 +48,7 @@ class Scrub:
                 self._log.error("scrub failed", error=str(error))
                 self._raft.health.integrity.request()
         if scan is None or has_more is None:
-            self._machine.scrub = None
+            self._machine.scrub.scan = None
             self.start()
             return
         for record in records:
@@ -57,10 +57,12 @@ class Scrub:
             self._countdown.start(PAGE_INTERVAL_S, self._hash_page, hasher)
             return
         scan.records.close()
-        self._machine.scrub = None
+        self._machine.scrub.scan = None
         self._raft.health.divergence.on_scrubbed(scan.index, hasher.digest() + scan.access_digest)
         self._log.info("scrub has hashed all records", index=scan.index, records=hasher.count)
-        self._countdown.start(self._env.rng.random() * _STAGGER_FRACTION * self._machine.scrub_ms / 1000, self._verify)
+        self._countdown.start(
+            self._env.rng.random() * _STAGGER_FRACTION * self._machine.scrub.interval_ms / 1000, self._verify
+        )
 
     def _verify(self) -> None:
         self._raft.health.integrity.request()

@@ -12,7 +12,7 @@ from itertools import chain
 
 from kvstore.protocol import model
 from kvstore.protocol.model import Range, Record
-from kvstore.state.txn import fill_page
+from kvstore.state.ranges import fill_page
 
 
 class Export:

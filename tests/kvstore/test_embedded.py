@@ -249,9 +249,9 @@ def test_open_store_works_after_the_main_thread_has_returned(tmp_path: Path, sta
             kv.close()
 
         {start}  # an `atexit` handler that is registered before the import runs after ours
-        import kvstore.state.machine, kvstore.system.compactor
+        import kvstore.state.replay_cost, kvstore.system.compactor
 
-        kvstore.state.machine.FLUSH_BYTES = kvstore.system.compactor.DEBT_BYTES_MIN = 1  # flush and compact eagerly
+        kvstore.state.replay_cost.FLUSH_BYTES = kvstore.system.compactor.DEBT_BYTES_MIN = 1  # flush and compact eagerly
         kv = kvstore.open_embedded_sync("data")
         kv.get(b"a")
         """

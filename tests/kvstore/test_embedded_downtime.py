@@ -13,7 +13,7 @@ import time_machine
 import kvstore
 from kvstore.protocol.model import GrantLease
 from kvstore.server.writes.maintenance import Maintenance
-from kvstore.state import machine
+from kvstore.state import applier
 
 HOUR = 3600
 
@@ -42,7 +42,7 @@ async def put_for_one_and_three_hours(kv: kvstore.Client) -> None:
 async def test_records_and_leases_have_expired_by_the_first_read(
     tmp_path: Path, clock: time_machine.Traveller, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(machine, "EXPIRED_PER_ENTRY_MAX", 1)  # so that one entry is not enough
+    monkeypatch.setattr(applier, "EXPIRED_PER_ENTRY_MAX", 1)  # so that one entry is not enough
     async with kvstore.open_embedded(tmp_path) as kv:
         await kv.put(b"code", b"", ttl=3)
         for lease_id in (1, 2, 3):

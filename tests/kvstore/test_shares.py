@@ -253,7 +253,7 @@ def test_long_reads_are_scheduled_per_key_not_per_connection() -> None:
     world = World()
     order = list[int]()
     long_reads = LongReads(
-        virtual_environment(world), lambda: cast(Any, SimpleNamespace(compacted_revision=0)), time_shares(world)
+        virtual_environment(world), cast(Any, SimpleNamespace(compacted_revision=0)), time_shares(world)
     )
 
     def read(caller: int) -> None:

@@ -721,7 +721,7 @@ def test_detects_execution_of_acknowledged_request(monkeypatch: pytest.MonkeyPat
 def test_detects_new_request_rejected_as_stale(monkeypatch: pytest.MonkeyPatch) -> None:
     requests = RequestRunner()
     session = requests.open()
-    requests.machine._sessions.by_id[session].acked_below = 9
+    requests.machine.state.sessions.by_id[session].acked_below = 9
     with expect_broken_rule("exactly once"):
         requests.apply(session, 1, 1, model.Put(b"key", b"value"))
 
@@ -729,10 +729,10 @@ def test_detects_new_request_rejected_as_stale(monkeypatch: pytest.MonkeyPatch) 
 def test_detects_revived_session() -> None:
     requests = RequestRunner()
     session = requests.open()
-    saved = requests.machine._sessions.by_id[session]
+    saved = requests.machine.state.sessions.by_id[session]
     requests.apply(session, 0, 0, model.CloseSession())
     requests.apply(session, 1, 1, model.Put(b"key", b"value"))
-    requests.machine._sessions.by_id[session] = saved
+    requests.machine.state.sessions.by_id[session] = saved
     with expect_broken_rule("exactly once"):
         requests.apply(session, 1, 1, model.Put(b"key", b"value"))
 

@@ -42,8 +42,9 @@ from kvstore.state.access.rights import Rights
 from kvstore.state.budget import BYTES_PER_US, CHANGES_PER_ENTRY_MAX, LARGE_RECORD_BYTES, Budget
 from kvstore.state.extension import ReadContext
 from kvstore.state.mvcc import Overlay, ReadView
+from kvstore.state.ranges import count_read
 from kvstore.state.storage.layout import HEADER_BYTES, unpack_mod_revision
-from kvstore.state.txn import count_read, count_replaced, next_record
+from kvstore.state.txn import count_replaced, next_record
 from kvstore.work import WORK_US_MAX, TooMuchWork, Work, pace, paced
 
 # Up to this many writes, as in a transaction, only large replaced records count towards the replacement budget.

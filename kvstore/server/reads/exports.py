@@ -57,7 +57,7 @@ class Exports:
                 del self._cursors[old_id]
             # Ids are random so that a client cannot accidentally continue an export from before a restart.
             export_id = self._env.rng.getrandbits(62) + 1
-            self._cursors[export_id] = _ExportCursor(self._machine.start_export(), now, share_owner)
+            self._cursors[export_id] = _ExportCursor(self._machine.state.start_export(), now, share_owner)
             if not self._countdown.is_pending:
                 self._countdown.start(IDLE_TIMEOUT_S / 2, self._close_idle)
         cursor = self._cursors.get(export_id)

@@ -46,7 +46,7 @@ from kvstore.server.requests.slow_requests import SLOW_THRESHOLD_S, SlowRequests
 from kvstore.shares import ADMINS, FairQueue, TimeShares, Usage
 from kvstore.state.access.keys import NOBODY
 from kvstore.state.machine import Machine
-from kvstore.state.txn import is_multi_get
+from kvstore.state.ranges import is_multi_get
 from kvstore.system.env import Environment
 from kvstore.system.timing.countdown import Countdown
 
@@ -262,7 +262,7 @@ class Reads:
     def _prefetch(self, count: int) -> None:
         # Any error will recur in the read that needs the record, which reports it to the client.
         with suppress(OSError):
-            self._machine.prefetch([read.request for read in islice(self._ready, count)])
+            self._machine.reader.prefetch([read.request for read in islice(self._ready, count)])
 
     def _serve_postponed(self, read: PendingRead) -> None:
         """Serve a read that was postponed by congestion. After `stop`, reject it, because the state may be stale."""
@@ -314,29 +314,29 @@ class Reads:
         request = read.request
         credential_id = NOBODY if read.connection is None else read.connection.credential_id
         is_command_batch = type(request) is model.RunCommands  # its commands are authorised as they run
-        rejection = None if is_command_batch else self._machine.authorize_read(request, credential_id)
+        rejection = None if is_command_batch else self._machine.reader.authorize_read(request, credential_id)
         if rejection is not None:
             read.reply(codec.Answer(read.id, Raw(rejection)))
             return len(rejection)
         try:
             if type(request) is model.Range:
-                result = self._machine.read(request)
+                result = self._machine.reader.read(request)
             elif type(request) is model.RunCommands:
                 now_ms = 0 if read.at_state_time else self._command_time_ms()
                 bounds = self._raft.clocks.real_time()
                 latest_ms = bounds and bounds.high_ms
-                result = self._machine.run_commands(request, credential_id, now_ms, latest_ms, self._cluster_id)
+                result = self._machine.reader.run_commands(request, credential_id, now_ms, latest_ms, self._cluster_id)
             elif type(request) is model.DescribeLease:
-                result = self._machine.read(request, self._log_time_ms())
+                result = self._machine.reader.read(request, self._log_time_ms())
             elif type(request) is model.Report:
                 result = codec.encode_result(self._report(credential_id))
             elif type(request) is model.Export:
                 result = self._exports.read(request, read.share_owner)
             elif type(request) is model.ReadChanges:
                 self.followers.record_poll(request)
-                result = self._machine.changes_page(request, self._env.clock.wall_ms(), self._log_time_ms())
+                result = self._machine.reader.changes_page(request, self._env.clock.wall_ms(), self._log_time_ms())
             else:
-                result = self._machine.read(request)
+                result = self._machine.reader.read(request)
         except Unavailable as error:
             read.reply(self._failure(read.id, error))
             return 0

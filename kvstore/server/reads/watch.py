@@ -204,7 +204,7 @@ class _Watch:
         self.credit -= size_bytes
         self.watcher.unsent_bytes -= size_bytes
         frame = codec.RawWatchEvents(
-            self.id, through_revision, self._pending, size_bytes, more, self.watcher.machine.fingerprint
+            self.id, through_revision, self._pending, size_bytes, more, self.watcher.machine.state.fingerprint
         )
         self.watcher.connection.push(frame)
         self._pending = []
@@ -455,7 +455,7 @@ class WatchHub:
     def _open_now(self, frame: codec.Watch, reply: Reply, connection: ClientConnection) -> None:
         pace(_WATCH_COST_US)
         try:
-            is_lost = frame.fingerprint is not None and self._machine.has_lost(frame.fingerprint)
+            is_lost = frame.fingerprint is not None and self._machine.reader.has_lost(frame.fingerprint)
         except OSError as error:
             reply(self._failure(frame.id, read_error(error)))
             return
@@ -490,7 +490,7 @@ class WatchHub:
         self._count += 1
         self._usage.add(watcher.share_owner)
         self._index.add(watch)
-        reply(codec.Watching(frame.id, first, self._machine.fingerprint))
+        reply(codec.Watching(frame.id, first, self._machine.state.fingerprint))
         if first > self._revision:
             watch.state = _State.LIVE
         else:
@@ -504,7 +504,7 @@ class WatchHub:
         if can_use_record and watch.has_room and watch.watcher.cpu_account not in self._time_shares.waiting:
             pace(_WATCH_COST_US)
             with suppress(OSError):  # reading the history will report the error
-                missed = self._machine.changes_for_key(watch.start, first)
+                missed = self._machine.state.feed.changes_for_key(watch.start, first)
         if missed is None:
             watch.state = _State.BEHIND
             self._behind[watch] = None
@@ -512,7 +512,7 @@ class WatchHub:
             return
         for change in missed:
             if watch.wants_puts and change.revision <= self._revision:  # later changes are delivered live
-                watch.add(change, event := self._machine.event(change, watch.prev))
+                watch.add(change, event := self._machine.state.feed.event(change, watch.prev))
                 pace(len(event) // _SENT_BYTES_PER_US)
         watch.flush(make_cursor(self._revision + 1))
         watch.state = _State.LIVE
@@ -582,7 +582,7 @@ class WatchHub:
             return
         keys = self._watched_keys(first)
         if keys is None or keys:
-            changes = machine.recent_changes(first, SLICE_CHANGES, keys)
+            changes = machine.state.feed.recent_changes(first, SLICE_CHANGES, keys)
             if not changes:  # after a snapshot, a very large batch or skipped revisions
                 self._mark_all_behind(first, revision)
             else:
@@ -598,7 +598,7 @@ class WatchHub:
         if not self._count:
             return set()
         keys = (
-            self._machine.recent_keys(first_revision, _PREFILTER_KEYS_MAX)
+            self._machine.state.feed.recent_keys(first_revision, _PREFILTER_KEYS_MAX)
             if len(self._index.multi_key) <= _PREFILTER_RANGES_MAX
             else None
         )
@@ -627,7 +627,6 @@ class WatchHub:
         only if `changes` includes every watched change before it.
         """
         machine = self._machine
-        encode = machine.event
         matching = self._index.matching
         touched: dict[_Watch, None] = {}
         cursor = first
@@ -657,7 +656,7 @@ class WatchHub:
                     continue
                 event = encoded.get(watch.prev)
                 if event is None:
-                    event = encoded[watch.prev] = encode(change, watch.prev)
+                    event = encoded[watch.prev] = machine.state.feed.event(change, watch.prev)
                 watch.add(change, event)
                 pace(len(event) // _SENT_BYTES_PER_US)
                 touched[watch] = None
@@ -760,7 +759,7 @@ class WatchHub:
             self._close_compacted()
         elif cursor_revision(first) <= self._revision:
             try:
-                cursor = self._deliver(self._slice(watch, machine.read_changes(first)), _State.BEHIND, first)
+                cursor = self._deliver(self._slice(watch, machine.reader.read_changes(first)), _State.BEHIND, first)
             except OSError as error:  # the disk failed
                 for other in self._all_watches():
                     if other.state is not _State.LIVE:
@@ -818,7 +817,7 @@ class WatchHub:
             if watcher.notified_revision < self._revision and not watcher.connection.congested:
                 behind = tuple(watch.id for watch in watcher.watches.values() if watch.state is not _State.LIVE)
                 watcher.notified_revision = -1 if behind else self._revision
-                watcher.connection.push(codec.WatchProgress(0, self._revision, behind, self._machine.fingerprint))
+                watcher.connection.push(codec.WatchProgress(0, self._revision, behind, self._machine.state.fingerprint))
 
     def _close_compacted(self) -> None:
         compacted = self._machine.compacted_revision

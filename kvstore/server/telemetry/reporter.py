@@ -68,7 +68,7 @@ class Reporter:
             version=self._options.version,
             digest=machine.digest() if digest else "",
             alarms=alarms,
-            size_bytes=machine.size_bytes,
+            size_bytes=machine.state.size_bytes,
             cluster_version=machine.version,
             node_id=raft.node_id,
             tls="off" if self._env.tls is None else "optional" if self._env.tls.accepts_plain else "required",
@@ -124,7 +124,7 @@ class Reporter:
         with suppress(OSError):
             values["disk_free_bytes"], values["disk_total_bytes"] = self._env.files.space(self._options.data_dir)
         with suppress(OSError):
-            values |= self._components.machine.storage_statistics()
+            values |= self._components.machine.state.storage.statistics()
         return values
 
     def queue_lengths(self) -> dict[str, int]:

@@ -71,7 +71,7 @@ class AdmissionControl:
             reply(self._failure(write.id, fair_share_error("pending writes")))
             return
         reply = reserve_until_reply(self._usage, share_owner, size_bytes, reply)
-        if machine.authorize_write(mutation, credential_id) is None:
+        if machine.reader.authorize_write(mutation, credential_id) is None:
             self._admit(write, mutation, reply, credential_id)
         else:
             self._denied.append((write, reply, credential_id))
@@ -117,8 +117,8 @@ class AdmissionControl:
     def _recheck(self, write: codec.Write, reply: Reply, credential_id: int) -> None:
         machine = self._machine
         mutation = codec.decode_mutation(write.request)
-        rejection = machine.authorize_write(mutation, credential_id)
+        rejection = machine.reader.authorize_write(mutation, credential_id)
         if rejection is None:
             self._admit(write, mutation, reply, credential_id)
         else:
-            reply(codec.Answer(write.id, Raw(machine.stored_response(write, credential_id) or rejection)))
+            reply(codec.Answer(write.id, Raw(machine.reader.stored_response(write, credential_id) or rejection)))

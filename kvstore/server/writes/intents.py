@@ -252,7 +252,7 @@ class WriteIntents:
         size_bytes = max(len(write.request), _DELAYED_WRITE_BYTES_MIN)
         if not self._delayed_usage.allows(DELAYED_BYTES_MAX, share_owner, size_bytes):
             return False
-        if machine.authorize_write(mutation, credential_id) is not None:
+        if machine.reader.authorize_write(mutation, credential_id) is not None:
             return False  # a delay would reveal to an unauthorised client that the key is in use
 
         def release() -> None:

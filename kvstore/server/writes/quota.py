@@ -52,7 +52,7 @@ class Quota:
     def update_alarm(self) -> None:
         if not self._quota_bytes:
             return
-        size_bytes = self._machine.size_bytes
+        size_bytes = self._machine.state.size_bytes
         if self.exceeded:
             if size_bytes < self._quota_bytes * _ALARM_CLEAR_RATIO:
                 self.exceeded = False
@@ -77,7 +77,7 @@ class Quota:
             only_adds = growth == "only"
         else:
             may_grow, only_adds = _may_grow(mutation), _only_adds(mutation)
-        has_reserve = self._machine.size_bytes < self._quota_bytes * _HARD_LIMIT_RATIO
+        has_reserve = self._machine.state.size_bytes < self._quota_bytes * _HARD_LIMIT_RATIO
         if may_grow and (only_adds or not has_reserve):
             accepted = "no new permanent records" if has_reserve else "only deletes and reads"
             raise Refused(

@@ -43,7 +43,7 @@ class ReadOnlyWrites:
         """Serve a request that passed `only_reads`. `write` and `read` are two forms of the same request."""
 
         def respond(response: codec.ServerFrame) -> None:
-            if (cached := self._machine.stored_response(write, credential_id)) is not None:
+            if (cached := self._machine.reader.stored_response(write, credential_id)) is not None:
                 read.reply(codec.Answer(read.id, Raw(cached)))  # an earlier attempt ran while the key had write access
             elif not self.only_reads(read.request, credential_id):
                 read.reply(_retry_response(read))  # the key has since been granted write access

@@ -8,7 +8,7 @@ from collections.abc import Callable
 from kvstore.backup.access import RestoredAccess
 from kvstore.backup.restore import StateBuilder
 from kvstore.server.reads.backup_followers import BackupFollowers
-from kvstore.state import machine
+from kvstore.state import reader
 from tests.campaigns.simulation.faults.mutants import Patches
 from tests.cluster.programs import small_limits
 
@@ -16,8 +16,8 @@ _OBSERVE_ANCHOR = "previous, self._latest_keys ="
 
 
 def _disable_rollback_detection(patches: Patches) -> None:
-    patches.replace(machine.Machine, "has_lost", lambda *_: False)
-    patches.replace(machine, "is_change_lost", lambda *_: False)
+    patches.replace(reader.Reader, "has_lost", lambda *_: False)
+    patches.replace(reader, "is_change_lost", lambda *_: False)
 
 
 PROTECTIONS: dict[str, Callable[[Patches], None]] = {

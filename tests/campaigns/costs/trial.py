@@ -162,11 +162,11 @@ def _measure(path: str, case: inputs.Input, scale: float) -> Cost:
 
 
 def _read(machine: Machine, request: Any, credential_id: int) -> list[bytes]:
-    machine.prefetch([request] * 2)
+    machine.reader.prefetch([request] * 2)
     if isinstance(request, model.RunCommands):
-        return [machine.run_commands(request, credential_id, _NOW_MS)]
+        return [machine.reader.run_commands(request, credential_id, _NOW_MS)]
     if isinstance(request, model.ReadChanges):
-        return [machine.changes_page(request, _NOW_MS, _NOW_MS)]
+        return [machine.reader.changes_page(request, _NOW_MS, _NOW_MS)]
     if isinstance(request, model.Export):
-        return [codec.encode_result(model.ExportPage(0, 0, 0, *machine.start_export().page(request.limit)))]
-    return [machine.authorize_read(request, credential_id) or machine.read(request)]
+        return [codec.encode_result(model.ExportPage(0, 0, 0, *machine.state.start_export().page(request.limit)))]
+    return [machine.reader.authorize_read(request, credential_id) or machine.reader.read(request)]

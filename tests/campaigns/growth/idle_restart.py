@@ -23,7 +23,8 @@ from kvstore.raft.flush import LOG_TAIL_BYTES
 from kvstore.raft.log.wal import Wal
 from kvstore.raft.snapshot.state_directory import StateDirectory
 from kvstore.server.assembly import open_machine
-from kvstore.state.machine import DATA, FLUSH_ENTRIES, NOOP
+from kvstore.state.machine import DATA, NOOP
+from kvstore.state.replay_cost import FLUSH_ENTRIES
 from kvstore.state.storage.storage import RocksStorage
 from kvstore.system.env import SystemFiles
 from tests.campaigns.growth.meter import peak_memory_mb
@@ -55,7 +56,7 @@ def _age(data_dir: Path, lease: int, unflushed_entries: int) -> None:
         wal.release()
         # Skip the renewals, because applying them would take minutes and leave the same lease.
         flushed_index = wal.last_index - unflushed_entries
-        machine._position = replace(machine._position, index=flushed_index - 1)
+        machine.state.position = replace(machine.state.position, index=flushed_index - 1)
         machine.apply(flushed_index, wal.term, NOOP, b"")
         machine.flush()
 

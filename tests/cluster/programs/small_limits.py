@@ -17,7 +17,7 @@ from kvstore.raft.health import preflight
 from kvstore.raft.log import wal
 from kvstore.raft.log.wal import Wal
 from kvstore.raft.snapshot import repair
-from kvstore.state import machine, sessions
+from kvstore.state import replay_cost, sessions
 
 FLUSH_REQUESTS = 150
 SEGMENT_BYTES = 32 * 1024
@@ -35,7 +35,7 @@ class SmallWal(Wal):
 
 
 def use_small_limits(log_tail_bytes: int = LOG_TAIL_BYTES) -> None:
-    _patch(machine, "FLUSH_REQUESTS", FLUSH_REQUESTS)
+    _patch(replay_cost, "FLUSH_REQUESTS", FLUSH_REQUESTS)
     _patch(flush, "LOG_TAIL_BYTES", log_tail_bytes)
     _patch(wal, "ENTRY_OVERHEAD_BYTES", 0)  # it would leave hardly any entries in such a short tail
     _patch(wal, "_LEGACY_SEGMENT_BYTES", SEGMENT_BYTES)  # older releases run with these limits too

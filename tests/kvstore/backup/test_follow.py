@@ -30,7 +30,7 @@ from kvstore.raft.health.preflight import open_checked
 from kvstore.redis.node.counts import recount
 from kvstore.redis.storage.database import REDIS_ROOT, Kind
 from kvstore.server.assembly import open_read_only
-from kvstore.state import machine
+from kvstore.state import reader
 from kvstore.state.mvcc import Records
 from kvstore.state.storage.storage import RocksStorage
 from kvstore.system.env import SystemClock, SystemFiles
@@ -124,7 +124,7 @@ async def test_leases_and_restores_work_after_the_clock_is_set_back(
 
 
 async def test_leases_and_access_keys_are_restored(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(machine, "RENEWALS_PER_PAGE", 2)
+    monkeypatch.setattr(reader, "RENEWALS_PER_PAGE", 2)
     kv = site.kv
     await kv.access_add("ops", admin=True)
     await kv.access_add("removed", read=[b"a"])

@@ -38,7 +38,7 @@ class MachineStore:
         return codec.decode_result(result)
 
     def read(self, request: model.Range | model.Txn) -> model.Result:
-        return codec.decode_result(self.machine.read(request))
+        return codec.decode_result(self.machine.reader.read(request))
 
 
 class TestFakeServer(ClientSuite):

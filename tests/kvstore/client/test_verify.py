@@ -20,7 +20,7 @@ from kvstore.protocol.errors import Refused, Unavailable, error_for
 from kvstore.protocol.keys import KEY_BYTES_MAX
 from kvstore.protocol.model import Digest, DigestResult, ErrorResult, Member, NodeStatus, RangeResult, Record
 from kvstore.protocol.packing import pack
-from kvstore.state import txn
+from kvstore.state import ranges
 from kvstore.state.mvcc import Overlay
 
 PAGE_BYTES = 1000
@@ -90,7 +90,7 @@ class FakeClient:
     async def digest(self, start: bytes = b"", end: bytes = b"", *, revision: int, address: str) -> DigestResult:
         replica = self._consume_response(address)
         request = Digest(start, end, revision, model.DIGEST_RECORDS_MAX, PAGE_BYTES)
-        result = codec.decode_result(txn.read_digest(cast(Overlay, replica), request))
+        result = codec.decode_result(ranges.read_digest(cast(Overlay, replica), request))
         if isinstance(result, ErrorResult):
             raise error_for(result.code, result.message)
         assert isinstance(result, DigestResult)

@@ -25,7 +25,7 @@ class Node(StateNode):
         return list(result.answers)
 
     def run_read(self, *blocks: Block, now_ms: int = 0) -> list[bytes]:
-        result: Any = codec.decode_result(self.machine.run_commands(RunCommands(ROOT, blocks), 0, now_ms))
+        result: Any = codec.decode_result(self.machine.reader.run_commands(RunCommands(ROOT, blocks), 0, now_ms))
         assert isinstance(result, CommandsResult), result
         return list(result.answers)
 

@@ -112,7 +112,7 @@ def test_effects_and_changes_require_full_access_to_redis_keys(access: SetAccess
 def test_full_store_rejects_effects() -> None:
     node = ExactClockNode()
     node.run(block("SET a 1"))
-    quota = Quota(node.machine.size_bytes, node.machine, None)  # type: ignore[arg-type]
+    quota = Quota(node.machine.state.size_bytes, node.machine, None)  # type: ignore[arg-type]
     quota.exceeded = True
     with pytest.raises(Refused, match="quota"):
         quota.check(RunCommands(ROOT, (effects_block({B: b""}),)))
@@ -139,7 +139,7 @@ def test_mirror_is_reset_when_the_cluster_id_changes() -> None:
 
         def execute(database: int, commands: list[Any], node: Node = node, name: str = name) -> list[Any]:
             request = RunCommands(ROOT, (Block(database, 3, tuple(map(tuple, commands))),))
-            result: Any = codec.decode_result(node.machine.run_commands(request, 0, node.now_ms, None, name))
+            result: Any = codec.decode_result(node.machine.reader.run_commands(request, 0, node.now_ms, None, name))
             reader = hiredis.Reader()
             reader.feed(*result.answers)
             return [reader.gets() for _ in commands]

@@ -68,7 +68,9 @@ class Cluster:
 
     def read(self, command: str) -> bytes:
         """Run a read as a gateway would, falling back to the log if necessary."""
-        result: Any = codec.decode_result(self.node.machine.run_commands(request(command), 0, self.clock.now_ms()))
+        result: Any = codec.decode_result(
+            self.node.machine.reader.run_commands(request(command), 0, self.clock.now_ms())
+        )
         return bytes((self.write(command) if result.answers == (block_replies.NEEDS_LOG,) else result).answers[0])
 
     def ttl(self, key: str) -> int:

@@ -67,6 +67,8 @@ class FakeMachine:
         self.access = Access({}, NODE)
         self.backups = BackupNotes()
         self.proposed = ProposedEntries()
+        self.reader = self
+        self.state = SimpleNamespace(size_bytes=0, storage=SimpleNamespace(statistics=dict))
 
     def apply(self, payload: bytes) -> list[bytes]:
         batch = codec.decode_batch(payload)
@@ -120,15 +122,8 @@ class FakeMachine:
         return self.compaction
 
     @property
-    def size_bytes(self) -> int:
-        return 0
-
-    @property
     def version(self) -> int:
         return versions.VERSION
-
-    def storage_statistics(self) -> dict[str, int]:
-        return {}
 
     def digest(self) -> str:
         return f"digest-{self.revision}"

@@ -37,7 +37,7 @@ class StateNode:
         return self.apply(request, at_ms=at_ms, version=version)[0]
 
     def read(self, request: Read, at_ms: int = 0) -> Any:
-        return codec.decode_result(self.machine.read(request, at_ms))
+        return codec.decode_result(self.machine.reader.read(request, at_ms))
 
     def keys(self) -> list[bytes]:
         return [record.key for record in self.read(Range(b"", b"")).records]
@@ -79,5 +79,5 @@ class AccessNode(StateNode):
 
     def read_error(self, request: Any, credential_id: int) -> str:
         """Return the error code with which a read is denied, or an empty string if it is allowed."""
-        denial = self.machine.authorize_read(request, credential_id)
+        denial = self.machine.reader.authorize_read(request, credential_id)
         return "" if denial is None else error_code(decode_results([denial])[0])

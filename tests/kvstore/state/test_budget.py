@@ -26,9 +26,9 @@ from kvstore.protocol.model import (
     Target,
     Txn,
 )
-from kvstore.state import budget, feed, txn
+from kvstore.state import budget, feed, ranges, txn
+from kvstore.state.applier import RETRIES_PER_ENTRY_MAX
 from kvstore.state.budget import LARGE_RECORD_BYTES
-from kvstore.state.machine import RETRIES_PER_ENTRY_MAX
 from kvstore.state.storage.layout import HEADER_BYTES, HISTORY
 from tests.kvstore.state.model import Call, error_code, sort_value
 from tests.kvstore.state.node import StateNode
@@ -364,7 +364,7 @@ def _all_keys(store: Store) -> list[bytes]:
 @pytest.mark.parametrize("reverse", [False, True])
 @pytest.mark.parametrize("limit", [0, 1])
 def test_sorted_range_uses_bounded_memory(limit: int, reverse: bool) -> None:
-    top = txn._TopRecords(Range(*FULL_RANGE, limit, reverse=reverse, sort=SortBy.CREATE_REVISION))
+    top = ranges._TopRecords(Range(*FULL_RANGE, limit, reverse=reverse, sort=SortBy.CREATE_REVISION))
     packed = bytes(HEADER_BYTES + model.VALUE_BYTES_MAX // 2)
     for number in range(64):
         top.add((number, b"%03d" % number), packed)
@@ -380,7 +380,7 @@ def test_feed_memory_for_replaced_records_is_bounded(store: Store, monkeypatch: 
     monkeypatch.setattr(feed, "_RECENT_BYTES_MAX", 5 * len(value))
 
     def oldest_revision() -> int:
-        return store.machine._feed._recent[0].first_revision
+        return store.machine.state.feed._recent[0].first_revision
 
     store.apply(*[Put(b"l%d" % number, value) for number in range(6)])
     assert oldest_revision() == 1
@@ -393,7 +393,7 @@ def test_feed_memory_for_replaced_records_is_bounded(store: Store, monkeypatch: 
     assert oldest_revision() == store.machine.revision - feed._RECENT_BATCHES_MAX + 1
     store.execute(Put(b"a", b""))
     assert oldest_revision() == store.machine.revision - feed._RECENT_BATCHES_MAX + 1
-    assert store.machine._feed._recent_bytes < 1000
+    assert store.machine.state.feed._recent_bytes < 1000
 
 
 def test_historical_range_does_not_reread_entry_for_each_key(monkeypatch: pytest.MonkeyPatch) -> None:

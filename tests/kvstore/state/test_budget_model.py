@@ -18,7 +18,7 @@ from kvstore.protocol import codec, model
 from kvstore.protocol.errors import Refused
 from kvstore.protocol.model import Compare, Delete, Put, Range, Relation, SortBy, Target, Txn
 from kvstore.server.assembly import open_machine
-from kvstore.state import mvcc, txn
+from kvstore.state import mvcc, ranges, txn
 from kvstore.state.machine import DATA
 from kvstore.state.storage.layout import HEADER_BYTES
 from tests.kvstore.state.model import decode_results, encode_entry, error_code, in_range
@@ -159,7 +159,8 @@ def patch_limits(limits: dict[str, int]) -> Iterator[None]:
     with ExitStack() as stack:
         for name, limit in limits.items():
             stack.enter_context(patch.object(model, name, limit))
-        stack.enter_context(patch.object(txn, "LARGE_RECORD_BYTES", LARGE_RECORD_BYTES))
+        for module in (ranges, txn):
+            stack.enter_context(patch.object(module, "LARGE_RECORD_BYTES", LARGE_RECORD_BYTES))
         yield
 
 

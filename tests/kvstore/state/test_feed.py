@@ -37,7 +37,7 @@ def decode_event(event: bytes) -> model.Event:
 def recent_changes(
     machine: Machine, first_revision: int, max_changes: int = NO_LIMIT
 ) -> list[KeyChange | LargeRevision]:
-    changes = machine.recent_changes(first_revision, max_changes)
+    changes = machine.state.feed.recent_changes(first_revision, max_changes)
     assert changes is not None
     return changes
 
@@ -49,7 +49,7 @@ def to_events(
     events = []
     for change in changes:
         assert isinstance(change, KeyChange)
-        events.append((change.place, machine.event(change, True)))
+        events.append((change.place, machine.state.feed.event(change, True)))
     return events
 
 
@@ -77,8 +77,8 @@ def test_memory_and_history_agree_from_any_cursor(machine: Machine, monkeypatch:
     assert cursors == sorted(set(cursors))
     for index, cursor in enumerate(cursors):
         # The second read stops early, leaving a partly read batch for the next one.
-        assert to_events(machine, machine.read_changes(cursor)) == everything[index:]
-        partial_read = machine.read_changes(cursor)
+        assert to_events(machine, machine.reader.read_changes(cursor)) == everything[index:]
+        partial_read = machine.reader.read_changes(cursor)
         assert [next(partial_read).place for _ in cursors[index : index + 2]] == cursors[index : index + 2]
         revision = cursor_revision(cursor)
         if cursor == make_cursor(revision):
@@ -127,11 +127,11 @@ def test_batch_read_in_parts_is_decoded_once(machine: Machine, monkeypatch: pyte
     cursor = make_cursor(1)
     seen = []
     for _ in range(len(keys) // 5):
-        changes = machine.read_changes(cursor)
+        changes = machine.reader.read_changes(cursor)
         for _ in range(10):
             change = next(changes)
             seen.append((change.revision, change.key))
-            event = decode_event(machine.event(change, True))
+            event = decode_event(machine.state.feed.event(change, True))
             assert (event.prev and event.prev.value) == (None if change.revision == 1 else change.key)
             cursor = change.after
     assert seen == [(revision, key) for revision in (1, 2) for key in keys]
@@ -148,11 +148,11 @@ def test_cache_of_partly_read_batches_is_bounded(
     for _ in range(10):
         apply(machine, Txn((), tuple(Put(key, b"") for key in keys)))
     for revision in range(1, 11):
-        assert next(machine.read_changes(make_cursor(revision, 5))).key == keys[5]
-    cache = machine._feed._batch_cache
+        assert next(machine.reader.read_changes(make_cursor(revision, 5))).key == keys[5]
+    cache = machine.state.feed._batch_cache
     assert 0 < sum(batch.size_bytes for batch in cache.values()) <= 12_000
     assert 10 in cache, "the newest batch must stay cached"
     for revision in range(1, 11):
-        assert next(machine.read_changes(make_cursor(revision, 299))).key == keys[299]
-    assert len(list(machine.read_changes(make_cursor(1)))) == 3000
+        assert next(machine.reader.read_changes(make_cursor(revision, 299))).key == keys[299]
+    assert len(list(machine.reader.read_changes(make_cursor(1)))) == 3000
     assert cache == {}, "fully read batches must be evicted"

@@ -51,7 +51,7 @@ def test_lease_id_is_derived_from_log_index_or_chosen_by_client(node: StateNode)
 
 
 def test_generated_lease_id_skips_one_that_a_client_chose(node: StateNode, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("kvstore.state.machine._low_id_bits", lambda _view, _position: 0)
+    monkeypatch.setattr("kvstore.state.applier._low_id_bits", lambda _view, _position: 0)
     taken = 1 << 16  # the id that entry 1 would generate
     chosen, generated = node.apply(GrantLease(TTL_MS, taken), GrantLease(TTL_MS))
     assert (chosen.lease, generated.lease) == (taken, taken + 1)
@@ -278,7 +278,7 @@ def test_lease_expired_and_regranted_in_one_batch_expires_again(node: StateNode)
 
 
 def test_one_expiry_request_deletes_bounded_number_of_keys(node: StateNode, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("kvstore.state.machine.EXPIRED_RECORDS_PER_ENTRY_MAX", 2)
+    monkeypatch.setattr("kvstore.state.applier.EXPIRED_RECORDS_PER_ENTRY_MAX", 2)
     node.apply(*(GrantLease(TTL_MS + lease, lease) for lease in (1, 2, 3)))
     node.apply(*(Put(b"%d/%d" % (lease, number), b"", lease) for lease in (1, 2, 3) for number in range(2)))
     assert node.execute(ExpireLeases(), at_ms=2 * TTL_MS) == DoneResult(7, 1)

@@ -32,7 +32,7 @@ from kvstore.protocol.model import (
 )
 from kvstore.raft.model.fsm import Checkpoint, EntryKind, StateMachine
 from kvstore.server.assembly import open_machine
-from kvstore.state import machine, mvcc
+from kvstore.state import applier, mvcc, replay_cost
 from kvstore.state.feed import make_cursor
 from kvstore.state.machine import DATA, MEMBERS, NOOP
 from kvstore.state.storage import layout
@@ -82,7 +82,7 @@ def test_position_survives_restart(node: Node) -> None:
 
 
 def test_small_entries_are_flushed_before_the_request_limit(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(machine, "FLUSH_ENTRIES", 10)
+    monkeypatch.setattr(replay_cost, "FLUSH_ENTRIES", 10)
     for _ in range(10):
         assert not node.machine.flush_due()
         node.apply(Put(b"key", b""))
@@ -117,7 +117,7 @@ def test_results_keep_the_order_of_requests(node: Node) -> None:
 
 
 def test_response_bytes_per_entry_are_limited(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(machine, "RESPONSES_BYTES_PER_ENTRY_MAX", 3000)
+    monkeypatch.setattr(applier, "RESPONSES_BYTES_PER_ENTRY_MAX", 3000)
     [session] = [response.session for response in node.apply(OpenSession())]
     node.apply(Put(b"big", bytes(1000)))
     large_requests = [Put(b"big", bytes(1000), prev=True)] * 3
@@ -218,7 +218,7 @@ def test_rocksdb_recovers_from_full_disk(tmp_path: Path) -> None:
                 attempt()
         with pytest.raises(StorageFailed):
             node.apply(3, 1, DATA, encode_entry(1, [Put(b"c", b"1")]))
-        assert decode_results([node.read(Range(b"", b""))])[0].count == 2
+        assert decode_results([node.reader.read(Range(b"", b""))])[0].count == 2
         node.close()
     finally:
         resource.setrlimit(resource.RLIMIT_FSIZE, original_limit)
@@ -236,7 +236,7 @@ def test_closed_machine_rejects_entries(node: Node) -> None:
 
 
 def test_flush_is_due_after_enough_requests_or_bytes(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(machine, "FLUSH_REQUESTS", 3)
+    monkeypatch.setattr(replay_cost, "FLUSH_REQUESTS", 3)
     node.apply(Put(b"a", b"1"), Put(b"a", b"2"))
     assert not node.machine.flush_due()
     assert node.machine.flush_due(share=0.5)
@@ -244,7 +244,7 @@ def test_flush_is_due_after_enough_requests_or_bytes(node: Node, monkeypatch: py
     assert node.machine.flush_due()
     node.machine.flush()
     assert not node.machine.flush_due()
-    monkeypatch.setattr(machine, "FLUSH_BYTES", 100)
+    monkeypatch.setattr(replay_cost, "FLUSH_BYTES", 100)
     node.apply(Put(b"a", bytes(100)))
     assert node.machine.flush_due()
 
@@ -255,7 +255,7 @@ def test_flush_is_due_after_enough_requests_or_bytes(node: Node, monkeypatch: py
 def test_flush_is_due_after_request_with_many_commands_or_records(
     node: Node, monkeypatch: pytest.MonkeyPatch, commands: tuple[tuple[bytes, ...], ...]
 ) -> None:
-    monkeypatch.setattr(machine, "FLUSH_REQUESTS", 1000)
+    monkeypatch.setattr(replay_cost, "FLUSH_REQUESTS", 1000)
     node.apply(RunCommands(b"redis/", (Block(0, 2, ((b"INCR", b"n"),)),)))
     assert not node.machine.flush_due()
     node.apply(RunCommands(b"redis/", (Block(0, 2, commands),)))
@@ -282,8 +282,8 @@ def test_checkpoint_restores_complete_state(tmp_path: Path) -> None:
     target.restore(path)
     assert target.digest() == digest
     assert (target.applied_index, target.previous_term, target.members) == (3, 3, b"three of us")
-    assert decode_results([target.read(Range(b"a", revision=1))])[0].records[0].value == b"1"
-    assert decode_results([target.read(Range(b"stale"))])[0].count == 0
+    assert decode_results([target.reader.read(Range(b"a", revision=1))])[0].records[0].value == b"1"
+    assert decode_results([target.reader.read(Range(b"stale"))])[0].count == 0
     # A retry on the restored machine gets the cached response.
     assert target.apply(4, 3, DATA, encode_entry(60, [Call(Add(b"n", 1), session, 1, 1)])) == original_response
     source.close()
@@ -407,7 +407,7 @@ def test_record_in_newer_format_is_rejected(node: Node) -> None:
     overwrite_stored(node, b"ka", layout.pack_header(layout.FORMAT + 1, 1, 1, 1, 0) + b"?")
     node.machine = open_machine(node.disk.open, "state")
     with pytest.raises(StartupError) as caught:
-        node.machine.read(Range(b"a"))
+        node.machine.reader.read(Range(b"a"))
     assert caught.value.code == "data_format_newer"
 
 
@@ -525,7 +525,7 @@ def test_state_size_is_tracked(node: Node) -> None:
     node.apply(Delete(b"gone"), Delete(b"never"))
     stats = node.machine.describe(False)
     assert stats["records_bytes"] == measure_size() == len(b"a") + len(b"b") + 2 * layout.HEADER_BYTES + 120
-    assert node.machine.size_bytes == int(stats["records_bytes"]) + int(stats["history_bytes"])
+    assert node.machine.state.size_bytes == int(stats["records_bytes"]) + int(stats["history_bytes"])
     assert int(stats["history_bytes"]) > 200
     node.machine.close()
     node.machine = open_machine(node.disk.open, "state")
@@ -586,7 +586,7 @@ def test_entry_too_large_to_cache_leaves_no_stale_records(node: Node, monkeypatc
     monkeypatch.setattr(mvcc, "_CACHED_CHANGES_MAX", 1)
     node.apply(Put(b"cold", b"old"), Put(b"hot", b"old"))
     assert node.value(b"cold") == b"old"
-    node.machine._records._rotate_cache()
+    node.machine.state.records._rotate_cache()
     assert node.value(b"hot") == b"old"
     node.apply(Delete(b"cold"), Put(b"hot", b"new"))
     assert (node.value(b"cold"), node.value(b"hot")) == (None, b"new")
@@ -597,9 +597,9 @@ def test_partial_cache_eviction_leaves_no_stale_records(node: Node, monkeypatch:
     keys = (b"a", b"b", b"c")
     node.apply(*(Put(key, b"old") for key in keys))
     assert [node.value(key) for key in keys] == [b"old"] * 3
-    node.machine._records._rotate_cache()
+    node.machine.state.records._rotate_cache()
     node.apply(Put(b"a", b"new"))
-    node.machine._records._rotate_cache()
+    node.machine.state.records._rotate_cache()
     assert [node.value(key) for key in keys] == [b"new", b"old", b"old"]
 
 
@@ -615,20 +615,20 @@ def test_historical_scan_returns_record_once_if_it_is_replaced_during_a_pause(
         yield from scan_epoch(*arguments)
 
     monkeypatch.setattr(mvcc.Records, "_scan_epoch", replace_then_scan)
-    records = node.machine._records.scan_at(b"", b"", 1)
+    records = node.machine.state.records.scan_at(b"", b"", 1)
     assert [(key, packed[layout.HEADER_BYTES :]) for key, packed in records] == [(b"a", b"old")]
 
 
 def test_backup_cannot_continue_from_future_revision(node: Node) -> None:
     node.apply(Put(b"a", b"1"))
-    pages = decode_results([node.machine.changes_page(ReadChanges(revision=first), 0, 0) for first in (2, 3)])
+    pages = decode_results([node.machine.reader.changes_page(ReadChanges(revision=first), 0, 0) for first in (2, 3)])
     assert [error_code(page) for page in pages] == ["", "revision_in_future"]
 
 
 def test_restore_ends_open_change_readers(node: Node) -> None:
     node.apply(Put(b"a", b"1"), Put(b"b", b"2"))
     node.machine.checkpoint("copy")
-    changes = node.machine.read_changes(make_cursor(1))
+    changes = node.machine.reader.read_changes(make_cursor(1))
     next(changes)
     node.machine.restore("copy")
     assert list(changes) == []

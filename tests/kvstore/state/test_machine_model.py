@@ -206,7 +206,7 @@ class Replica(RuleBasedStateMachine):
     def describe_lease(self, lease: int, with_keys: bool, step_ms: int) -> None:
         request = DescribeLease(lease, with_keys)
         log_time_ms = max(0, self.model.log_time_ms + step_ms)
-        response = codec.decode_result(self.machine.read(request, log_time_ms))
+        response = codec.decode_result(self.machine.reader.read(request, log_time_ms))
         assert normalise(response) == normalise(self.model.lease_status(request, log_time_ms))
 
     @rule(revisions_back=st.integers(-1, 12), put=st.booleans())
@@ -231,18 +231,18 @@ class Replica(RuleBasedStateMachine):
     @rule(requests=st.lists(point_reads | transactions(point_reads) | st.builds(Range, keys), max_size=6))
     def prefetch(self, requests: list[Any]) -> None:
         """Prefetch keys that later requests may or may not use."""
-        self.machine.prefetch(requests)
+        self.machine.reader.prefetch(requests)
 
     @rule(request=ranges | point_reads | transactions(ranges | point_reads))
     def read(self, request: Any) -> None:
-        response = codec.decode_result(self.machine.read(request))
+        response = codec.decode_result(self.machine.reader.read(request))
         assert normalise(response) == normalise(self.model.run_operation(request, write=False))
 
     @rule(start=keys | st.just(b""), end=st.just(b"") | keys, reverse=st.booleans())
     def read_history(self, start: bytes, end: bytes, reverse: bool) -> None:
         for revision in range(max(1, self.model.compacted), self.model.revision + 1):
             for request in (Range(start or b"a", revision=revision), Range(start, end, 0, revision, reverse=reverse)):
-                response = codec.decode_result(self.machine.read(request))
+                response = codec.decode_result(self.machine.reader.read(request))
                 assert response == self.model.run_operation(request, write=False)
 
     @rule()
@@ -291,12 +291,12 @@ class Replica(RuleBasedStateMachine):
     @invariant()
     def records_match_model(self) -> None:
         for key in KEYS:
-            response = codec.decode_result(self.machine.read(Range(key)))
+            response = codec.decode_result(self.machine.reader.read(Range(key)))
             assert response == self.model.run_operation(Range(key), write=False)
 
     @invariant()
     def size_matches_records(self) -> None:
-        records = codec.decode_result(self.machine.read(Range(b"", b""))).records
+        records = codec.decode_result(self.machine.reader.read(Range(b"", b""))).records
         expected = sum(len(record.key) + HEADER_BYTES + len(record.value) for record in records)
         assert self.machine.describe(False)["records_bytes"] == expected
 
@@ -308,7 +308,7 @@ class Replica(RuleBasedStateMachine):
 
     @invariant()
     def leases_match_model(self) -> None:
-        response = codec.decode_result(self.machine.read(ListLeases()))
+        response = codec.decode_result(self.machine.reader.read(ListLeases()))
         assert response.leases == tuple(sorted(self.model.leases))
         for now_ms in (self.model.log_time_ms, self.model.log_time_ms + 30_000):
             overdue = any(lease.deadline_ms <= now_ms for lease in self.model.leases.values())

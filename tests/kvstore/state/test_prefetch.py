@@ -51,8 +51,8 @@ class ColdNode:
         )
 
     def read(self, *requests: Any) -> list[Any]:
-        self.machine.prefetch(requests)
-        return [codec.decode_result(self.machine.read(request)) for request in requests]
+        self.machine.reader.prefetch(requests)
+        return [codec.decode_result(self.machine.reader.read(request)) for request in requests]
 
 
 def absent(key: bytes, end: bytes | None = None) -> Compare:
@@ -114,7 +114,7 @@ def test_prefetched_miss_does_not_hide_later_write(monkeypatch: pytest.MonkeyPat
     node = ColdNode()
     node.apply(Put(b"x", b"1"), Put(b"y", b"1"))
     # Reading the other keys first evicts `x` and `y` from the cache.
-    counts = [codec.decode_result(node.machine.read(Range(bytes([key])))).count for key in b"abcdefxyz"]  # type: ignore[union-attr]
+    counts = [codec.decode_result(node.machine.reader.read(Range(bytes([key])))).count for key in b"abcdefxyz"]  # type: ignore[union-attr]
     assert counts == [1] * 8 + [0]
     assert node.storage.gets[-3:] == [b"kx", b"ky", b"kz"]
 
@@ -134,10 +134,10 @@ def test_prefetched_record_in_newer_format_fails_only_its_reader() -> None:
     batch = node.storage.batch()
     batch.put(b"kb", layout.pack_header(layout.FORMAT + 1, 1, 1, 1, 0) + b"?")
     node.storage.write(batch)
-    node.machine.prefetch([Range(b"a"), Range(b"b")])
-    assert codec.decode_result(node.machine.read(Range(b"a"))).count == 1  # type: ignore[union-attr]
+    node.machine.reader.prefetch([Range(b"a"), Range(b"b")])
+    assert codec.decode_result(node.machine.reader.read(Range(b"a"))).count == 1  # type: ignore[union-attr]
     with pytest.raises(StartupError) as caught:
-        node.machine.read(Range(b"b"))
+        node.machine.reader.read(Range(b"b"))
     assert caught.value.code == "data_format_newer"
 
 
@@ -150,5 +150,5 @@ def test_prefetch_of_largest_records_stays_within_16_mib() -> None:
     for key in keys:
         batch.put(layout.CURRENT + key, record)
     node.storage.write(batch)
-    node.machine.prefetch(map(Range, keys))
+    node.machine.reader.prefetch(map(Range, keys))
     assert 0 < sum(map(len, node.storage.multi_gets)) * model.VALUE_BYTES_MAX <= 16 * 2**20

@@ -30,7 +30,7 @@ from kvstore.protocol.model import (
     Txn,
     TxnResult,
 )
-from kvstore.state import txn
+from kvstore.state import ranges
 from tests.kvstore.state.model import error_code
 from tests.kvstore.state.node import StateNode
 
@@ -393,7 +393,7 @@ def test_single_record_always_fits_in_result(store: Store) -> None:
 def test_many_small_records_stay_within_a_frame(store: Store) -> None:
     for start in range(0, 40_000, 1000):
         store.txn(*[Put(b"%05d" % number, b"") for number in range(start, start + 1000)])
-    encoded = store.machine.read(Range(b"", b""))
+    encoded = store.machine.reader.read(Range(b"", b""))
     assert len(encoded) <= RESULT_BYTES_MAX
     result = codec.decode_result(encoded)
     assert isinstance(result, RangeResult)
@@ -411,5 +411,5 @@ def test_many_small_records_stay_within_a_frame(store: Store) -> None:
 def test_multi_get_fast_path_matches_general_path(store: Store, keys: tuple[bytes, ...]) -> None:
     store.apply(Put(b"a", b"1"), Put(b"large", bytes(model.VALUE_BYTES_MAX)))
     request = Txn((), tuple(map(Range, keys)))
-    assert txn.is_multi_get(request)
-    assert [store.machine.read(request)] == store.apply_raw(request)
+    assert ranges.is_multi_get(request)
+    assert [store.machine.reader.read(request)] == store.apply_raw(request)

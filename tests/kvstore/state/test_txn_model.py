@@ -62,10 +62,10 @@ def check_against_model(batches: list[list[Any]]) -> None:
         expected = model.apply(index, requests)
         assert [normalise(response) for response in responses] == [normalise(response) for response in expected]
         full_range = Range(b"", b"")
-        assert decode_results([machine.read(full_range)]) == [model.run_operation(full_range)]
+        assert decode_results([machine.reader.read(full_range)]) == [model.run_operation(full_range)]
     for revision in range(1, model.revision + 1):
         full_range = Range(b"", b"", revision=revision)
-        assert decode_results([machine.read(full_range)]) == [model.run_operation(full_range)]
+        assert decode_results([machine.reader.read(full_range)]) == [model.run_operation(full_range)]
     machine.close()
 
 

@@ -40,7 +40,7 @@ LIMITS = {
     "state.deadlines._PURGE_MARGIN": 1,
     "state.leases.LEASES_MAX": 12,
     "state.leases.EXPIRED_PER_ENTRY_MAX": 2,
-    "state.machine.EXPIRED_PER_ENTRY_MAX": 2,
+    "state.applier.EXPIRED_PER_ENTRY_MAX": 2,
     "state.mvcc.CACHE_GENERATION_BYTES": 2000,
     "state.mvcc._STEPS_BEFORE_SEEK": 2,
     "state.sessions.SESSIONS_MAX": 16,
@@ -50,14 +50,14 @@ LIMITS = {
     "state.sessions._SNAPSHOTS_PER_ENTRY_MAX": 1,
     "state.sessions._TRIM_INTERVAL_ENTRIES": 4,
     # With so few bits, the ids within an entry often wrap around.
-    "state.machine.POSITION_BITS": 3,
+    "state.applier.POSITION_BITS": 3,
     "state.sessions.POSITION_BITS": 3,
     "redis.storage.table.SMALL_MEMBERS_MAX": 4,
     "redis.storage.table.EAGER_DELETE_MAX": 1,
     "redis.storage.counts.BUCKET_SIZE": 2,
     "redis.storage.stream_blocks.ENTRIES_MAX": 2,
 }
-REQUESTS_PER_ENTRY_MAX = 1 << LIMITS["state.machine.POSITION_BITS"]
+REQUESTS_PER_ENTRY_MAX = 1 << LIMITS["state.applier.POSITION_BITS"]
 
 Outcome = dict[str, Any]
 """Everything about an applied entry that must be the same on all replicas."""
@@ -76,7 +76,9 @@ def low_limits() -> Iterator[None]:
 def apply_as_leader(machine: Machine, payload: bytes) -> Outcome:
     entry = codec.decode_batch(payload)
     allowed_by = [
-        None if machine.authorize_write(item.request, item.credential_id) else machine.access.rights(item.credential_id)
+        None
+        if machine.reader.authorize_write(item.request, item.credential_id)
+        else machine.access.rights(item.credential_id)
         for item in entry.items
     ]
     machine.proposed[0] = payload, (entry, allowed_by)
@@ -84,8 +86,8 @@ def apply_as_leader(machine: Machine, payload: bytes) -> Outcome:
     def serve() -> None:
         machine.lease_expiry_due(entry.log_time_ms + 30_000)
         machine.expiry_due(entry.log_time_ms + 30_000)
-        machine.prefetch([item.request for item in entry.items])
-        machine.read(Range(b"", b"", limit=2, revision=machine.compacted_revision + 1))
+        machine.reader.prefetch([item.request for item in entry.items])
+        machine.reader.read(Range(b"", b"", limit=2, revision=machine.compacted_revision + 1))
 
     serve()
     return _apply(machine, payload, serve)
@@ -109,7 +111,7 @@ def _apply(machine: Machine, payload: bytes, on_pause: Callable[[], None]) -> Ou
         return views[-1]
 
     slices = Slices()
-    with patch("kvstore.state.machine.Overlay", record_view):
+    with patch("kvstore.state.applier.Overlay", record_view):
         responses = slices.start(lambda: machine.apply(machine.applied_index + 1, 1, DATA, payload))
         while slices.is_paused:
             on_pause()

@@ -44,8 +44,7 @@ from kvstore.redis.storage import elements as redis_elements
 from kvstore.redis.storage import table as redis_table
 from kvstore.server.reads import watch as watch_hub
 from kvstore.server.writes import batcher
-from kvstore.state import feed, sessions
-from kvstore.state import machine as state_machine
+from kvstore.state import applier, feed, replay_cost, sessions
 from tests.campaigns.simulation.checks.final_transfer import check_final_transfer
 from tests.campaigns.simulation.checks.progress import ProgressCheck
 from tests.campaigns.simulation.checks.rules import Checks
@@ -152,7 +151,7 @@ def _small_limits(rng: Random, overrides: Mapping[str, int]) -> Iterator[None]:
     append_bytes = overrides.get("APPEND_BYTES_MAX", rng.choice([4, 4, 64, 2048]) * 1024)
     values: list[tuple[ModuleType, str, object]] = [
         (sessions, "TTL_MS", ttl_ms),
-        (state_machine, "TTL_MS", ttl_ms),
+        (applier, "TTL_MS", ttl_ms),
         (engine, "APPEND_BYTES_MAX", append_bytes),
         # An entry and its header must fit in an append, or the engine would split it.
         (batcher, "ENTRY_BYTES_MAX", min(batcher.ENTRY_BYTES_MAX, append_bytes - 64)),
@@ -165,7 +164,7 @@ def _small_limits(rng: Random, overrides: Mapping[str, int]) -> Iterator[None]:
         (write_ahead_log, "_ZERO_AHEAD_BYTES", segment_bytes // 4),
         (write_ahead_log, "DROP_BATCH_MAX", rng.choice([8, 8192])),
         (flush, "LOG_TAIL_BYTES", rng.choice([1, 4, 16]) * 1024),
-        (state_machine, "FLUSH_REQUESTS", rng.choice([10, 40, 120, 2000])),
+        (replay_cost, "FLUSH_REQUESTS", rng.choice([10, 40, 120, 2000])),
         (batcher, "ENTRY_OPERATIONS_MAX", rng.choice([4, 512, 512])),
         # Tiny frames and windows, so that watches fall behind.
         (watch_hub, "FRAME_BYTES", rng.choice([40, 200, 65536])),

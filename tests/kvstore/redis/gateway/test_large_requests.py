@@ -205,7 +205,7 @@ def test_snapshot_page_is_read_without_a_clock() -> None:
     node = Node()
     node.run(block("SET a 1 PX 10"), block("DEL a"))
     request = RunCommands(ROOT, (block("_AT 1", "GET a", at_ms=node.now_ms), block("GET a")))
-    result = codec.decode_result(node.machine.run_commands(request, 0, None))
+    result = codec.decode_result(node.machine.reader.run_commands(request, 0, None))
     assert result == model.CommandsResult(2, (b"$1\r\n1\r\n", block_replies.NEEDS_LOG))
 
 

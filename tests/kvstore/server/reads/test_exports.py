@@ -123,7 +123,7 @@ def test_failing_disk_ends_export_with_error(harness: Harness, monkeypatch: pyte
         yield from pairs[:6]
         raise StorageFailed(errno.EIO, "the disk is broken")
 
-    pairs = list(harness.machine._records.scan(b"", b""))
+    pairs = list(harness.machine.state.records.scan(b"", b""))
     monkeypatch.setattr("kvstore.state.mvcc.Records.scan", scan)
     first = harness.read()
     with pytest.raises(StorageFailed):

@@ -15,8 +15,8 @@ from kvstore.server.reads import watch as hub_module
 from kvstore.server.reads.watch import PROGRESS_INTERVAL_S, SLICE_S, WatchHub
 from kvstore.state import feed
 from kvstore.state.access.keys import NODE
-from kvstore.state.feed import Cursor, KeyChange
-from kvstore.state.machine import Machine
+from kvstore.state.feed import Cursor, Feed, KeyChange
+from kvstore.state.reader import Reader
 from kvstore.state.storage import layout
 from tests.kvstore.server.reads.watch_hub_setup import WINDOW_BYTES, FakeConnection, Setup, SlowConnection
 from tests.kvstore.state.model import Call
@@ -59,13 +59,13 @@ def test_new_watches_share_one_barrier(setup: Setup) -> None:
     setup.put(b"k")
     assert setup.connection.sent == []
     setup.raft.barriers.pop(0)(None)
-    assert setup.connection.sent == [codec.Watching(1, 2, setup.machine.fingerprint)], (
+    assert setup.connection.sent == [codec.Watching(1, 2, setup.machine.state.fingerprint)], (
         "watches opened after the first barrier should wait for the next"
     )
     setup.complete_barriers()
     assert setup.connection.sent[1:] == [
-        codec.Watching(2, 2, setup.machine.fingerprint),
-        codec.Watching(3, 2, setup.machine.fingerprint),
+        codec.Watching(2, 2, setup.machine.state.fingerprint),
+        codec.Watching(3, 2, setup.machine.state.fingerprint),
     ]
     setup.put(b"k")
     assert [setup.connection.received_changes(number) for number in (1, 2, 3)] == [[(2, b"k")]] * 3
@@ -120,7 +120,7 @@ def test_watch_count_is_limited_per_connection_and_per_node(setup: Setup, monkey
     assert other.failure() == (2, "overloaded")
     setup.hub.connection_closed(setup.connection)
     setup.watch(2, b"k", None, connection=other)
-    assert other.sent[-1] == codec.Watching(2, 1, setup.machine.fingerprint)
+    assert other.sent[-1] == codec.Watching(2, 1, setup.machine.state.fingerprint)
 
 
 def test_watch_can_start_at_future_revision_if_requested(setup: Setup) -> None:
@@ -259,14 +259,14 @@ def test_resumed_watches_share_history_reads(setup: Setup, monkeypatch: pytest.M
     setup.put(b"k")
     setup.world.run_pending()  # 5,000 watches need several slices
     read_count = 0
-    read_changes = Machine.read_changes
+    read_changes = Reader.read_changes
 
-    def counting_read(machine: Machine, cursor: Cursor) -> Iterator[KeyChange]:
+    def counting_read(reader: Reader, cursor: Cursor) -> Iterator[KeyChange]:
         nonlocal read_count
         read_count += 1
-        return read_changes(machine, cursor)
+        return read_changes(reader, cursor)
 
-    monkeypatch.setattr(Machine, "read_changes", counting_read)
+    monkeypatch.setattr(Reader, "read_changes", counting_read)
     setup.connection.clear_congestion()
     setup.world.run_pending()
     assert setup.hub.lagging == 0
@@ -361,7 +361,7 @@ def test_progress_lists_lagging_watches(setup: Setup) -> None:
     setup.watch(1, b"quiet", None)
     setup.watch(2, b"k", None)
     setup.world.advance(PROGRESS_INTERVAL_S)
-    assert setup.connection.sent[-1] == codec.WatchProgress(0, 0, (), setup.machine.fingerprint), (
+    assert setup.connection.sent[-1] == codec.WatchProgress(0, 0, (), setup.machine.state.fingerprint), (
         "expected initial progress"
     )
     sent_count = len(setup.connection.sent)
@@ -370,7 +370,7 @@ def test_progress_lists_lagging_watches(setup: Setup) -> None:
     setup.apply(Put(b"k", bytes(2 * WINDOW_BYTES)))
     setup.put(b"k")
     setup.world.advance(PROGRESS_INTERVAL_S)
-    assert setup.connection.sent[-1] == codec.WatchProgress(0, 2, (2,), setup.machine.fingerprint)
+    assert setup.connection.sent[-1] == codec.WatchProgress(0, 2, (2,), setup.machine.state.fingerprint)
 
 
 def test_node_without_leader_ends_its_watches_and_rejects_new_ones(setup: Setup) -> None:
@@ -384,7 +384,7 @@ def test_node_without_leader_ends_its_watches_and_rejects_new_ones(setup: Setup)
     assert setup.connection.failure() == (2, "no_leader")
     setup.raft.lag = None
     setup.watch(3, b"k", None, first=1)
-    assert setup.connection.sent[-1] == codec.Watching(3, 1, setup.machine.fingerprint)
+    assert setup.connection.sent[-1] == codec.Watching(3, 1, setup.machine.state.fingerprint)
 
 
 def test_watch_closed_before_its_barrier_is_cleaned_up(setup: Setup) -> None:
@@ -531,12 +531,12 @@ class HistorySpy:
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         self.slice_sizes: list[int] = []  # number of changes in each slice
         self.decode_count = 0
-        read_changes = Machine.read_changes
+        read_changes = Reader.read_changes
         decode = layout.decode_batch_record
 
-        def counting_read(machine: Machine, cursor: Cursor) -> Iterator[KeyChange]:
+        def counting_read(reader: Reader, cursor: Cursor) -> Iterator[KeyChange]:
             self.slice_sizes.append(0)
-            for change in read_changes(machine, cursor):
+            for change in read_changes(reader, cursor):
                 self.slice_sizes[-1] += 1
                 yield change
 
@@ -544,7 +544,7 @@ class HistorySpy:
             self.decode_count += 1
             return decode(encoded)
 
-        monkeypatch.setattr(Machine, "read_changes", counting_read)
+        monkeypatch.setattr(Reader, "read_changes", counting_read)
         monkeypatch.setattr(layout, "decode_batch_record", counting_decode)
 
 
@@ -628,13 +628,13 @@ def test_slice_ends_at_time_limit(setup: Setup, monkeypatch: pytest.MonkeyPatch)
         setup.apply(Put(key, b""))
     setup.watch(1, b"k", b"l", prev=True, window=model.WATCH_WINDOW_BYTES_MAX)
     spy = HistorySpy(monkeypatch)
-    event = Machine.event
+    event = Feed.event
 
-    def slow_event(machine: Machine, change: KeyChange, prev: bool) -> bytes:
+    def slow_event(feed: Feed, change: KeyChange, prev: bool) -> bytes:
         setup.world.now_s += SLICE_S / 10
-        return event(machine, change, prev)
+        return event(feed, change, prev)
 
-    monkeypatch.setattr(Machine, "event", slow_event)
+    monkeypatch.setattr(Feed, "event", slow_event)
     setup.apply(Delete(b"k", end=b"l"))
     setup.world.advance(PROGRESS_INTERVAL_S)
     assert setup.connection.received_changes(1) == [(601, key) for key in keys]

@@ -35,7 +35,8 @@ from kvstore.protocol.model import (
 )
 from kvstore.server.assembly import open_machine
 from kvstore.state.access.keys import Access
-from kvstore.state.machine import DATA, UNAUTHENTICATED
+from kvstore.state.applier import UNAUTHENTICATED
+from kvstore.state.machine import DATA
 from tests.kvstore.state.model import Call, decode_results, encode_entry, error_code, in_range
 from tests.support.fakes.storage import MemoryDisk
 
@@ -136,7 +137,7 @@ def check_against_model(seed: int, count: int) -> tuple[int, int]:
     while checked_count < count:
         key = requests.access_key()
         machine = open_machine(MemoryDisk().open, "state")
-        machine._access = Access({"shop": key, "ops": admin}, 9)
+        machine.state.access = Access({"shop": key, "ops": admin}, 9)
         appended: set[model.Record] = set()
         for _ in range(min(200, count - checked_count)):
             checked_count += 1
@@ -145,7 +146,7 @@ def check_against_model(seed: int, count: int) -> tuple[int, int]:
             is_read = isinstance(request, (Range, ListLeases, ListAccess, Export, ReadChanges, Digest))
             context = f"seed {seed}: {request} with {key}"
             if is_read:
-                denial = machine.authorize_read(request, CREDENTIAL_ID)
+                denial = machine.reader.authorize_read(request, CREDENTIAL_ID)
                 assert denial != UNAUTHENTICATED
                 assert (denial is None) is expected, context
             if not is_read or isinstance(request, Range):
@@ -155,7 +156,7 @@ def check_against_model(seed: int, count: int) -> tuple[int, int]:
                 assert (error_code(response) != "access_denied") is expected, context
                 assert expected or machine.revision == before, f"{context} was denied but changed the store"
                 if key.append and machine.revision != before:
-                    records = decode_results([machine.read(Range(b"", b""))])[0].records
+                    records = decode_results([machine.reader.read(Range(b"", b""))])[0].records
                     assert appended <= set(records), f"{context} changed an append-only record"
                     appended = {record for record in records if record.key.startswith(key.append)}
             allowed_count += expected

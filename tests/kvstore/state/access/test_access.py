@@ -61,7 +61,7 @@ def test_revoking_access_schedules_flush() -> None:
 
 def test_removed_key_cannot_run_read_only_commands(node: AccessNode) -> None:
     node.send(RemoveAccess("shop"), node.ops)
-    response = node.machine.run_commands(model.RunCommands(b"order/", ()), node.shop, None)
+    response = node.machine.reader.run_commands(model.RunCommands(b"order/", ()), node.shop, None)
     assert error_code(decode_results([response])[0]) == "unauthenticated"
 
 
@@ -131,7 +131,7 @@ def test_range_may_span_adjacent_prefixes(
 
 
 def test_listing_access_keys_requires_full_read_access(node: AccessNode) -> None:
-    denial = node.machine.authorize_read(ListAccess(), node.shop)
+    denial = node.machine.reader.authorize_read(ListAccess(), node.shop)
     assert denial is not None
     assert decode_results([denial])[0].message == "the access key 'shop' may not read all keys"
 
@@ -283,7 +283,7 @@ def test_listing_lease_keys_requires_read_access_to_them(node: AccessNode) -> No
     node.send(Put(b"order/1", b"", 7), node.shop)
     assert node.read_error(DescribeLease(7, keys=True), node.shop) == ""
     node.send(SetAccess("shop", False, read=(b"order/2",)), node.ops)
-    denial = node.machine.authorize_read(DescribeLease(7, keys=True), node.shop)
+    denial = node.machine.reader.authorize_read(DescribeLease(7, keys=True), node.shop)
     assert denial is not None
     assert error_code(decode_results([denial])[0]) == "access_denied"
     assert b"order" not in denial
@@ -318,7 +318,7 @@ def test_access_key_list_is_paginated(node: AccessNode, monkeypatch: pytest.Monk
     names = [""]
     more = True
     while more:
-        page = decode_results([node.machine.read(ListAccess(names[-1]))])[0]
+        page = decode_results([node.machine.reader.read(ListAccess(names[-1]))])[0]
         assert len(page.keys) == 1
         names.append(page.keys[0].name)
         more = page.more

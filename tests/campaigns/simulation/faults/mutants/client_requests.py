@@ -10,7 +10,7 @@ from kvstore.client.transport.session import WriteCall
 from kvstore.protocol import counter
 from kvstore.server.writes.log_clock import LogClock
 from kvstore.state import txn
-from kvstore.state.machine import Machine
+from kvstore.state.applier import Applier
 from kvstore.state.sessions import Sessions
 from tests.campaigns.simulation.faults.mutants.mutant import Catalogue, Patches
 
@@ -93,9 +93,9 @@ def non_monotonic_log_time(patches: Patches) -> None:
     """Log time follows the last entry's timestamp, even if that moves it backwards."""
     _stamp_like_version_3_2(patches)
     patches.rewrite(
-        Machine,
-        "_apply_batch",
-        ("max(self._position.log_time_ms, entry.log_time_ms)", "entry.log_time_ms"),
+        Applier,
+        "apply_batch",
+        ("max(state.position.log_time_ms, entry.log_time_ms)", "entry.log_time_ms"),
     )
 
 

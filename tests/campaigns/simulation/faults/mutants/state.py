@@ -13,7 +13,7 @@ from kvstore.server import node as server_node
 from kvstore.server.node import ServerNode
 from kvstore.server.scrub import Scrub
 from kvstore.state import machine as state_machine
-from kvstore.state.machine import Machine
+from kvstore.state.applier import Applier
 from tests.campaigns.simulation.faults.mutants.mutant import Catalogue, Patches
 
 catalogue = Catalogue()
@@ -123,13 +123,13 @@ def compact_log_to_applied_index(patches: Patches) -> None:
 def non_atomic_applied_position(patches: Patches) -> None:
     """An entry's changes and the applied position are written in separate batches."""
     patches.rewrite(
-        Machine,
+        Applier,
         "_commit",
         (
             "batch.put(M_POSITION, layout.encode(position))",
-            "first = self._storage.batch()\n"
+            "first = state.storage.batch()\n"
             "    first.put(M_POSITION, layout.encode(position))\n"
-            "    self._storage.write(first)",
+            "    state.storage.write(first)",
         ),
     )
 

@@ -114,7 +114,7 @@ class Store(Node):
         return self._run_read(request)
 
     def _run_read(self, request: Block) -> bytes:
-        packed = self.machine.run_commands(
+        packed = self.machine.reader.run_commands(
             RunCommands(ROOT, (request,)), 0, self.now_ms, self.now_ms + self.clock_uncertainty_ms
         )
         result: Any = codec.decode_result(packed)
