@@ -134,7 +134,7 @@ services:
       KVSTORE_URL: kvstore://n1:7421,n2:7421,n3:7421?ca=/certs/ca.pem&certificate=/certs/backup.pem
       KVSTORE_WRITE_KEYS: ${BACKUP_WRITE_KEYS:-}
       # Not a setting. The follower must see a key that was put here, so that it fails instead of writing plaintext.
-      BACKUP_RECIPIENT: ${BACKUP_RECIPIENT:-}
+      RECIPIENT: ${BACKUP_RECIPIENT:-}
     volumes:
       - {type: volume, source: certs, target: /certs, read_only: true, volume: {subpath: for/backup}}
       - backup:/data

@@ -55,7 +55,6 @@ _FOLLOWER_LAG_S_MAX = 3600
 _STDOUT_PATHS = ("-", "/dev/stdout", "/dev/fd/1")
 # Read a pipe's full capacity, so that a label is never split across reads.
 _PIPE_CAPACITY_BYTES = 64 * 1024
-_AGE_PUBLIC_KEY = re.compile(r"\bage1[0-9a-z]{58}\b", re.IGNORECASE)
 _UNAUTHENTICATED_WARNING = (
     "unauthenticated: no signature was verified, so anyone with write access could have forged it"
 )
@@ -226,8 +225,11 @@ def _follow(
         raise click.UsageError("--follow needs a directory, which is created if it does not exist")
     if labels and stat.S_IFMT(os.fstat(0).st_mode) not in (stat.S_IFIFO, stat.S_IFSOCK):
         raise click.UsageError("--labels needs a pipe as standard input")
-    if not keys:
-        _reject_misplaced_key()
+    if not keys and "age1" in os.environ.get("RECIPIENT", "").lower():  # ignoring it would write plaintext unnoticed
+        raise click.UsageError(
+            "RECIPIENT contains a public key, but only KVSTORE_WRITE_KEYS encrypts backups. Set that to the output of "
+            "`kvstore backup --print-write-key age.key`. With Compose, replace BACKUP_RECIPIENT with BACKUP_WRITE_KEYS"
+        )
     log = server_log("backup", "auto", "info")
 
     def read_label() -> None:
@@ -249,20 +251,6 @@ def _follow(
     advice = "If the disk is full, free some space or lower --keep. The backup resumes when you run the command again"
     with _handle_os_errors(f"write {path}", advice), closing(DirectoryWriter(path, keys)) as writer:
         connection.call(run)
-
-
-def _reject_misplaced_key() -> None:
-    """Raise `click.UsageError` if any environment variable contains a public key or a write key.
-
-    A follower runs unattended, so nobody would notice that it ignores the key and writes plaintext.
-    """
-    for name, value in os.environ.items():
-        if _AGE_PUBLIC_KEY.search(value):
-            raise click.UsageError(
-                f"{name} contains an age key, but only KVSTORE_WRITE_KEYS encrypts backups, and it is not set. Set it "
-                "(with Compose, BACKUP_WRITE_KEYS) to the output of `kvstore backup --print-write-key age.key`. If "
-                f"you want unencrypted backups, unset {name}"
-            )
 
 
 @contextmanager

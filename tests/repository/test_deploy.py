@@ -468,9 +468,10 @@ def test_backup_and_gateway_pin_their_cluster_id(name: str) -> None:
     assert f"StateDirectory=kvstore-{name}\n" in (UNITS / f"kvstore-{name}.service").read_text()
 
 
-def test_follower_sees_a_key_under_a_name_that_it_does_not_read() -> None:
+def test_follower_sees_the_removed_recipient_setting() -> None:
     """It then refuses to write plaintext. Compose passes on only the variables that its file lists."""
     assert "EnvironmentFile=/etc/kvstore/backup.env\n" in (UNITS / "kvstore-backup.service").read_text()
     [container] = kubernetes_specs("StatefulSet")["backup"]["template"]["spec"]["containers"]
     assert container["envFrom"] == [{"secretRef": {"name": "backup"}}]
-    assert "${BACKUP_RECIPIENT:-}" in yaml.safe_load(COMPOSE.read_text())["services"]["backup"]["environment"].values()
+    environment = yaml.safe_load(COMPOSE.read_text())["services"]["backup"]["environment"]
+    assert environment["RECIPIENT"] == "${BACKUP_RECIPIENT:-}"

@@ -70,21 +70,16 @@ def follower(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Mock:
     return follower
 
 
-@pytest.mark.parametrize(
-    ("name", "template"),
-    [("RECIPIENT", "{public}"), ("BACKUP_RECIPIENT", "{public}"), ("KVSTORE_WRITE_KEY", "{public}:{secret}")],
-)
-def test_follower_with_a_key_in_another_variable_writes_no_plaintext(
-    follower: Mock, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], name: str, template: str
+def test_follower_with_only_a_recipient_writes_no_plaintext(
+    follower: Mock, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     write_key = generate_key(Path("key"))
-    public, secret = write_key.split(":")
-    monkeypatch.setenv(name, template.format(public=public, secret=secret))
+    public, _ = write_key.split(":")
+    monkeypatch.setenv("RECIPIENT", public)
     assert run(["backup", "--follow", "backups"]) == 2
     error = capsys.readouterr().err
-    assert f"{name} contains an age key" in error
+    assert "RECIPIENT contains a public key" in error
     assert "--print-write-key" in error
-    assert secret not in error
     assert not Path("backups").exists()
 
     monkeypatch.setenv("KVSTORE_WRITE_KEYS", write_key)
@@ -94,7 +89,8 @@ def test_follower_with_a_key_in_another_variable_writes_no_plaintext(
 
 @pytest.mark.parametrize("value", ["", "ada@example.com"])
 def test_follower_without_any_key_writes_plaintext(follower: Mock, monkeypatch: pytest.MonkeyPatch, value: str) -> None:
-    monkeypatch.setenv("BACKUP_RECIPIENT", value)
+    monkeypatch.setenv("RECIPIENT", value)
+    monkeypatch.setenv("SOPS_AGE_RECIPIENTS", generate_key(Path("key")).split(":")[0])  # another program's key
     assert run(["backup", "--follow", "backups"]) == 0
     assert follower.call_args.args[1].recipients == ()
 
