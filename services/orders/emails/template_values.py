@@ -62,7 +62,8 @@ _DOCUMENT: Final = "https://shop.example/orders/1/documents"
 # Sample values for test-rendering each template.
 EXAMPLES: Final[dict[str, dict[str, Any]]] = {
     OrderEmail.RECEIVED: {
-        **_CONFIRMATION, "is_due_on_delivery": False, "pay_by": _PAY_BY, "is_unreserved": False, "is_free": False,
+        **_CONFIRMATION, "is_due_on_delivery": False, "needs_confirmation": False, "pay_by": _PAY_BY,
+        "is_unreserved": False, "is_free": False,
     },
     OrderEmail.PAYMENT_DUE: {
         **_CONFIRMATION, "instructions": "IBAN DE00 1234", "pay_by": _PAY_BY, "is_unreserved": True,
@@ -236,6 +237,7 @@ def _specific_values(
                 "is_due_on_delivery": order.is_due_on_delivery,
                 "is_unreserved": order.is_unreserved,
                 "is_free": not order.total,
+                "needs_confirmation": False,  # documented for merchants' own templates, through `EXAMPLES`
             }
         case OrderEmail.AVAILABILITY:
             return {"is_sold_out": order.is_reported_sold_out, "is_due_on_delivery": order.is_due_on_delivery}
