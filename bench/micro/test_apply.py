@@ -59,5 +59,5 @@ def test_apply(benchmark: BenchmarkFixture, entries: EntryBuilder, kind: Kind, b
 
 
 def test_machine_read(benchmark: BenchmarkFixture, entries: EntryBuilder) -> None:
-    result = benchmark(entries.machine.read, Range(workloads.nth_key(7)))
+    result = benchmark(entries.machine.reader.read, Range(workloads.nth_key(7)))
     assert workloads.nth_value(7) in result

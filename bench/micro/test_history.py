@@ -32,6 +32,6 @@ def test_range_of_current_values(benchmark: BenchmarkFixture, tmp_path: Path, ve
         entries.apply([codec.RawBatchItem(0, 0, 0, Raw(codec.encode_request(put))) for put in puts])
     machine.flush()
     assert machine.revision == KEYS * versions
-    response = codec.decode_result(benchmark(machine.read, ALL_KEYS))
+    response = codec.decode_result(benchmark(machine.reader.read, ALL_KEYS))
     assert [record.version for record in response.records] == [versions] * KEYS  # type: ignore[union-attr]
     machine.close()

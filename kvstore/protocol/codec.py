@@ -27,8 +27,6 @@ from kvstore.protocol.errors import Refused
 from kvstore.protocol.limits import request_too_large
 
 PROTOCOL_VERSION = 2
-# Protocol 1 clients may open a connection with this tag, so it must never be reused.
-_RETIRED_HELLO_TAG = 1
 # Fits the largest possible message: an event whose new and previous records are both of the maximum size.
 FRAME_BYTES_MAX = 2 * 1024 * 1024 + 64 * 1024
 _LENGTH = struct.Struct(">I")
@@ -512,15 +510,12 @@ def encode_frame(frame: Frame) -> bytes:
 def decode_client_frame(body: Buffer) -> ClientFrame:
     """Decode a frame sent by a client.
 
-    Raises `Refused`: `unknown_request` for an unknown frame type, `version_mismatch` for a protocol 1 handshake, and
-    `malformed_frame` otherwise.
+    Raises `Refused`: `unknown_request` for an unknown frame type, and `malformed_frame` otherwise.
     """
     try:
         return _client_frame_decoder.decode(body)
     except (msgspec.DecodeError, RecursionError, UnicodeDecodeError) as error:
         code = "unknown_request" if "Invalid value" in str(error) and "`$[0]`" in str(error) else "malformed_frame"
-        if code == "unknown_request" and _peek_tag(body) == _RETIRED_HELLO_TAG:
-            raise protocol_mismatch(1) from None
         raise Refused(f"not a valid frame: {error}", code=code) from None
 
 

@@ -177,7 +177,7 @@ REFUSED_CODES = frozenset(
         "malformed_frame",  # not a valid frame of the native protocol
         "unknown_request",  # the node does not support this request type
         "frame_too_large",
-        "version_mismatch",  # the peer speaks another protocol version
+        "version_mismatch",  # the peer speaks another protocol version, or its release is too old
         "wrong_cluster",  # the cluster id or token belongs to another cluster
         "tls_required",  # plaintext connection to a TLS port
         "tls_not_offered",  # TLS connection to a plaintext port

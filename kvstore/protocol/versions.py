@@ -1,14 +1,15 @@
 """The cluster version, which determines the rules for applying log entries.
 
-Version 13 is release 2.0.0. Version 14 changes one error code (`state/leases.py`) and adds the repair and scrub
-messages. Version 15 (release 3.2.0) changes the work counted for a denied renewal (`state/leases.py`), rejects more
-forged records in commands, and adds the checksum. `server/upgrade.py` converts older data directories.
+Stored logs may have entries of every version from `OLDEST` on. Version 14 changes one error code (`state/leases.py`).
+Version 15 changes the work counted for a denied renewal (`state/leases.py`), rejects more forged records in commands,
+and adds the checksum. `server/upgrade.py` converts older data directories.
 
 A rolling upgrade works as follows:
 
-- Each node announces its `VERSION` in the handshake, and supports every version from `OLDEST` to `VERSION`.
-- The cluster version is part of the state. A new or restored cluster starts at `OLDEST`. Once all members support a
-  newer version, the leader raises it through a log entry. It never decreases.
+- Each node announces its `VERSION` in the handshake, and rejects peers that announce less than `OLDEST_PEER`.
+- The cluster version is part of the state, and never decreases. It is `OLDEST` in an empty or restored state. Once all
+  members support a newer version, the leader raises it through a log entry. A new leader does that before any other
+  write if all members have connected, so a new cluster normally starts at `VERSION`.
 - Each log entry carries the cluster version at the time it was proposed. A node rejects an entry or state with an
   unsupported version (`data_format_newer`, `data_format_older`).
 - The leader rejects requests that require a newer cluster version (`upgrade_pending`).
@@ -27,6 +28,9 @@ from kvstore.protocol.errors import StartupError, Unavailable
 
 VERSION = 15
 OLDEST = 13
+"""The oldest version of stored states and log entries. 3.6.0 writes the first entries of every cluster with it."""
+OLDEST_PEER = 15
+"""The `VERSION` of the previous release."""
 SINCE: dict[type, int] = {}
 """The minimum version of each request or operation type introduced after `OLDEST`."""
 CHECKSUM_VERSION = 15
@@ -61,6 +65,6 @@ def check_supported(subject: str, version: int) -> None:
     if version < OLDEST:
         raise StartupError(
             f"{subject} has version {version}, but this release requires version {OLDEST} or later: use the release "
-            'that wrote it, or see "Upgrade" in docs/operate/maintenance.md',
+            'that wrote it, or see "Upgrading from before 3.6.0" in CHANGELOG.md',
             code="data_format_older",
         )

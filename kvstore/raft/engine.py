@@ -1,9 +1,14 @@
-"""An adapter for the consensus engine, an unmodified pysyncobj 0.3.17.
+"""An adapter for the consensus engine, pysyncobj 0.3.17, parts of which are replaced at runtime.
 
 Only this module may import pysyncobj or use its private names. A test checks that those names exist. The numbered
 faults that this package cites are listed in docs/develop/raft.md.
 
-pysyncobj elects leaders, replicates entries and commits them. Everything else is replaced:
+pysyncobj keeps the term, the vote and the role. It requests and counts votes, tracks each peer's next and match index,
+builds and stores appends, advances the commit index, and deposes a leader that has lost its quorum. `guard.py` first
+decides which messages it sees.
+
+Three of its private methods are replaced: `tryLogCompaction` does nothing, `applyLogEntries` only schedules a commit
+notice, and `sendAppendEntries` is wrapped to defer some appends. So are these parts:
 
 - **Transport**: outgoing messages are passed to `emit` as dicts. Incoming ones enter through `deliver` and
   `deliver_ack`.

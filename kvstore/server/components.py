@@ -192,7 +192,7 @@ class Components:
         self.reads.applied()
         self.watches.applied()
         self.quota.update_alarm()
-        self.batcher.entry_version = machine.version
+        self.batcher.entry_version = max(self.batcher.entry_version, machine.version)
 
     def _access_changed(self, access: Access) -> None:
         """Close the connections and watches of clients that have lost their access."""

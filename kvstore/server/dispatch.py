@@ -46,6 +46,8 @@ def _with_request(write: codec.Write, mutation: model.Mutation) -> tuple[codec.W
 
 
 class Dispatcher:
+    """Serves the frames of a running node. `ServerNode.handle` describes the responses."""
+
     def __init__(self, options: ServerOptions, env: Environment, components: Components, reporter: Reporter) -> None:
         self._options = options
         self._env = env

@@ -9,8 +9,8 @@ Rules:
 - Applying is deterministic: it uses no clock, randomness or local settings. Replicas that applied the same entries have
   the same logical state (`digest`), even if they flushed or restarted at different times.
 - Its only source of time is *log time*, the highest timestamp that a leader has written into an entry so far.
-- An invalid request gets an `ErrorResult`. An exception indicates a bug, a damaged or unsupported entry,
-  or a disk failure. The entry then stays invisible to reads, and no further entries are accepted.
+- An invalid request gets an `ErrorResult`. An exception indicates a bug, a damaged or unsupported entry, or a disk
+  failure. The entry then stays invisible to reads, and no further entries are accepted.
 - A write is authorised against the access keys at its position in the log (`access/rights.py`). A request's
   `credential_id` identifies its access key.
 - Each write batch includes the position (applied index, terms, revisions, log time), so data and position are

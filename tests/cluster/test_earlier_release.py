@@ -1,6 +1,6 @@
-"""Upgrading the data directories and backups of a three-node cluster from an earlier release.
+"""Upgrading the data directories and backups of a three-node cluster from 1.0.0, with a full stop.
 
-`programs/previous_version.py` simulates that release, unless KVSTORE_PREVIOUS points to a real checkout, as it does
+`programs/previous_version.py` simulates that release, unless KVSTORE_1_0_0 points to a real checkout, as it does
 under `make verify`. The shop test requires the checkout.
 """
 
@@ -34,7 +34,7 @@ from bench.rig.shop import (
 from kvstore.backup.directory import DirectoryReader
 from kvstore.protocol import versions
 
-CHECKOUT = os.environ.get("KVSTORE_PREVIOUS", "")
+CHECKOUT = os.environ.get("KVSTORE_1_0_0", "")
 
 
 def start_old(process: NodeProcess, *arguments: str, url: str = "") -> None:
@@ -42,10 +42,10 @@ def start_old(process: NodeProcess, *arguments: str, url: str = "") -> None:
     process.run(main, list(arguments), {"KVSTORE_URL": url} if url else {}, Path(CHECKOUT or ROOT))
 
 
-async def run_old_command(cluster: Cluster, *arguments: str, endpoints: str = "") -> tuple[int | None, str]:
+async def run_old_command(cluster: Cluster, *arguments: str) -> tuple[int | None, str]:
     process = NodeProcess("command", cluster.path, 0, 0)
     process.log_path.unlink(missing_ok=True)
-    start_old(process, *arguments, "--timeout", str(PATIENCE_S), url=endpoints or cluster.endpoints)
+    start_old(process, *arguments, "--timeout", str(PATIENCE_S), url=cluster.endpoints)
     return await asyncio.to_thread(process.reap), process.log()
 
 
@@ -70,7 +70,7 @@ def cluster(tmp_path: Path) -> Iterator[Cluster]:
 
 
 async def stop_cleanly(cluster: Cluster) -> None:
-    """Stop the running nodes as described in docs/operate/operations.md."""
+    """Stop the running nodes as "Upgrading from before 3.6.0" in CHANGELOG.md describes."""
     await wait_until_applied(cluster)
     running = [node for node in cluster.nodes.values() if node.running]
     for node in running:
@@ -148,10 +148,6 @@ async def test_cleanly_stopped_cluster_upgrades_and_its_backup_restores(cluster:
     await cluster.converged()
     assert "installing a snapshot" in cluster.nodes["n3"].log()
     assert (await run_command("verify", "--endpoints", cluster.endpoints))[0] == 0
-    for url_prefix in ("", f"kvstore://shop:{'s' * 43}@"):
-        code, output = await run_old_command(cluster, "get", "a", endpoints=url_prefix + cluster.endpoints)
-        assert code, output
-        assert "speaks protocol 2, but the client speaks 1" in output
 
     async with kvstore.open_embedded(await restore_backup(cluster), timeout_s=PATIENCE_S) as kv:
         assert await written_keys(kv) == [b"a", b"b", b"c", b"d"]

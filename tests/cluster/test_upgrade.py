@@ -1,6 +1,6 @@
-"""Rolling upgrades to a simulated next version (`programs/next_version.py`) and from real earlier releases.
+"""Rolling upgrades to a simulated next version (`programs/next_version.py`) and from the real previous release.
 
-`make verify NAME=upgrade` checks out those releases and passes their paths in variables such as KVSTORE_3_1_0.
+`make verify NAME=upgrade` checks out that release and passes its path in KVSTORE_PREVIOUS.
 """
 
 from __future__ import annotations
@@ -24,7 +24,6 @@ from kvstore.protocol.model import Record
 from tests.cluster.load import WRITE_INTERVAL_S, Load
 from tests.cluster.operations import (
     MEGABYTES_WHILE_ALONE,
-    cluster_versions,
     join_as_voter,
     replace_first_node,
     run_cli,
@@ -34,8 +33,7 @@ from tests.support.damage import TableDamage
 
 NEXT_MAIN = "tests.cluster.programs.next_version"
 NEXT_VERSION = versions.VERSION + 1
-CHECKOUT_2_0_0 = os.environ.get("KVSTORE_2_0_0", "")
-CLUSTER_VERSION_2_0_0 = 13
+PREVIOUS = os.environ.get("KVSTORE_PREVIOUS", "")
 SCRUB_INTERVAL_S = 1
 # The cluster stays open to anonymous clients, so every node decodes these writes from the log and then rejects them.
 EXPECTED_ERRORS = {
@@ -73,21 +71,15 @@ class MixedCluster(Cluster):
 
 
 class ReleaseCluster(MixedCluster):
-    """A cluster whose `upgraded` nodes run the current version, while the rest run the release in `checkout`.
+    """A cluster whose `upgraded` nodes run the current version, while the rest run the previous release.
 
-    All nodes keep a short log. Upgraded nodes scrub continuously, which involves messages that 2.0.0 cannot decode.
+    All nodes keep a short log, and scrub continuously.
     """
 
-    checkout = CHECKOUT_2_0_0
-    old_arguments: tuple[str, ...] = ()
-
     def start(self, name: str) -> None:
-        main = "tests.cluster.programs.small_limits"
-        arguments = self.serve_arguments(name)
-        if name in self.upgraded:
-            self.nodes[name].run(main, [*arguments, f"--scrub-interval={SCRUB_INTERVAL_S}"], {})
-        else:
-            self.nodes[name].run(main, [*arguments, *self.old_arguments], {}, Path(self.checkout))
+        arguments = [*self.serve_arguments(name), f"--scrub-interval={SCRUB_INTERVAL_S}"]
+        root = ROOT if name in self.upgraded else Path(PREVIOUS)
+        self.nodes[name].run("tests.cluster.programs.small_limits", arguments, {}, root)
 
     async def make_leader(self, kv: Client, name: str) -> None:
         async def try_transfer() -> bool:
@@ -120,10 +112,10 @@ class ReleaseCluster(MixedCluster):
 
 
 class GrownCluster(MixedCluster):
-    """A cluster whose nodes start and join with 3.5.0, unless they are `upgraded`. All keep their whole log."""
+    """A cluster whose nodes start and join with the previous release, unless `upgraded`. All keep their log."""
 
     def run(self, name: str, arguments: list[str]) -> None:
-        root = ROOT if name in self.upgraded else Path(os.environ["KVSTORE_3_5_0"])
+        root = ROOT if name in self.upgraded else Path(PREVIOUS)
         self.nodes[name].run(CLI_MODULE, arguments, {}, root)
 
 
@@ -252,54 +244,9 @@ async def test_rolling_upgrade_to_next_version_under_load(tmp_path: Path, monkey
 
 
 @pytest.mark.slow
-@pytest.mark.skipif(not CHECKOUT_2_0_0, reason="run with `make verify NAME=upgrade`")
-async def test_rolling_upgrade_from_2_0_0_under_load(tmp_path: Path) -> None:
+@pytest.mark.skipif(not PREVIOUS, reason="run with `make verify NAME=upgrade`")
+async def test_rolling_upgrade_from_previous_release_under_load(tmp_path: Path) -> None:
     async with ReleaseCluster(tmp_path) as cluster, cluster.client() as kv:
-        load = UpgradeLoad(cluster, kv)
-        await cluster.restart_from_snapshot(kv, "n1", new=True, sender="n3")  # from old to new
-        await cluster.restart_as("n2", new=True)
-        await cluster.restart_from_snapshot(kv, "n3", new=False, sender="n1")  # from new to old
-
-        damage = TableDamage(cluster, "n2", Random(1), SCRUB_INTERVAL_S)
-        await damage.flip()
-        await damage.wait_for_repair()  # even though n3's version does not support repairs
-
-        # Until n3 is upgraded, a node can be downgraded, open the files that the new version wrote, and lead.
-        await cluster.restart_as("n1", new=False)
-        await cluster.restart_from_snapshot(kv, "n2", new=True, sender="n1")
-        await cluster.restart_as("n1", new=True)
-        await cluster.make_leader(kv, "n1")
-        await load.wait_for_round()
-        # The cluster version never decreases, so this covers all the steps above.
-        assert await cluster_versions(cluster) == {CLUSTER_VERSION_2_0_0}
-
-        await cluster.restart_as("n3", new=True)
-        await wait_for_version(cluster, versions.VERSION)
-        written = len(load.acknowledged)
-        await patience.until(lambda: len(load.acknowledged) > written + 100)
-        await load.stop()
-        await load.check()
-        await cluster.converged()
-        assert not await cluster.alarms()
-        for node in cluster.nodes.values():
-            for error in ("malformed", "replicas_differ", "Traceback"):
-                assert error not in node.log()
-
-        assert cluster.stop("n1") == 0
-        cluster.upgraded.discard("n1")
-        cluster.start("n1")
-        assert await asyncio.to_thread(cluster.nodes["n1"].reap) == 5
-        assert "data_format_newer" in cluster.nodes["n1"].log()
-
-
-@pytest.mark.slow
-@pytest.mark.skipif(not CHECKOUT_2_0_0, reason="run with `make verify NAME=upgrade`")
-@pytest.mark.parametrize("release", ["3_0_0", "3_1_0", "3_2_0", "3_3_0", "3_4_0", "3_5_0", "3_6_0"])
-async def test_rolling_upgrade_from_version_3_under_load(tmp_path: Path, release: str) -> None:
-    cluster = ReleaseCluster(tmp_path)
-    cluster.checkout = os.environ[f"KVSTORE_{release}"]
-    cluster.old_arguments = (f"--scrub-interval={SCRUB_INTERVAL_S}",)
-    async with cluster, cluster.client() as kv:
         load = UpgradeLoad(cluster, kv)
         await cluster.restart_from_snapshot(kv, "n1", new=True, sender="n3")
         for leader in ("n1", "n3"):  # each release applies the entries of the other
@@ -324,8 +271,8 @@ async def test_rolling_upgrade_from_version_3_under_load(tmp_path: Path, release
 
 
 @pytest.mark.slow
-@pytest.mark.skipif(not CHECKOUT_2_0_0, reason="run with `make verify NAME=upgrade`")
-async def test_grown_3_5_0_cluster_upgrades_and_replaces_its_first_node(tmp_path: Path) -> None:
+@pytest.mark.skipif(not PREVIOUS, reason="run with `make verify NAME=upgrade`")
+async def test_grown_cluster_upgrades_and_replaces_its_first_node(tmp_path: Path) -> None:
     cluster = GrownCluster(tmp_path, nodes=1)
     async with cluster:
         async with cluster.client() as kv:

@@ -297,7 +297,7 @@ async def _run_as_write(kv: Client, request: RunCommands) -> Any:
 
 def test_read_that_needs_the_time_appends_only_the_time_to_the_log(cluster: SlowCluster) -> None:
     reader = cluster.client_as("reader")
-    wal = cast(Any, cluster.nodes["n1"].raft)._wal
+    wal = cluster.nodes["n1"].raft.storage.wal
     cluster.run(_run_as_write(cluster.ops, commands(b"SET short v PX 500")))
     assert cluster.run(_run_as_write(reader, commands(b"EXISTS short"))).answers == (b":1\r\n",)
     cluster.run(asyncio.sleep(1.0))

@@ -220,7 +220,11 @@ def test_paused_read_stays_at_its_revision(kind: str, monkeypatch: pytest.Monkey
     commands = RunCommands(ROOT, (block("SINTER a b", "SMEMBERS b", "KEYS *"),))
     ranges = Txn(success=(Range(b"", b"", revision=2 if kind == "past" else 0),) * 3)
     machine = node.machine
-    read = partial(machine.run_commands, commands, 0, 0) if kind == "commands" else partial(machine.read, ranges)
+    read = (
+        partial(machine.reader.run_commands, commands, 0, 0)
+        if kind == "commands"
+        else partial(machine.reader.read, ranges)
+    )
     expected = read()
     monkeypatch.setattr(work, "SLICE_US", 100)
 

@@ -580,7 +580,7 @@ def test_detects_whole_log_treated_as_committed_at_startup(monkeypatch: pytest.M
 
     def build_and_commit_all(self: RaftNode) -> None:
         build(self)
-        self._engine._core._SyncObj__raftCommitIndex = self._wal.last_index
+        self._driver.engine._core._SyncObj__raftCommitIndex = self.storage.wal.last_index
 
     cluster = cluster_with_uncommitted("four")
     cluster.crash("b")

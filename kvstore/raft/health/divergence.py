@@ -25,9 +25,7 @@ from functools import partial
 import msgspec
 
 from kvstore.protocol.alarms import REPLICAS_DIFFER
-from kvstore.protocol.versions import CHECKSUM_VERSION
 from kvstore.raft.flush import StateFlusher
-from kvstore.raft.membership.roster import Roster
 from kvstore.raft.model.fsm import StateMachine
 from kvstore.raft.model.members import Configuration
 from kvstore.raft.snapshot.state_directory import StateDirectory
@@ -71,18 +69,17 @@ class DivergenceDetector:
 
     def __init__(
         self,
+        name: str,
         machine: StateMachine,
         directory: StateDirectory,
         flusher: StateFlusher,
-        roster: Roster,
         transport: Transport,
         log: Log,
     ) -> None:
-        self._name = roster.own.name
+        self._name = name
         self._directory = directory
         self._flusher = flusher
         flusher.after_flush = None  # any unsaved findings are about the previous state
-        self._roster = roster
         self._transport = transport
         self._log = log
         self._applied_index = machine.applied_index
@@ -114,9 +111,7 @@ class DivergenceDetector:
         self._scrub = StateDigest(0, index, digest)
         self._send_at = -math.inf
 
-    def on_report(self, peer: str, report: StateDigest) -> None:
-        if not isinstance(report, StateReport):
-            report = StateReport(0, report.index, report.digest, is_confirmed=True)  # an older release
+    def on_report(self, peer: str, report: StateReport) -> None:
         self._reports[peer] = report
         self._has_new_report = True
 
@@ -153,11 +148,7 @@ class DivergenceDetector:
         peer_indexes = [max(report.checksums) for report in self._reports.values() if report.checksums]
         report = messages.encode(self._own_report([self._applied_index, *peer_indexes]))
         for member in members.members:
-            version = self._roster.version_of(member.name, "")
-            if version >= CHECKSUM_VERSION:
-                self._transport.send(member.name, report)
-            elif version >= messages.REPAIR_VERSION and self._scrub.index:
-                self._transport.send(member.name, messages.encode(self._scrub))
+            self._transport.send(member.name, report)
 
     def _compare(self, members: Configuration) -> _Findings:
         """Return the findings updated with the current reports."""

@@ -35,7 +35,7 @@ from kvstore.raft.snapshot.repair import (
 )
 from kvstore.raft.snapshot.snapshots import Snapshots
 from kvstore.raft.snapshot.state_directory import DIVERGED_NOTE, StateDirectory
-from kvstore.raft.wire.messages import SnapshotRequest, StateDigest
+from kvstore.raft.wire.messages import SnapshotRequest, StateReport
 from kvstore.raft.wire.transport import Transport
 from kvstore.system.env import Environment, Files, Log
 from kvstore.system.rate_limited_log import RateLimitedLog
@@ -78,7 +78,6 @@ class StateHealth:
         self._machine = machine
         self._directory = directory
         self._flusher = flusher
-        self._roster = roster
         self._transport = transport
         self._log = log
         self._limited_log = RateLimitedLog(log, env.clock)
@@ -92,7 +91,7 @@ class StateHealth:
     def on_state_loaded(self) -> None:
         """Start comparing the state with the peers'. Call this at startup, and after each snapshot install."""
         self.divergence = DivergenceDetector(
-            self._machine, self._directory, self._flusher, self._roster, self._transport, self._log
+            self._name, self._machine, self._directory, self._flusher, self._transport, self._log
         )
 
     def check(self, now: float, members: Configuration, replicas: Replicas, *, is_syncing: bool) -> None:
@@ -128,8 +127,8 @@ class StateHealth:
         self.divergence.peer_up(peer, now, members)
         self._requests.reset_backoff()
 
-    def receive(self, peer: str, message: SnapshotRequest | StateDigest, now: float, replicas: Replicas) -> None:
-        if isinstance(message, StateDigest):
+    def receive(self, peer: str, message: SnapshotRequest | StateReport, now: float, replicas: Replicas) -> None:
+        if isinstance(message, StateReport):
             self.divergence.on_report(peer, message)
             return
         if peer not in self.divergence.suspects:  # an outvoted peer has intact files, and another alarm

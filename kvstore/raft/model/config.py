@@ -6,6 +6,7 @@ import msgspec
 
 from kvstore.protocol import defaults
 from kvstore.protocol.model import Member, PeerStatus
+from kvstore.protocol.versions import OLDEST_PEER
 
 
 class RaftConfig(msgspec.Struct, frozen=True, kw_only=True):
@@ -29,7 +30,7 @@ class RaftConfig(msgspec.Struct, frozen=True, kw_only=True):
     heartbeat_ms: int = defaults.HEARTBEAT_MS
     election_min_ms: int = defaults.ELECTION_MIN_MS
     election_max_ms: int = defaults.ELECTION_MAX_MS
-    version: int = 1
+    version: int = OLDEST_PEER
     repairs_divergence: bool = True
 
 

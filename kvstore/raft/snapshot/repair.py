@@ -67,9 +67,7 @@ class SnapshotRequester:
     def send(self, now: float, min_index: int, *, wants_snapshot: bool) -> None:
         """Send one round of requests. Call it every `REQUEST_TIMEOUT_MIN_S`."""
         self._receiver.shorten_resume_timeout(RECONNECT_TIMEOUT_S)
-        roster = self._roster
-        peers = [peer for peer in sorted(roster.voters) if roster.version_of(peer, "") >= messages.REPAIR_VERSION]
-        peers = list(filter(self._transport.connected, peers))
+        peers = sorted(filter(self._transport.connected, self._roster.voters))
         target = ""
         if wants_snapshot and peers and now >= self._deadline and not self._receiver.is_active:
             target = self._last_target = next((peer for peer in peers if peer > self._last_target), peers[0])

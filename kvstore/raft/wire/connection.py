@@ -28,6 +28,7 @@ import msgspec
 
 from kvstore.protocol.codec import frame_size_error
 from kvstore.protocol.errors import CODES, KvError, Refused, Unavailable, error_for
+from kvstore.protocol.versions import OLDEST_PEER
 from kvstore.raft.model.members import Admission
 
 PROTOCOL_VERSION = 2
@@ -88,7 +89,7 @@ class Identity(msgspec.Struct, array_like=True, frozen=True, gc=False):
     peer_address: str = ""
     client_address: str = ""
     member_at: tuple[int, int] = (0, 0)
-    version: int = 1
+    version: int = OLDEST_PEER
     founders: tuple[str, ...] = ()
     key: bytes = b""
     signature: bytes = b""

@@ -15,8 +15,6 @@ from kvstore.protocol.errors import Refused
 from kvstore.raft.model.fsm import Checkpoint
 from kvstore.raft.model.members import MEMBERS_MAX
 
-# The first version that supports `SnapshotRequest` and `StateDigest`.
-REPAIR_VERSION = 14
 NUMBER_MAX = 1 << 63
 Number = Annotated[int, msgspec.Meta(ge=0, le=NUMBER_MAX - 1)]
 # Session and lease ids reserve 47 bits for a log index. Only a snapshot can make the index jump, and this limit leaves
@@ -155,7 +153,7 @@ class SnapshotRequest(Struct, array_like=True, forbid_unknown_fields=True, froze
 
 
 class StateDigest(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False, tag=16):
-    """The digest of the sender's last scrub, at `index`. The term is ignored."""
+    """The digest of a node's last scrub, at `index`. It is stored, but sent only within a report. `term` is ignored."""
 
     term: Number
     index: Number
@@ -163,7 +161,7 @@ class StateDigest(Struct, array_like=True, forbid_unknown_fields=True, frozen=Tr
 
 
 class StateReport(StateDigest, frozen=True, tag=17):
-    """Replaces `StateDigest` from `CHECKSUM_VERSION` on. See `health/divergence.py`.
+    """The sender's scrub digest and checksums, for comparing replicas (`health/divergence.py`).
 
     `index` is 0 if there has been no scrub. `checksums` is keyed by log index.
     """
@@ -188,7 +186,6 @@ Message = Union[
     ClockRequest,
     ClockReply,
     SnapshotRequest,
-    StateDigest,
     StateReport,
 ]
 

@@ -66,6 +66,10 @@ class Maintenance:
         self._countdown.start(_INITIAL_DELAY_S, self._tick)
 
     def on_elected(self) -> None:
+        """Queue a raise of the cluster version, if possible, ahead of every write of this term."""
+        version = self._raise_version()
+        if version and self._raft.term == 1:  # the first entry of a new cluster, so no entry needs an older version
+            self._batcher.entry_version = version
         if self._countdown.is_pending:
             self.start()
 
@@ -103,10 +107,13 @@ class Maintenance:
                 self._propose("compacting history", model.Compact(revision))
             self._maintain_access_keys()
 
-    def _raise_version(self) -> None:
+    def _raise_version(self) -> int:
+        """Propose the highest version that all members support and return it, or return 0 if it is in effect."""
         common_version = min(self._raft.status().common_version, versions.VERSION)
-        if common_version > self._machine.version:
-            self._propose(_RAISE_VERSION_TASK, model.RaiseVersion(common_version))
+        if common_version <= self._machine.version:
+            return 0
+        self._propose(_RAISE_VERSION_TASK, model.RaiseVersion(common_version))
+        return common_version
 
     def _maintain_access_keys(self) -> None:
         access = self._machine.access
@@ -133,6 +140,8 @@ class Maintenance:
 
         def done(response: codec.ServerFrame) -> None:
             self._in_flight.discard(task)
+            if task == _RAISE_VERSION_TASK:  # it may have failed
+                self._batcher.entry_version = self._machine.version
             self._log_failure(task, response)
             if repeat is not None and isinstance(response, codec.Answer) and self._countdown.is_pending:
                 self._env.scheduler.call_soon(repeat)

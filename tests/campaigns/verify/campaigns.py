@@ -56,30 +56,14 @@ GROUPS: Final = {
     "store": (
         Campaign(
             "upgrade",
-            "rm -rf build/previous && mkdir -p build/previous/1.0.0 build/previous/2.0.0 build/previous/3.0.0"
+            "rm -rf build/previous && mkdir -p build/previous/1.0.0 build/previous/3.6.0"
+            # Its data directories are the only ones that need a conversion.
             " && git archive ec833804 kvstore services | tar -x -C build/previous/1.0.0"
             # The services of 1.0.0 read their version from the distribution, which was then named kvstore.
             " && mkdir build/previous/1.0.0/kvstore-1.0.0.dist-info"
             " && echo 'Version: 1.0.0' > build/previous/1.0.0/kvstore-1.0.0.dist-info/METADATA"
-            " && git archive 8a969bc6 kvstore tests | tar -x -C build/previous/2.0.0"
-            " && git archive 654e01d6 kvstore tests | tar -x -C build/previous/3.0.0"
-            " && mkdir build/previous/3.1.0"
-            " && git archive 5de97221 kvstore tests | tar -x -C build/previous/3.1.0"
-            " && mkdir build/previous/3.2.0"
-            " && git archive 2369d2bd8 kvstore tests | tar -x -C build/previous/3.2.0"
-            " && mkdir build/previous/3.3.0"
-            " && git archive bbbc90b01 kvstore tests | tar -x -C build/previous/3.3.0"
-            " && mkdir build/previous/3.4.0"
-            " && git archive 248b1bb4b kvstore tests | tar -x -C build/previous/3.4.0"
-            " && mkdir build/previous/3.5.0"
-            " && git archive 0515a5839 kvstore tests | tar -x -C build/previous/3.5.0"
-            " && mkdir build/previous/3.6.0"
             " && git archive 3737e4d6e kvstore services demo bench tests | tar -x -C build/previous/3.6.0"
-            ' && export KVSTORE_3_0_0="$PWD/build/previous/3.0.0" KVSTORE_3_1_0="$PWD/build/previous/3.1.0"'
-            ' KVSTORE_3_2_0="$PWD/build/previous/3.2.0" KVSTORE_3_3_0="$PWD/build/previous/3.3.0"'
-            ' KVSTORE_3_4_0="$PWD/build/previous/3.4.0" KVSTORE_3_5_0="$PWD/build/previous/3.5.0"'
-            ' KVSTORE_3_6_0="$PWD/build/previous/3.6.0"'
-            ' && KVSTORE_PREVIOUS="$PWD/build/previous/1.0.0" KVSTORE_2_0_0="$PWD/build/previous/2.0.0"'
+            ' && KVSTORE_1_0_0="$PWD/build/previous/1.0.0" KVSTORE_PREVIOUS="$PWD/build/previous/3.6.0"'
             f" {_PYTEST} tests/cluster/test_earlier_release.py tests/cluster/test_upgrade.py"
             f" && {_RUN}.upgrade --seed {{seed}}",
             11,

@@ -81,8 +81,8 @@ async def test_restored_state_has_exact_counts_and_opens_without_a_scan(site: Si
         scan.assert_not_called()
         assert state is not None
         assert state.describe(False)["records_bytes"] == expected_bytes
-        assert state._position.command_counts == recount(state._records)
-        assert state._position.command_counts.keys[0] == 1
+        assert state.state.position.command_counts == recount(state.state.records)
+        assert state.state.position.command_counts.keys[0] == 1
 
 
 async def test_restore_uses_commit_time_even_if_log_time_lags(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:

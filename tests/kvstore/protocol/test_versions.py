@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from pathlib import Path
+
 import pytest
 
 from kvstore.protocol import codec, model, versions
@@ -11,7 +13,12 @@ from kvstore.raft.model.config import RaftConfig
 from kvstore.raft.model.members import Configuration
 from kvstore.raft.wire.transport import Identity
 from kvstore.server.assembly import open_machine
+from kvstore.server.node import ServerNode
 from kvstore.state.machine import DATA, Machine
+from tests.kvstore.raft.cluster import Cluster as RaftCluster
+from tests.kvstore.server.single_node import running_cluster
+from tests.kvstore.server.virtual_cluster import Cluster as ServerCluster
+from tests.kvstore.server.virtual_cluster import use_virtual_loop
 from tests.kvstore.state.model import encode_entry
 from tests.support.fakes.storage import MemoryDisk
 
@@ -34,10 +41,8 @@ def test_common_version_is_lowest_among_members() -> None:
     roster = Roster(own_identity(RaftConfig(name="a", cluster_id="c", members=members, version=3), "1"))
     roster.set_members(Configuration(members), (0, 0), Configuration(), (0, 0))
     assert roster.common_version == 0, "the version should be unknown until b reports it"
-    roster.record(Identity("c", "b", "2"))
-    assert roster.common_version == 1, "a missing version must default to 1"
     roster.record(Identity("c", "b", "2", version=2))
-    roster.record(Identity("c", "stranger", "3"))
+    roster.record(Identity("c", "stranger", "3", version=1))
     assert roster.common_version == 2
     roster.record(Identity("c", "b", "2", version=9))
     assert roster.common_version == 3
@@ -99,3 +104,42 @@ def test_entry_older_than_oldest_supported_version_is_rejected() -> None:
 
 def test_batch_records_its_version() -> None:
     assert codec.decode_batch(codec.encode_batch(5, [], 2)) == codec.Batch(2, 5, ())
+
+
+@pytest.mark.parametrize(("version", "is_accepted"), [(versions.OLDEST_PEER - 1, False), (versions.OLDEST_PEER, True)])
+def test_only_peers_since_the_previous_release_pass_the_handshake(version: int, is_accepted: bool) -> None:
+    cluster = RaftCluster()
+    cluster.start("a", "b")
+    cluster.version = version
+    cluster.start("c")
+    cluster.time.advance(5.0)
+    response = cluster.propose(cluster.nodes[cluster.nodes["a"].leader], "write")
+    cluster.wait(response)
+    cluster.time.advance(1.0)
+
+    assert response.error is None
+    assert cluster.machine("c").payloads == ([b"write"] if is_accepted else [])
+    for name in "ac":  # both operators learn the reason
+        messages = [fields.get("message", "") for _, fields in cluster.logs[name].lines]
+        assert any("c runs a release that is too old" in message for message in messages) != is_accepted
+
+
+def logged_batches(node: ServerNode) -> list[codec.Batch]:
+    return [codec.decode_batch(entry[1:]) for entry, _, _ in node.raft.storage.wal.entries if entry[0] == DATA]
+
+
+def test_new_cluster_writes_no_entry_of_an_older_version() -> None:
+    with use_virtual_loop(ServerCluster()) as cluster:
+        cluster.run(cluster.client("n1").put("k", "v"))
+        batches = logged_batches(cluster.nodes["n1"])
+
+    assert batches[0].items[0].request == model.RaiseVersion(versions.VERSION)
+    assert {batch.version for batch in batches} == {versions.VERSION}
+
+
+async def test_first_write_to_a_new_store_has_the_current_version(tmp_path: Path) -> None:
+    async with running_cluster(tmp_path) as cluster, cluster.client() as kv:
+        await kv.put("k", "v")
+
+        assert {batch.version for batch in logged_batches(cluster.node)} == {versions.VERSION}
+        assert (await kv.status()).cluster_version == versions.VERSION

@@ -190,6 +190,6 @@ def test_replicas_reject_same_requests_as_model(
             if data.draw(st.booleans()):
                 restarting.close()
                 restarting = open_machine(disk.open, "restless", mvcc.Retention(batches=16))
-    result = codec.decode_result(stable.read(Range(b"", b"")))
+    result = codec.decode_result(stable.reader.read(Range(b"", b"")))
     assert isinstance(result, model.RangeResult)
     assert {record.key: len(record.key) + HEADER_BYTES + len(record.value) for record in result.records} == sizes

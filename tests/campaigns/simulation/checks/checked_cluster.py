@@ -113,5 +113,5 @@ def expect_broken_rule(rule: str) -> Iterator[None]:
 
 
 def send_and_check(cluster: CheckedCluster, name: str, peer: str, message: messages.Message) -> None:
-    cluster.nodes[name]._transport.send(peer, messages.encode(message))
+    cluster.nodes[name].peers.transport.send(peer, messages.encode(message))
     cluster.run_checks()

@@ -8,7 +8,6 @@ from unittest.mock import Mock
 import pytest
 
 from kvstore.protocol.errors import StartupError
-from kvstore.protocol.versions import CHECKSUM_VERSION
 from kvstore.raft.health import divergence
 from kvstore.raft.snapshot.state_directory import DIVERGED_NOTE, StateDirectory
 from kvstore.raft.wire import messages
@@ -21,7 +20,6 @@ DETECTION_S = 3.0  # in virtual time
 def start_cluster(voters: str = "abc", learners: str = "", *, repairs: bool = True) -> Cluster:
     cluster = Cluster()
     cluster.members = configuration(voters, learners)
-    cluster.version = CHECKSUM_VERSION
     cluster.repairs_divergence = repairs
     cluster.start(*voters, *learners)
     cluster.make_leader("a")

@@ -121,6 +121,8 @@ def test_follower_that_cannot_catch_up_is_not_ready_and_fails_waiting_reads() ->
 
 def test_node_that_is_behind_is_not_ready() -> None:
     class Node:
+        reporter = property(lambda self: self)
+
         def unavailable_reason(self) -> str:
             return ""
 

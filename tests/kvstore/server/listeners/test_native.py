@@ -54,7 +54,7 @@ def test_frames_may_arrive_byte_by_byte(setup: Setup) -> None:
         (b"\x7f\xff\xff\xff", "frame_too_large"),
         (b"\x00\x00\x10\x01", "frame_too_large"),  # over the size limit before authentication
         (b"\x00\x00\x00\x03\x92\x63\x01", "unknown_request"),
-        (b"\x00\x00\x00\x05\x94\x01\x01\x01\xa0", "version_mismatch"),  # a Hello in protocol version 1
+        (b"\x00\x00\x00\x05\x94\x01\x01\x01\xa0", "unknown_request"),
         (b"\x00\x00\x00\x02\xc1\xc1", "malformed_frame"),
         (b"\x00\x00\x00\x00", "malformed_frame"),
         (b"GET / HTTP/1.1\r\nHost: x\r\n\r\n", "frame_too_large"),

@@ -518,3 +518,28 @@ def test_leader_raises_version_once_all_members_support_it(setup: Setup, monkeyp
     monkeypatch.setattr(FakeMachine, "version", 3)
     done([codec.encode_result(model.DoneResult(0))], None)
     assert not maintenance.is_raising_version
+
+
+@pytest.mark.parametrize(
+    ("term", "common_version", "entry_versions"),
+    [(1, 3, [3]), (2, 3, [2]), (1, 2, []), (1, 0, [])],
+    ids=["new cluster", "existing cluster", "older member", "absent member"],
+)
+def test_new_leader_raises_version_immediately(
+    setup: Setup, monkeypatch: pytest.MonkeyPatch, term: int, common_version: int, entry_versions: list[int]
+) -> None:
+    monkeypatch.setattr(versions, "VERSION", 3)
+    monkeypatch.setattr(FakeMachine, "version", 2)
+    monkeypatch.setattr(FakeStatus, "common_version", common_version)
+    setup.raft.term = term
+    setup.batcher.entry_version = 2
+    maintenance, _ = start_maintenance(setup)
+
+    maintenance.on_elected()
+    setup.world.run_pending()
+    assert [codec.decode_batch(payload).version for payload, _ in setup.raft.proposed] == entry_versions
+
+    for _, done in setup.raft.proposed:
+        done(None, OutcomeUnknown("lost"))
+    assert setup.batcher.entry_version == 2, "a failed raise must not enable newer requests"
+    maintenance.stop()
