@@ -32,7 +32,7 @@ def client_with(endpoints: dict[str, NodeStatus]) -> Any:
 
     links = [SimpleNamespace(address=address, rejection=None) for address in endpoints]
     state = SimpleNamespace(pool=SimpleNamespace(configured_links=lambda: links))
-    return SimpleNamespace(status=status, _loop_state=lambda: state)
+    return SimpleNamespace(status=status, _submitter=SimpleNamespace(loop_state=lambda: state))
 
 
 @pytest.mark.parametrize(

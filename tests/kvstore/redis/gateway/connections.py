@@ -127,6 +127,8 @@ async def log_in(gateway: Gateway, name: str) -> FakeConnection:
 class ManualClient:
     """A cluster client whose requests stay pending until the test resolves them."""
 
+    _submitter = None  # only write intents use it
+
     def __init__(self) -> None:
         self.sent: list[tuple[RunCommands, float, asyncio.Future[CommandsResult]]] = []
 

@@ -103,7 +103,7 @@ async def test_flush_repairs_a_damaged_record(gateways: list[InProcessGateway], 
 
 async def test_library_changes_use_the_callers_access_key(gateways: list[InProcessGateway]) -> None:
     gateway = gateways[0]
-    restricted_client = AsyncMock(Client)
+    restricted_client = AsyncMock(Client, _submitter=None)
     _, dump = await execute(gateway, load("return 1"), (b"FUNCTION", b"DUMP"))
     for method in (
         restricted_client.get,
