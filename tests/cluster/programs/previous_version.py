@@ -11,7 +11,7 @@ from kvstore.raft.wire import connection
 from kvstore.server import identity, upgrade
 
 if __name__ == "__main__":
-    versions.VERSION = versions.OLDEST = 12
+    versions.VERSION = versions.OLDEST = versions.OLDEST_PEER = 12
     codec.PROTOCOL_VERSION = connection.PROTOCOL_VERSION = 1
     identity.DATA_FORMAT = upgrade.DATA_FORMAT = 3
     sys.exit(run())
