@@ -7,7 +7,7 @@ Only an `ExpireLeases` request expires a lease, so this happens at the same entr
 neither shortens nor renews leases. None expire while the whole cluster is down, because log time stops. Only an
 embedded store counts its downtime (`server/writes/log_clock.py`).
 
-- A lease id is (log index << 16) | a per-request number (`_low_id_bits` in `machine.py`). After a recovery, ids skip
+- A lease id is (log index << 16) | a per-request number (`_low_id_bits` in `applier.py`). After a recovery, ids skip
   ahead like revisions, so generated ids are never reused.
 - A record is attached to at most one lease. `Put` sets the lease, and `Add` preserves it.
 - A lease belongs to the access key that granted it, and is invisible to other non-admin keys: they cannot renew or

@@ -66,7 +66,7 @@ class Maintenance:
         self._countdown.start(_INITIAL_DELAY_S, self._tick)
 
     def on_elected(self) -> None:
-        """Queue a raise of the cluster version, if possible, ahead of every write of this term."""
+        """Queue a raise of the cluster version, if possible, before any client can submit a write."""
         version = self._raise_version()
         if version and self._raft.term == 1:  # the first entry of a new cluster, so no entry needs an older version
             self._batcher.entry_version = version
