@@ -13,6 +13,7 @@ import shutil
 import subprocess
 from collections.abc import Iterable, Iterator
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any, cast
 
 import aiohttp
@@ -342,6 +343,15 @@ class FakeNode:
 
     leader_changes = 1
 
+    def __init__(self) -> None:
+        sizes = dict.fromkeys(("records_bytes", "history_bytes", "sessions", "leases", "compacted_revision"), 1)
+        self.reporter = self
+        self.components = SimpleNamespace(
+            batcher=SimpleNamespace(proposed_entries=1, proposed_requests=1),
+            watches=SimpleNamespace(count=1, lagging=1),
+            machine=SimpleNamespace(describe=lambda _digest: sizes),
+        )
+
     def status(self) -> NodeStatus:
         return NodeStatus("n1", "c", "leader", "n1", "", 1, 1, 1, 1, 1, 1, (), (PeerStatus("n2", True, 1),))
 
@@ -356,15 +366,6 @@ class FakeNode:
 
     def time_by_key(self) -> dict[str, tuple[float, float]]:
         return {"shop": (3.0, 1.0)}
-
-    def proposal_counts(self) -> tuple[int, int]:
-        return 1, 1
-
-    def watch_counts(self) -> tuple[int, int]:
-        return 1, 1
-
-    def state(self) -> dict[str, int]:
-        return dict.fromkeys(("records_bytes", "history_bytes", "sessions", "leases", "compacted_revision"), 1)
 
     def statistics(self) -> dict[str, float]:
         return dict.fromkeys(STATISTICS, 1)

@@ -231,7 +231,7 @@ async def test_running_services_reload_rotated_secret(
     store: kvstore.Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.delenv(USERS_EVENTS_VARIABLE)
-    monkeypatch.setattr(unstable, "Reloader", partial(unstable.Reloader, monotonic=count(step=60).__next__))
+    monkeypatch.setattr(private_files, "Reloader", partial(unstable.Reloader, monotonic=count(step=60).__next__))
     secrets = {}
     for service in Service:  # as if on separate machines, initially with different secrets
         monkeypatch.setattr(private_files, "SECRETS", tmp_path / service)
