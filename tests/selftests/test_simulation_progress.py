@@ -91,7 +91,7 @@ def test_watch_must_leave_a_lagging_follower(simulate: Simulate) -> None:
 @pytest.mark.parametrize("kind", ["read", "watch"])
 def test_detects_unanswered_request(simulate: Simulate, kind: str) -> None:
     async def ignore_requests(_world: World, _leader: Machine, follower: Machine, _other: Machine) -> None:
-        setattr(follower.node, f"_{kind}", lambda *_arguments: None)
+        setattr(follower.node._dispatcher, f"_{kind}", lambda *_arguments: None)
 
     outcome = simulate(ignore_requests, RESPONSE_TIMEOUT_S + 3.0)
     assert outcome.rule == "every node responds"
