@@ -45,7 +45,9 @@ SLOW_MARKER = "import pytest\n@pytest.mark.slow\n"
 def test_broken_test_file_fails_the_check(
     tmp_path: Path, options: list[str], is_committed: bool, expected: list[str]
 ) -> None:
-    shutil.copytree(ROOT / "tests/support", tmp_path / "tests/support")
+    for name in ("tests/support", "bench/rig"):
+        shutil.copytree(ROOT / name, tmp_path / name)
+    shutil.copy(ROOT / "bench/__init__.py", tmp_path / "bench")
     for name in (".gitignore", "pyproject.toml", "tests/__init__.py", "tests/affected.py", "tests/conftest.py"):
         shutil.copy(ROOT / name, tmp_path / name)
     for name in (EDITED_FILE, "tests/repository/test_layers.py"):
