@@ -361,8 +361,9 @@ class Client(Traceable):
         revision, or none. If one fails, such as an `Add` below its `min` or a second write to the same key, the
         transaction raises `Refused`. The error's `operation` identifies it: `(1,)` is the second operation.
 
-        A transaction may contain at most 1,024 conditions and operations (`too_many_operations`). It may read 100,000
-        records or 64 MiB, and delete or replace 25,000 records or 32 MiB (`range_too_large`).
+        A transaction may take 1.5 MiB (`request_too_large`), and contain 16,384 conditions and operations, of which
+        10,000 may be appends (`too_many_operations`). It may read 100,000 records or 64 MiB, and delete or replace
+        25,000 records or 32 MiB (`range_too_large`).
         """
         try:
             request = Txn(tuple(compare), tuple(success), tuple(failure))
@@ -991,7 +992,7 @@ class Client(Traceable):
 
         `compare` adds conditions to the commit. If one is false, nothing is written, and the block raises
         `ConditionFailed`. A transaction with conditions or plain reads is validated even if it only reads, so it can
-        raise `Conflict` too, and each key that it reads counts towards the limit of 1,024 operations.
+        raise `Conflict` too, and each key that it reads counts towards the limit of 16,384 operations.
         """
         find_changed = partial(find_changed_key, self)
         conditions = validate_conditions(compare)

@@ -45,7 +45,10 @@ from kvstore.protocol.keys import (
 VALUE_BYTES_MAX = 1024 * 1024
 REQUEST_BYTES_MAX = 1536 * 1024
 RESULT_BYTES_MAX = 1024 * 1024
-TXN_OPERATIONS_MAX = 1024
+# Bytes and work bound a transaction (`state/budget.py`). This count only bounds decoding and validation, which cannot
+# pause, to about 20 ms. It must not exceed `LEASE_KEYS_MAX`, because a whole request has to fit in one shared lease.
+TXN_OPERATIONS_MAX = 16_384
+APPENDS_MAX = 10_000  # per transaction, because a `Position` numbers them with four digits
 # Unacknowledged responses stored per session.
 RESPONSES_MAX = 1024
 LEASE_TTL_MS_MIN = 1000  # the leader checks for expired leases once a second
@@ -144,7 +147,7 @@ def append_key(prefix: Key, revision: int, number: int = 0) -> bytes:
     return key_bytes(prefix, "prefix") + POSITION_FORMAT % (revision, number)
 
 
-APPEND_SUFFIX_BYTES = len(append_key(b"", INT64_MAX, TXN_OPERATIONS_MAX))
+APPEND_SUFFIX_BYTES = len(append_key(b"", INT64_MAX))
 
 
 def has_append_suffix(key: bytes) -> bool:

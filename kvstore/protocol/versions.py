@@ -2,7 +2,8 @@
 
 Stored logs may have entries of every version from `OLDEST` on. Version 14 changes one error code (`state/leases.py`).
 Version 15 changes the work counted for a denied renewal (`state/leases.py`), rejects more forged records in commands,
-and adds the checksum. `server/upgrade.py` converts older data directories.
+and adds the checksum. Version 16 adds indexes and larger transactions. `server/upgrade.py` converts older data
+directories.
 
 A rolling upgrade works as follows:
 
@@ -16,17 +17,19 @@ A rolling upgrade works as follows:
 
 Members can therefore be upgraded one at a time, in any order, and rolled back as long as one old member remains.
 
-To add a request type, increment `VERSION` and list the type in `SINCE`, for example `{model.Rename: 16}`. To change the
-behaviour of `apply`, increment `VERSION` and keep the old behaviour for entries with `entry.version < 16`. This
+To add a request type, increment `VERSION` and list the type in `SINCE`, for example `{model.Rename: 17}`. To change the
+behaviour of `apply`, increment `VERSION` and keep the old behaviour for entries with `entry.version < 17`. This
 includes rewording its error messages, because responses are stored in sessions and covered by the checksum.
 """
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+
 from kvstore.protocol import model
 from kvstore.protocol.errors import StartupError, Unavailable
 
-VERSION = 15
+VERSION = 16
 OLDEST = 13
 """The oldest version of stored states and log entries. 3.6.0 writes the first entries of every cluster with it."""
 OLDEST_PEER = 15
@@ -35,13 +38,28 @@ SINCE: dict[type, int] = {}
 """The minimum version of each request or operation type introduced after `OLDEST`."""
 CHECKSUM_VERSION = 15
 """The first version that computes and compares checksums of the state (`state/checksum.py`)."""
+INDEXES_VERSION = 16
+"""The first version with indexes (`state/indexes.py`), and with transactions above `SMALL_TXN_OPERATIONS_MAX`."""
+SMALL_TXN_OPERATIONS_MAX = 1024
+"""The largest transaction that every version accepts. Work that must continue during an upgrade stays within it."""
 
 
 def required_version(mutation: model.Mutation) -> int:
     """Return the minimum cluster version for this request."""
     if isinstance(mutation, model.Txn):
-        return max(map(required_version, (*mutation.success, *mutation.failure)), default=OLDEST)
+        parts = list(_parts(mutation))
+        version = INDEXES_VERSION if len(parts) > SMALL_TXN_OPERATIONS_MAX else OLDEST
+        return max([version, *[SINCE.get(type(part), OLDEST) for part in parts]])
     return SINCE.get(type(mutation), OLDEST)
+
+
+def _parts(txn: model.Txn) -> Iterator[model.Compare | model.Operation]:
+    """Yield the conditions and operations of a transaction, at any depth."""
+    yield from txn.compare
+    for operation in (*txn.success, *txn.failure):
+        yield operation
+        if isinstance(operation, model.Txn):
+            yield from _parts(operation)
 
 
 def check(mutation: model.Mutation, cluster_version: int) -> None:

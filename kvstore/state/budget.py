@@ -35,7 +35,7 @@ from kvstore.work import TooMuchWork, Work
 Pairs = Iterator[tuple[bytes, bytes]]
 
 # Records accessed by key are counted only if they are at least this large. Smaller ones need no limit, because they add
-# up to at most 0.5 MiB per transaction and about 50 MiB per entry.
+# up to at most 8 MiB per transaction and about 50 MiB per entry.
 LARGE_RECORD_BYTES = 512
 # A range at an older revision also scans history, which differs between replicas and cannot be counted. Each such range
 # is charged a flat cost instead, so that this many use up a transaction's whole budget.

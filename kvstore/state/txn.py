@@ -289,6 +289,9 @@ class _Executor:
     def _append(self, append: Append) -> AppendResult:
         revision = self._revision
         lease = append.lease
+        if self._appends == model.APPENDS_MAX:
+            message = f"a transaction may append at most {model.APPENDS_MAX} records: split it"
+            raise Refused(message, code="too_many_operations")
         key = append_key(append.prefix, revision, self._appends)
         if key in self._writes or self._view.get(key) is not None:
             raise Refused(

@@ -39,7 +39,6 @@ from kvstore.protocol.intents import (
     written_keys,
 )
 from kvstore.protocol.model import (
-    TXN_OPERATIONS_MAX,
     CommandsResult,
     Compare,
     DoneResult,
@@ -48,6 +47,7 @@ from kvstore.protocol.model import (
     Txn,
     TxnResult,
 )
+from kvstore.protocol.versions import SMALL_TXN_OPERATIONS_MAX
 
 # An intent expires after this time plus twice the last attempt's duration, which bounds how long a hung client can
 # block others.
@@ -320,7 +320,7 @@ async def find_changed_key(client: IntentClient, compares: Sequence[Compare], ti
     """Return the key or range start of a failing condition, or None if it cannot be determined."""
     if len({compare.key for compare in compares}) == 1:
         return compares[0].key
-    batch_size = TXN_OPERATIONS_MAX // 2  # each condition is wrapped in its own nested transaction
+    batch_size = SMALL_TXN_OPERATIONS_MAX // 2  # each condition is wrapped in its own nested transaction
     with suppress(KvError):  # must not mask the conflict
         for offset in range(0, len(compares), batch_size):
             batch = compares[offset : offset + batch_size]

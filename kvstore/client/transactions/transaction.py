@@ -18,7 +18,7 @@
 This is backward validation, as in Kung and Robinson, "On Optimistic Methods for Concurrency Control" (1981). Validation
 is atomic with the writes, as in FoundationDB's resolvers.
 
-A commit uses one condition per key read, two per range, and one operation per key written, up to 1,024 in total. The
+A commit uses one condition per key read, two per range, and one operation per key written, up to 16,384 in total. The
 server scans each range twice, within the `model.SCANNED_MAX` limit, so ranges totalling more than 50,000 records or 32
 MiB fail with `range_too_large`. For a contended counter, use `add` without reading the key, which needs no condition
 and never conflicts.
@@ -78,6 +78,7 @@ Read = Callable[[Range, "float | None"], Awaitable[RangeResult]]
 Commit = Callable[[Txn, "float | None"], Awaitable[TxnResult]]
 FindChanged = Callable[[list[Compare], "float | None"], Awaitable["bytes | None"]]
 
+_CONCURRENT_READS_MAX = 1024  # each has its own timeout, which must not run out while it is queued
 _PENDING_READ = (
     "this transaction wrote or ended while one of its reads was pending or cancelled, so nothing will be written: wait "
     "for all reads, and then write from one task or thread"
@@ -546,7 +547,7 @@ class Transaction(AsyncOnlyContext):
     ) -> list[Record | None]:
         records: list[Record | None] = []
         while len(records) < len(keys):
-            batch_size = 1 if self._snapshot is None else TXN_OPERATIONS_MAX  # the first read fixes the snapshot
+            batch_size = 1 if self._snapshot is None else _CONCURRENT_READS_MAX  # the first read fixes the snapshot
             reads = map(read, keys[len(records) : len(records) + batch_size])
             with self._pending_reads:  # `gather` lets other tasks run, even if all keys are cached
                 batch = await asyncio.gather(*reads, return_exceptions=True)  # leave no read running after an error

@@ -47,8 +47,8 @@ from kvstore.state.storage.layout import HEADER_BYTES, unpack_mod_revision
 from kvstore.state.txn import count_replaced, next_record
 from kvstore.work import WORK_US_MAX, TooMuchWork, Work, pace, paced
 
-# Up to this many writes, as in a transaction, only large replaced records count towards the replacement budget.
-_UNCHARGED_RECORDS_MAX = model.TXN_OPERATIONS_MAX
+# Up to this many writes, only large replaced records count towards the replacement budget.
+_UNCHARGED_RECORDS_MAX = 1024
 # A script must be able to fetch the largest record along with its key and revision, which take less than 8 KiB.
 _REPLY_BYTES_MAX = model.RESULT_BYTES_MAX + 8 * 1024
 # The leader cannot yield while screening a request. Inspecting this many arguments takes about 20 ms.

@@ -12,6 +12,7 @@ import pytest
 import kvstore
 from bench.rig.patience import PATIENCE_S, block_until
 from kvstore import Add, Client, ConditionFailed, Put, SyncClient, Transaction
+from kvstore.protocol.model import TXN_OPERATIONS_MAX
 from tests.kvstore.client.slips import contents, elsewhere
 
 
@@ -76,9 +77,9 @@ async def test_results_and_errors_are_those_of_the_callers_request(kv: Client) -
         with pytest.raises(kvstore.OutOfRange) as caught:
             await kv.txn(success=[Put("m", ""), Add("n", -3, min=0)])
         assert (caught.value.operation, caught.value.key) == ((1,), b"n")
-        await kv.txn(success=[Put(str(number), "") for number in range(1022)])
+        await kv.txn(success=[Put(str(number), "") for number in range(TXN_OPERATIONS_MAX - 2)])
         with pytest.raises(kvstore.Refused, match=r"lock's block.*too_many_operations"):
-            await kv.txn(success=[Put(str(number), "") for number in range(1023)])
+            await kv.txn(success=[Put(str(number), "") for number in range(TXN_OPERATIONS_MAX - 1)])
 
 
 async def test_loss_can_be_recorded(kv: Client) -> None:

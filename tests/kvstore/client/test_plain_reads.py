@@ -229,7 +229,7 @@ async def test_limits_name_plain_reads(store: Client, monkeypatch: pytest.Monkey
             txn.put("result", "")
 
     with pytest.raises(kvstore.Refused, match=r'plain reads.*level="local".*too_many_operations'):
-        await write_after(store.get_many([str(number) for number in range(1024)]))
+        await write_after(store.get_many([str(number) for number in range(model.TXN_OPERATIONS_MAX)]))
     monkeypatch.setattr(model, "SCANNED_MAX", 4)
     with pytest.raises(kvstore.Refused, match=r'plain reads.*level="local".*range_too_large'):
         await write_after(scan(store))

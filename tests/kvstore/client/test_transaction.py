@@ -15,6 +15,7 @@ from kvstore.protocol.keys import KEY_BYTES_MAX
 from kvstore.protocol.model import (
     INT64_MAX,
     INT64_MIN,
+    TXN_OPERATIONS_MAX,
     Add,
     Compare,
     Delete,
@@ -254,7 +255,7 @@ async def test_compacted_snapshot_counts_as_conflict(store: _Store) -> None:
 async def test_too_many_compares_are_rejected_before_sending(store: _Store) -> None:
     store.put(b"a")
     async with assert_rejected("too_many_operations"), store.transaction() as txn:
-        for number in range(1024):
+        for number in range(TXN_OPERATIONS_MAX):
             await txn.get(b"%d" % number)
         txn.put(b"x", b"")
     assert store.commits == []

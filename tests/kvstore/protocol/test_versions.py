@@ -36,6 +36,12 @@ def test_request_needing_newer_version_raises_upgrade_pending(monkeypatch: pytes
     assert caught.value.code == "upgrade_pending"
 
 
+def test_large_transaction_waits_for_version_16() -> None:
+    half = (PUT,) * (versions.SMALL_TXN_OPERATIONS_MAX // 2)
+    assert versions.required_version(model.Txn(success=half, failure=half)) == versions.OLDEST
+    assert versions.required_version(model.Txn(success=half, failure=(model.Txn(success=half),))) == 16
+
+
 def test_common_version_is_lowest_among_members() -> None:
     members = tuple(model.Member(name, "", "", "", True) for name in ("a", "b"))
     roster = Roster(own_identity(RaftConfig(name="a", cluster_id="c", members=members, version=3), "1"))

@@ -81,7 +81,7 @@ async def test_read_returns_written_value(node_and_raft: tuple[ServerNode, FakeR
         (write(model.Put(b"", b"v")), "key_empty"),
         (write(model.Put(b"k" * 5000, b"v")), "key_too_large"),
         (write(model.Put(b"k", b"v" * (model.VALUE_BYTES_MAX + 1))), "value_too_large"),
-        (write(model.Txn(success=(model.Put(b"k", b""),) * 1025)), "too_many_operations"),
+        (write(model.Txn(success=(model.Put(b"k", b""),) * (model.TXN_OPERATIONS_MAX + 1))), "too_many_operations"),
         (write(model.ExpireSessions()), "invalid_request"),
         (write(model.ExpireLeases()), "invalid_request"),
         (write(model.GrantLease(999)), "invalid_request"),

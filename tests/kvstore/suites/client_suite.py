@@ -340,6 +340,12 @@ class ClientSuite:
         assert (await kv.txn(success=[Put(prefix + b"%d" % n, b"") for n in range(TXN_OPERATIONS_MAX)])).succeeded
         assert (await kv.range(prefix=prefix, count_only=True)).count == TXN_OPERATIONS_MAX
 
+    async def test_appends_are_limited_to_four_digits(self, kv: Client, prefix: bytes) -> None:
+        async with assert_rejected("too_many_operations"):
+            await kv.txn(success=[Append(prefix, b"")] * 10_001)
+        result = await kv.txn(success=[Append(prefix, b"")] * 10_000)
+        assert result.results[-1].key.endswith(b"-9999")
+
     async def test_invalid_arguments_raise_before_sending(self, kv: Client) -> None:
         for call in (
             lambda: kv.put(7, b""),  # type: ignore[arg-type]
