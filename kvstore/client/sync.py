@@ -59,6 +59,7 @@ from kvstore.client.queue.typed import (
     QueueLayout,
     TypedJob,
     TypedQueue,
+    WorkCounts,
 )
 from kvstore.client.queue.worker import LEASE_TTL_S, STOP_TIMEOUT_S
 from kvstore.client.submitter import client_closed_error
@@ -73,6 +74,7 @@ if TYPE_CHECKING:  # bundled with type checkers
     from typing_extensions import TypeForm
 
 P = ParamSpec("P")
+R = TypeVar("R")
 T = TypeVar("T")
 Default = TypeVar("Default")
 
@@ -524,6 +526,35 @@ class SyncTypedQueue(Generic[T]):
 
         Signals never interrupt these threads, so everything that a handler raises is a failed attempt.
         """
+        self._unwrap()  # only a client that is closed later makes this return
+        try:
+            self._run_worker(TypedQueue.work, handler, at_once, lease_s, stop_s)
+        except Unavailable as error:
+            if error.code != "closed":
+                raise
+
+    def work_due(
+        self,
+        handler: Callable[[SyncTransaction, TypedJob[T]], object],
+        *,
+        at_once: int = HANDLER_CONCURRENCY,
+        lease_s: float = LEASE_TTL_S,
+        stop_s: float = STOP_TIMEOUT_S,
+    ) -> WorkCounts:
+        """Attempt each job that is due now once, and return the outcomes. See `TypedQueue.work_due`.
+
+        Signals stop it as they stop `work`. Raises `Unavailable` (`closed`) if another thread closes the client.
+        """
+        return self._run_worker(TypedQueue.work_due, handler, at_once, lease_s, stop_s)
+
+    def _run_worker(
+        self,
+        method: Callable[..., Awaitable[R]],
+        handler: Callable[[SyncTransaction, TypedJob[T]], object],
+        at_once: int,
+        lease_s: float,
+        stop_s: float,
+    ) -> R:
         check_callback("handler", handler)
         thread, queue = self._unwrap()
         threads = HandlerThreads(at_once)
@@ -536,25 +567,23 @@ class SyncTypedQueue(Generic[T]):
         def call(txn: Transaction, job: TypedJob[T]) -> Awaitable[None]:
             return threads.call(lambda: handle(txn, job))
 
-        async def work() -> None:
+        async def work() -> R:
             task = asyncio.current_task()
             assert task is not None
             worker_tasks.add(task)
             thread.workers.add(task)
             task.add_done_callback(thread.workers.discard)
-            await queue.work(call, at_once=at_once, lease_s=lease_s, stop_s=stop_s)
+            return await method(queue, call, at_once=at_once, lease_s=lease_s, stop_s=stop_s)
 
         with threads, handling_sigterm():
             try:
-                thread.run(work)
-            except Unavailable as error:
-                if error.code != "closed":
-                    raise
+                return thread.run(work)
             except (KeyboardInterrupt, SystemExit):
                 thread.stop_workers(worker_tasks)
                 raise
 
     counts = blocking(TypedQueue[T].counts)
+    jobs = blocking_iterator(TypedQueue[T].jobs)
 
     def dead_letters(self) -> Iterator[DeadLetter[T]]:
         """Yield the jobs that have failed permanently. See `TypedQueue.dead_letters`."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
+from dataclasses import asdict
 from datetime import UTC, datetime, timedelta
 from typing import Any, TypeVar
 
@@ -11,7 +12,17 @@ import click
 from kvstore import Client, DeadLetter, Key, Refused, TypedQueue, key_parts
 from kvstore.cli.data.records import EXIT_NOT_FOUND
 from kvstore.cli.shared.options import Connection, connection_options, output_option
-from kvstore.cli.shared.text import echo, format_bytes, is_output_lost, print_json, print_result, to_key, to_text
+from kvstore.cli.shared.text import (
+    echo,
+    format_bytes,
+    is_output_lost,
+    print_json,
+    print_result,
+    progress,
+    to_key,
+    to_text,
+)
+from kvstore.client.queue.typed import JobStatus
 from kvstore.client.queue.upgrade import move_old_jobs
 
 _T = TypeVar("_T")
@@ -21,10 +32,11 @@ ids_argument = click.argument("ids", metavar="ID...", nargs=-1, required=True)
 
 @click.group(name="queue")
 def group() -> None:
-    """Count jobs, and list, retry or drop dead letters.
+    """Count and list jobs, and list, retry or drop dead letters.
 
     \b
       kvstore queue counts emails
+      kvstore queue jobs emails
       kvstore queue dead-letters emails
       kvstore queue retry emails welcome-7
 
@@ -40,15 +52,56 @@ def group() -> None:
 @output_option
 @connection_options
 def counts(name: str, output: str, connection: Connection) -> None:
-    """Count the due, delayed and dead jobs of a queue.
+    """Count the due, delayed, dead and failing jobs of a queue.
 
     \b
       kvstore queue counts emails
 
     Due jobs are running or waiting for a worker. Delayed jobs are scheduled for later, and include retries.
+    Failing jobs are the due or delayed ones whose last attempt failed. Counting them reads every job.
     """
-    jobs = _call_queue(connection, name, TypedQueue.counts)
-    print_result(output, jobs._asdict(), f"{jobs.due} due, {jobs.delayed} delayed, {jobs.dead} dead")
+
+    async def count(queue: TypedQueue[Any]) -> dict[str, int]:
+        totals = await queue.counts()
+        read_count = 0
+        failing_count = 0
+        with progress("Reading jobs") as report:
+            async for job in queue.jobs():
+                read_count += 1
+                failing_count += job.attempt > 0
+                if read_count % 1000 == 0:
+                    report(read_count, totals.due + totals.delayed)
+        return {**totals._asdict(), "failing": failing_count}
+
+    totals = _call_queue(connection, name, count)
+    line = "{due} due, {delayed} delayed, {dead} dead".format_map(totals)
+    if totals["failing"]:
+        line += f"; {totals['failing']} failing, which `kvstore queue jobs` lists with their errors"
+    print_result(output, totals, line)
+
+
+@group.command()
+@click.argument("name")
+@output_option
+@connection_options
+def jobs(name: str, output: str, connection: Connection) -> None:
+    """List the jobs of a queue with their failed attempts and last errors, sorted by due time.
+
+    \b
+      kvstore queue jobs emails
+      kvstore queue jobs emails --output json
+
+    A job is `delayed` until it is due. It is then `assigned` if a worker is running it or will as soon as it has a free
+    slot, and otherwise `unassigned`. JSON output has one object per line.
+    """
+
+    async def print_jobs(queue: TypedQueue[Any]) -> None:
+        async for job in queue.jobs():
+            _print_job(job, output)
+            if is_output_lost():
+                return
+
+    _call_queue(connection, name, print_jobs)
 
 
 @group.command(name="dead-letters")
@@ -150,6 +203,17 @@ async def _apply_to_each(action: Callable[[str], Awaitable[bool]], ids: tuple[st
     return exit_code
 
 
+def _print_job(job: JobStatus, output: str) -> None:
+    if output == "json":
+        print_json(asdict(job), compact=True)
+        return
+    echo(job.id)
+    echo(f"  due       {_format_time(job.due_ms)} ({job.state})")
+    echo(f"  attempts  {job.attempt} failed")
+    if job.code:
+        echo("  error     " + f"{job.detail} [{job.code}]".lstrip())
+
+
 def _print_letter(letter: DeadLetter[Any], output: str) -> None:
     if output == "json":
         value, encoding = to_text(letter.json, "utf8")
@@ -164,12 +228,12 @@ def _print_letter(letter: DeadLetter[Any], output: str) -> None:
         print_json(document, compact=True)
         return
     echo(letter.id)
-    echo(f"  failed  {_format_failure_time(letter.failed_ms)}")
+    echo(f"  failed  {_format_time(letter.failed_ms)}")
     echo(f"  error   {letter.detail} [{letter.code}]")
     echo(f"  value   {format_bytes(letter.json, 'utf8')}")
 
 
-def _format_failure_time(time_ms: int) -> str:
+def _format_time(time_ms: int) -> str:
     try:
         return f"{datetime.fromtimestamp(0, UTC) + timedelta(milliseconds=time_ms):%Y-%m-%d %H:%M:%S} UTC"
     except OverflowError:  # one forged record must not hide the others

@@ -30,6 +30,7 @@ Applications use `Client.queue` (`typed.py`). It is built on a low-level queue, 
 | `jobs.py` | records and key layout |
 | `attempts.py` | attempts and their outcomes: success, retry or dead letter |
 | `worker.py` | calling handlers, and graceful shutdown |
+| `single_pass.py` | running the jobs that are due, and returning |
 | `failures.py` | containing a handler's exceptions and exits |
 | `sharing.py` | balancing partitions across workers |
 | `dispatch.py` | discovering and starting due jobs |

@@ -151,8 +151,7 @@ class JobRun:
         self.unread: bytes | None = None
         job = queue.read(record)
         if job is None:
-            due, kind, subject = queue.cursor_of(record).decode(errors="replace").split("/", 2)
-            job = Job(kind, subject, int(due), int(due))
+            job = queue.read_key(record)
             self.unread = record.value
         self.job: Job = job
 

@@ -20,7 +20,7 @@ import math
 import re
 import time
 import zlib
-from collections.abc import Callable
+from collections.abc import AsyncIterator, Callable
 from typing import Any, Final
 
 import msgspec
@@ -41,7 +41,7 @@ ATTEMPTS_MAX: Final = 34
 # that the attempts still span about two hours.
 _JITTER: Final = 0.25
 _DOUBLINGS_MAX: Final = 32  # beyond any useful delay, but far from float overflow
-_DUE_MS_LIMIT: Final = 10**16
+DUE_MS_MAX: Final = 10**16 - 2  # so that the position after it has 16 digits too
 _PARTITION_PAGE_MAX: Final = 128  # kept low because a page reads from every partition
 
 UNREADABLE: Final = "unreadable"
@@ -55,7 +55,8 @@ class Job(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
     """A unit of work. Times are in milliseconds since 1970.
 
     - `kind` selects the handler, `subject` identifies what the job is about, and `arguments` are the handler's input.
-    - `attempt` is the number of failed attempts, and `code` the reason for the last failure.
+    - `attempt` is the number of failed attempts, and `code` the reason for the last failure. `detail` describes
+      that failure, but only in a `TypedQueue`.
     - `traceparent` links the job to the trace of the request that created it.
     - A job with `once` gets a single attempt, and is dropped if that fails.
     - `value` is the JSON payload of a `TypedQueue` job, preserved byte for byte.
@@ -73,6 +74,7 @@ class Job(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
     once: bool = False
     value: msgspec.Raw = _NO_VALUE
     is_indexed: bool = False
+    detail: str = ""
 
     @property
     def due_since_ms(self) -> int:
@@ -184,7 +186,7 @@ class Queue:
             raise ValueError(
                 f"kind and subject must not be empty, and kind must not contain '/': got {job.kind!r}, {job.subject!r}"
             )
-        if not 0 <= job.due_ms < _DUE_MS_LIMIT:
+        if not 0 <= job.due_ms <= DUE_MS_MAX:
             raise ValueError(f"due_ms must be in milliseconds since 1970, not {job.due_ms}")
         return Put(self.key(job.kind, job.subject, job.due_ms), encode(job))
 
@@ -240,9 +242,15 @@ class Queue:
     def index_key(self, kind: str, subject: str) -> bytes:
         return self.prefix + f"id/{kind}/{subject}".encode()
 
+    def owner_key(self, partition: int) -> bytes:
+        return b"%bowner/%02d" % (self.workers_prefix, partition)
+
     def owner_count_key(self, partition: int) -> bytes:
         """Return the key that counts the owners of a partition. It is also the prefix of the partition's marks."""
         return b"%bbegun/%02d" % (self.prefix, partition)
+
+    def partition_of(self, record: Record) -> int:
+        return self.partition_prefixes.index(record.key[: self._position_offset])
 
     def _partition_prefix(self, subject: bytes) -> bytes:
         return self.partition_prefixes[zlib.crc32(subject) % len(self.partition_prefixes)]
@@ -257,6 +265,11 @@ class Queue:
             return None
         return job if self.key(job.kind, job.subject, job.due_ms) == record.key else None
 
+    def read_key(self, record: Record) -> Job:
+        """Return the fields that a job's key contains, for a job that cannot be decoded."""
+        due, kind, subject = self.cursor_of(record).decode(errors="replace").split("/", 2)
+        return Job(kind, subject, int(due), int(due))
+
     def read_parked(self, record: Record) -> ParkedJob:
         """Decode a dead letter. If that fails or it does not match its key, return one with the code `unreadable`."""
         kind, _, subject = record.key[len(self.parked_prefix) :].decode(errors="replace").partition("/")
@@ -268,7 +281,9 @@ class Queue:
         matches_key = dead_letter.job.kind == kind and dead_letter.job.subject == subject
         return dead_letter if kind and subject and matches_key else placeholder
 
-    async def page(self, store: Store, until_ms: int, limit: int, after: bytes = b"") -> tuple[list[Record], bytes]:
+    async def page(
+        self, store: Store, until_ms: int, limit: int, after: bytes = b"", revision: int = 0
+    ) -> tuple[list[Record], bytes]:
         """Return up to `limit` records of jobs due by `until_ms`, earliest first, and a cursor.
 
         Pass the cursor as `after` to get the next page. It is empty on the last page. Earlier pages may be short if
@@ -280,7 +295,10 @@ class Queue:
         if start >= end:
             return [], b""
         pages = await asyncio.gather(
-            *(store.range(prefix + start, prefix + end, limit=partition_limit) for prefix in self.partition_prefixes)
+            *(
+                store.range(prefix + start, prefix + end, limit=partition_limit, revision=revision)
+                for prefix in self.partition_prefixes
+            )
         )
         offset = self._position_offset
         complete_until = min((page.records[-1].key[offset:] for page in pages if page.more), default=end)
@@ -289,6 +307,17 @@ class Queue:
         has_more = complete_until != end or len(records) > limit
         del records[limit:]
         return records, self.cursor_of(records[-1]) if has_more else b""
+
+    async def scan(self, store: Store, until_ms: int = DUE_MS_MAX, revision: int = 0) -> AsyncIterator[Record]:
+        """Yield the records of all pages, except for those whose keys workers ignore as invalid."""
+        cursor = b""
+        while True:
+            records, cursor = await self.page(store, until_ms, _PARTITION_PAGE_MAX * PARTITIONS, cursor, revision)
+            for record in records:
+                if POSITION.fullmatch(self.cursor_of(record)):
+                    yield record
+            if not cursor:
+                return
 
     def cursor_of(self, record: Record) -> bytes:
         """Return the cursor that makes `page` resume after this record."""

@@ -18,7 +18,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Final, NamedTuple
 
@@ -28,7 +28,7 @@ from kvstore.client.queue.jobs import Queue
 from kvstore.client.queue.store import Store
 from kvstore.client.queue.suspects import POLL_INTERVAL_S, Marks
 from kvstore.protocol.errors import ConditionFailed, KvError, Refused
-from kvstore.protocol.model import Add, Compare, Delete, Put, Txn, absent, unchanged
+from kvstore.protocol.model import Add, Compare, Delete, Put, Txn, TxnResult, absent, unchanged
 from kvstore.system.timing.backoff import backoff_s
 
 _AWAY: Final = b"away"
@@ -189,7 +189,7 @@ class Member:
             self._unbalanced_since_ms = queue.clock_ms()
         prefix = queue.workers_prefix
         result = await store.range(prefix=prefix)
-        keys = [b"%bowner/%02d" % (prefix, number) for number in range(len(queue.partition_prefixes))]
+        keys = [queue.owner_key(number) for number in range(len(queue.partition_prefixes))]
         records = {record.key: record for record in sorted(result.records, key=lambda record: record.create_revision)}
         members = {record.lease: record.value for key, record in records.items() if key.startswith(prefix + b"member/")}
         if lease not in members:
@@ -212,17 +212,38 @@ class Member:
         self._wakeup.set()
         free_partitions = [number for number, key in enumerate(keys) if key not in records and not self._is_stopping]
         if to_claim := free_partitions[: max(0, self._share - len(fences))]:
-            claims = [
-                Txn((absent(keys[n]),), (Put(keys[n], b"", lease), Add(queue.owner_count_key(n), 1))) for n in to_claim
-            ]
-            # The delete is a no-op, but without it a full store would reject the claims.
-            await store.txn(success=[Delete(prefix), *claims])
+            await self._claim(to_claim, lease)
             return True
         self.is_balanced = True
         self._unbalanced_since_ms = None
         async with store.watch(prefix=prefix, from_revision=result.revision + 1) as changes:
             await anext(changes)
         return True
+
+    async def _claim(self, numbers: Sequence[int], lease: int) -> dict[int, Compare]:
+        """Claim those of the partitions that are free, and return their fences."""
+        queue = self._queue
+        keys = [queue.owner_key(number) for number in numbers]
+        claims = [
+            Txn((absent(key),), (Put(key, b"", lease), Add(queue.owner_count_key(number), 1)))
+            for number, key in zip(numbers, keys, strict=True)
+        ]
+        # The delete is a no-op, but without it a full store would reject the claims.
+        result = await self._store.txn(success=[Delete(queue.workers_prefix), *claims])
+        return {
+            number: unchanged(key, result.revision)
+            for number, key, claim in zip(numbers, keys, result.results[1:], strict=True)
+            if isinstance(claim, TxnResult) and claim.succeeded
+        }
+
+    async def claim_free_partitions(self, lease: int) -> dict[int, Marks]:
+        """Own every free partition until `release`, without joining. Raises `KvError`."""
+        fences = await self._claim(range(len(self._queue.partition_prefixes)), lease)
+        partitions = {number: Marks(self._queue, number, fence) for number, fence in fences.items()}
+        for marks in partitions.values():
+            await marks.load(self._store, self._assumes_crash)
+            self._pending_releases.append(marks)
+        return partitions
 
     async def _reconcile_partitions(self, fences: dict[int, Compare]) -> None:
         """Close the partitions that we no longer own, and open the newly acquired ones."""

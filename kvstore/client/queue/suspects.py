@@ -45,7 +45,9 @@ class Marks:
     """The marks of one partition, valid while `fence` holds. Call `load` first."""
 
     def __init__(self, queue: Queue, number: int, fence: Compare) -> None:
+        assert isinstance(fence.operand, int)
         self.fence = fence
+        self.claim_revision = fence.operand
         self.inherited: dict[bytes, bytes] = {}  # marks of unfinished jobs, left by previous owners
         self._queue = queue
         self._jobs_prefix = queue.partition_prefixes[number]
@@ -62,9 +64,7 @@ class Marks:
     def prepare(self, run: JobRun, suspect_count: int) -> bytes:
         """Assign and return an attempt's mark, which may be empty. `suspect_count` covers the whole worker."""
         job = run.job
-        claim_revision = self.fence.operand
-        assert isinstance(claim_revision, int)
-        predates_crash = job.due_ms <= self._crash_cutoff_ms and run.revision < claim_revision
+        predates_crash = job.due_ms <= self._crash_cutoff_ms and run.revision < self.claim_revision
         if not (predates_crash or self.inherited or job.code == INTERRUPTED):
             return b""
         key = b"%b/%b" % (self._key, hashlib.sha256(run.key).hexdigest()[:32].encode())  # the job's key may be long

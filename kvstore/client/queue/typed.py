@@ -11,19 +11,21 @@ import asyncio
 import math
 import re
 import secrets
+from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable
 from dataclasses import dataclass
-from typing import Final, Generic, NamedTuple, TypeVar
+from typing import Final, Generic, Literal, NamedTuple, TypeVar
 
 import msgspec
 
 from kvstore.client.blocks import outside_blocks
 from kvstore.client.checks.arguments import check_awaited, check_callback, check_callback_result
 from kvstore.client.collections.values import ValueCodec
-from kvstore.client.queue.attempts import DELAY_MAX_S, JobRun, Park
-from kvstore.client.queue.jobs import Job, Queue, position_after
+from kvstore.client.queue.attempts import DELAY_MAX_S, AttemptOutcome, JobRun, Park
+from kvstore.client.queue.jobs import UNREADABLE, Job, Queue, position_after
+from kvstore.client.queue.single_pass import SinglePassWorker
 from kvstore.client.queue.store import Store
-from kvstore.client.queue.upgrade import move_with_retries
+from kvstore.client.queue.upgrade import move_old_jobs, move_with_retries
 from kvstore.client.queue.worker import LEASE_TTL_S, STOP_TIMEOUT_S, Worker
 from kvstore.client.tracing import Tracing
 from kvstore.client.transactions.transaction import Transaction, check_not_in_transaction
@@ -71,6 +73,34 @@ class DeadLetter(Generic[T]):
     failed_ms: int
 
 
+@dataclass(frozen=True, slots=True)
+class JobStatus:
+    """A job that has not finished, as listed by `TypedQueue.jobs`. `due_ms` is in milliseconds since 1970.
+
+    `state` is `delayed` until the job is due. It is then `assigned` if a worker is running it or will as soon as it has
+    a free slot, and otherwise `unassigned`. Running jobs are not singled out, because that would cost a write per job.
+
+    `attempt` is the number of failed attempts. `code` and `detail` describe the last one, and may be empty.
+    """
+
+    id: str
+    state: Literal["delayed", "assigned", "unassigned"]
+    due_ms: int
+    attempt: int
+    code: str
+    detail: str
+
+
+class WorkCounts(NamedTuple):
+    """The number of jobs that `TypedQueue.work_due` has `finished`, has `retried` (failed, and scheduled again) or has
+    made `dead` letters, and the number `remaining` that were due when it returned."""
+
+    finished: int
+    retried: int
+    dead: int
+    remaining: int
+
+
 class JobCounts(NamedTuple):
     """The number of jobs that are `due` (running, or waiting for a worker), `delayed` (scheduled for later, including
     retries) and `dead` (dead letters)."""
@@ -107,6 +137,16 @@ class _Queue(Queue):
 
 class _Worker(Worker):
     _assumes_crash = True  # application handlers are the most likely to run out of memory
+    _stores_detail = True
+
+
+class _SinglePassWorker(SinglePassWorker, _Worker):
+    outcomes: Counter[AttemptOutcome]
+
+    async def attempt(self, run: JobRun) -> tuple[AttemptOutcome, str]:
+        outcome, code = await super().attempt(run)
+        self.outcomes[outcome] += 1
+        return outcome, code
 
 
 class QueueLayout(Generic[T]):
@@ -274,6 +314,47 @@ class TypedQueue(Generic[T]):
         Up to 16 workers share the jobs, in any number of processes. Additional workers stand by. Failures are logged to
         `kvstore.queue`.
         """
+        handlers = self._wrap_handler(handler)
+        worker = _Worker(self._store, self._queue, handlers, at_once=at_once, lease_s=lease_s, stop_s=stop_s)
+        with outside_blocks(Transaction):  # each job has a transaction of its own
+            await self._run_worker(worker)
+
+    async def work_due(
+        self,
+        handler: Callable[[Transaction, TypedJob[T]], Awaitable[object]],
+        *,
+        at_once: int = HANDLER_CONCURRENCY,
+        lease_s: float = LEASE_TTL_S,
+        stop_s: float = STOP_TIMEOUT_S,
+    ) -> WorkCounts:
+        """Like `work`, but attempt each job that is due now once, and return the outcomes. Use it in tests or cron.
+
+            assert await emails.work_due(send) == (1, 0, 0, 0)  # finished, retried, dead, remaining
+
+        A handler's exception is counted and logged, but not raised. `jobs` and `dead_letters` show it.
+
+        Retries, and jobs that are added or become due meanwhile, are left for the next call. So are interrupted jobs,
+        and those of another worker, including one that died less than its `lease_s` ago. All count as `remaining` if
+        they are due. A worker that starts during this call waits for it to return.
+
+        Raises `Unavailable` or `OutcomeUnknown` instead of waiting out an outage of the store.
+        """
+        handlers = self._wrap_handler(handler)
+        worker = _SinglePassWorker(self._store, self._queue, handlers, at_once=at_once, lease_s=lease_s, stop_s=stop_s)
+        outcomes = worker.outcomes = Counter()
+        with outside_blocks(Transaction):
+            await move_old_jobs(self._store, self._layout.name, self._queue)
+            await worker.run()
+            return WorkCounts(
+                finished=outcomes[AttemptOutcome.FINISHED],
+                retried=outcomes[AttemptOutcome.RETRIED],
+                dead=outcomes[AttemptOutcome.PARKED],
+                remaining=(await self.counts()).due,
+            )
+
+    def _wrap_handler(
+        self, handler: Callable[[Transaction, TypedJob[T]], Awaitable[object]]
+    ) -> dict[str, Callable[[JobRun], Awaitable[None]]]:
         check_callback("handler", handler, awaited=True)
 
         async def handle(run: JobRun) -> None:
@@ -290,9 +371,7 @@ class TypedQueue(Generic[T]):
 
             await run._end_in_transaction(self._store, body)
 
-        worker = _Worker(self._store, self._queue, {_KIND: handle}, at_once=at_once, lease_s=lease_s, stop_s=stop_s)
-        with outside_blocks(Transaction):  # each job has a transaction of its own
-            await self._run_worker(worker)
+        return {_KIND: handle}
 
     async def _run_worker(self, worker: Worker) -> None:
         store = self._store
@@ -329,6 +408,24 @@ class TypedQueue(Generic[T]):
             ).count
         jobs = await store.range(prefix=queue.jobs_prefix, revision=dead_letters.revision, count_only=True)
         return JobCounts(due_count, jobs.count - due_count, dead_letters.count)
+
+    async def jobs(self) -> AsyncIterator[JobStatus]:
+        """Yield the jobs in one snapshot, except for dead letters, sorted by due time. They are read in pages."""
+        queue = self._queue
+        workers = await self._store.range(prefix=queue.workers_prefix)
+        worker_keys = {record.key for record in workers.records}
+        now_ms = queue.clock_ms()
+        async for record in queue.scan(self._store, revision=workers.revision):
+            job = queue.read(record)
+            if job is None:
+                job = msgspec.structs.replace(queue.read_key(record), code=UNREADABLE)
+            elif not job.attempt:  # a requeued dead letter still has an old code
+                job = msgspec.structs.replace(job, code="")
+            has_worker = queue.owner_key(queue.partition_of(record)) in worker_keys
+            state: Literal["delayed", "assigned", "unassigned"] = "assigned" if has_worker else "unassigned"
+            if job.due_ms > now_ms:
+                state = "delayed"
+            yield JobStatus(job.subject, state, job.due_ms, job.attempt, job.code, job.detail)
 
     async def dead_letters(self) -> AsyncIterator[DeadLetter[T]]:
         """Yield the jobs that have failed permanently, sorted by id. They are kept until `retry` or `drop`."""

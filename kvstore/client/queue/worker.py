@@ -29,6 +29,7 @@ from kvstore.client.queue.attempts import (
     JobLost,
     JobRun,
     Park,
+    _sanitize,
     affects_all_workers,
 )
 from kvstore.client.queue.dispatch import RETRY_DELAY_S, Dispatcher
@@ -98,6 +99,8 @@ class Worker:
     # If True, always mark the backlog of a newly claimed partition (see `suspects.py`). This costs a write per job, but
     # a job that crashes workers is identified one crash sooner.
     _assumes_crash = False
+    # If True, a retried job contains the description of its last failure. It must then have room for that.
+    _stores_detail = False
 
     def __init__(
         self,
@@ -198,9 +201,9 @@ class Worker:
         self.log(logging.WARNING, "worker lost its lease")
 
     def describe(self, error: BaseException) -> str:
-        """Format a handler's last exception for its dead letter."""
+        """Format a handler's exception for its job or dead letter."""
         try:
-            return repr(error)
+            return _sanitize("detail", repr(error))
         except Exception:  # a broken `__repr__` must not prevent the attempt from being recorded
             return type(error).__name__
 
@@ -352,9 +355,9 @@ class Worker:
             return await self._dead_letter(
                 run, code, f"{failed_attempts} attempts failed{': ' if detail else ''}{detail}"
             )
-        return await self._postpone(run, code, after_s)
+        return await self._postpone(run, code, after_s, detail)
 
-    async def _postpone(self, run: JobRun, code: str, after_s: float | None = None) -> AttemptOutcome:
+    async def _postpone(self, run: JobRun, code: str, after_s: float | None = None, detail: str = "") -> AttemptOutcome:
         job = run.job
         queue = self._queue
         if job.once:
@@ -362,7 +365,8 @@ class Worker:
             return AttemptOutcome.DROPPED
         delay_s = queue.pause_s(job.attempt, self._rng.random()) if after_s is None else after_s
         due_ms = queue.clock_ms() + int(delay_s * 1000)
-        rescheduled_job = msgspec.structs.replace(job, due_ms=due_ms, attempt=job.attempt + 1, code=code)
+        detail = detail[:_DETAIL_CHARS_MAX] if self._stores_detail else ""
+        rescheduled_job = msgspec.structs.replace(job, due_ms=due_ms, attempt=job.attempt + 1, code=code, detail=detail)
         await run._end((), queue.write_with_index(rescheduled_job))
         return AttemptOutcome.RETRIED
 
@@ -372,7 +376,7 @@ class Worker:
         If the writes from `on_dead_letter` keep failing, that counts as a failed attempt. After the last attempt, the
         dead letter is written without them.
         """
-        job = run.job
+        job = msgspec.structs.replace(run.job, detail="")  # the record has room for only one detail
         queue = self._queue
         if job.once:
             self._log_job(logging.WARNING, "job dropped", job, code=code, detail=detail)

@@ -41,6 +41,7 @@ GATED: Final[dict[str, Release]] = {
 
 # Written immediately. Say what the last release does with each, and why that does no harm.
 HARMLESS: Final[dict[str, str]] = {
+    "kvstore.client.queue.jobs.Job.detail": "3.6.0 ignores it, and drops it on a retry. The shop never writes it",
     "key.orders/prices/decisions-required": "only a new shop has it, and 3.6.0 cannot run there",
     "contracts.carts.QuoteProblem.shop_not_set_up": "only a new shop reports it, and 3.6.0 cannot run there",
     "contracts.catalogue.obstacles.Obstacle.code.shop_not_set_up": "only a new shop has it, and 3.6.0 cannot run there",

@@ -49,7 +49,7 @@ def test_dead_letter_is_listed_and_retried_unchanged(kv: SyncClient, capfd: Capt
         "value_encoding": "utf8",
     }
     assert query("retry", text, "x") == {"id": "x", "requeued": True}
-    assert query("counts", text) == {"due": 1, "delayed": 0, "dead": 0}
+    assert query("counts", text) == {"due": 1, "delayed": 0, "dead": 0, "failing": 0}
     (job,) = kv.scan(prefix="")
     assert VALUE in job.value
 
@@ -87,3 +87,34 @@ def test_hostile_dead_letters_are_printed_safely(kv: SyncClient, capfd: Capture,
 def test_invalid_name_is_a_usage_error() -> None:
     assert run(["queue", "counts", "()"]) == 2
     assert run(["queue", "counts", "(jobs"]) == 2
+
+
+def test_failing_job_is_listed_and_counted(kv: SyncClient, capfd: Capture) -> None:
+    def query(*arguments: str) -> list[str]:
+        assert run(["queue", *arguments, "jobs"]) == 0
+        return capfd.readouterr().out.splitlines()
+
+    assert query("jobs") == []
+    queue = kv.queue("jobs", object)._layout.queue
+    failing = Job("job", "\x1b[2J", 4102444800000, 1, attempt=3, code="internal", detail="Bad\n\u202e")
+    kv.txn(success=[queue.write(failing), queue.write(Job("job", "new", 1000, 1))])
+    assert query("jobs") == [
+        "new",
+        "  due       1970-01-01 00:00:01 UTC (unassigned)",
+        "  attempts  0 failed",
+        r"\x1b[2J",
+        "  due       2100-01-01 00:00:00 UTC (delayed)",
+        "  attempts  3 failed",
+        r"  error     Bad\n\u202e [internal]",
+    ]
+    line = query("jobs", "--output", "json")[1]
+    assert line.isprintable()
+    assert json.loads(line) == {
+        "id": failing.subject,
+        "state": "delayed",
+        "due_ms": failing.due_ms,
+        "attempt": 3,
+        "code": "internal",
+        "detail": failing.detail,
+    }
+    assert query("counts")[0].startswith("1 due, 1 delayed, 0 dead; 1 failing")
