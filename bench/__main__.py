@@ -8,6 +8,7 @@ from rich.console import Console
 
 from bench import micro
 from bench.commands import (
+    bulk,
     catalogue,
     compare,
     core,
@@ -70,6 +71,7 @@ def main() -> int:
     crowd.add_arguments(commands.add_parser("crowd", help="overload the shop with visitors, through its proxy"))
     catalogue.add_arguments(commands.add_parser("catalogue", help="measure a shop with 100,000 products"))
     imports.add_arguments(commands.add_parser("import", help="measure an import of 50,000 rows of products"))
+    bulk.add_arguments(commands.add_parser("bulk", help="measure `kvstore import` and `kvstore export`"))
     scale_out.add_arguments(
         commands.add_parser("scale-out", help="measure scaling over 1, 2 and 4 throttled processes")
     )
@@ -92,6 +94,7 @@ def main() -> int:
         "crowd": crowd.run,
         "catalogue": catalogue.run,
         "import": imports.run,
+        "bulk": bulk.run,
         "scale-out": scale_out.run,
         "compare": compare.run,
         "report": summary.run,

@@ -74,6 +74,8 @@ MODULES = {
     "nodes.commands": ("serve", "join", "dev"),
     "cluster": ("status", "health", "leave", "transfer-leader", "member"),
     "data.records": ("get", "put", "add", "del", "range", "txn"),
+    "data.exporting": ("export",),
+    "data.importing": ("import",),
     "data.history": ("watch", "compact"),
     "data.leases": ("lease",),
     "data.locks": ("lock",),

@@ -58,18 +58,21 @@ class BulkLoad:
         self._sent = 0  # includes the batch in flight
         self._unsent: list[list[Put]] = []  # a stack
 
+    @property
+    def uncertain(self) -> int:
+        return self._sent - self.written
+
     def __enter__(self) -> Self:
         return self
 
     def __exit__(self, _type: object, error: BaseException | None, _traceback: object) -> None:
         if error is None:
             return
-        uncertain = self._sent - self.written
         report = f"put_many wrote the first {self.written:,} items"
-        if uncertain:
-            report += f", and either all or none of the next {uncertain:,}"
+        if self.uncertain:
+            report += f", and either all or none of the next {self.uncertain:,}"
         attributes = vars(error)  # the iterable's exception may be a frozen dataclass
-        attributes.update(written=self.written, uncertain=uncertain)
+        attributes.update(written=self.written, uncertain=self.uncertain)
         if isinstance(error, KvError):
             error._add_advice(report)
         else:

@@ -189,7 +189,11 @@ def as_json(data: object, encoding: str = "utf8", field: str = "") -> Any:
 
 
 def print_json(document: Any, *, compact: bool = False) -> None:
-    """Print a JSON document, using JSON escapes for terminal control characters."""
+    _print(escape_json(json.dumps(document, ensure_ascii=False, indent=None if compact else 2)))
+
+
+def escape_json(text: str) -> str:
+    """Replace the terminal control characters in a JSON document with JSON escapes."""
 
     def escape(match: re.Match[str]) -> str:
         character = match[0]
@@ -198,8 +202,7 @@ def print_json(document: Any, *, compact: bool = False) -> None:
         utf16 = character.encode("utf-16-be", "surrogatepass").hex()
         return re.sub("(.{4})", r"\\u\1", utf16)
 
-    text = json.dumps(document, ensure_ascii=False, indent=None if compact else 2)
-    _print(_NOT_PRINTABLE_ASCII.sub(escape, text))
+    return text if text.isprintable() else _NOT_PRINTABLE_ASCII.sub(escape, text)
 
 
 def print_result(output: str, document: Any, *lines: str) -> None:
