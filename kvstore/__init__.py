@@ -20,7 +20,10 @@ from typing import TYPE_CHECKING
 
 from kvstore.client.checks.arguments import Level, lease_for
 from kvstore.client.client import Client
-from kvstore.client.collections.collection import Change, Collection, CollectionWatch, Item, ItemKey
+from kvstore.client.collections.collection import Change, Collection, CollectionWatch
+from kvstore.client.collections.declarations import Index, Unique
+from kvstore.client.collections.layout import Item, ItemKey
+from kvstore.client.collections.lookups import Lookup
 from kvstore.client.collections.pages import Page
 from kvstore.client.coordination.lease import Lease
 from kvstore.client.coordination.lock import Election, Lock
@@ -33,6 +36,7 @@ from kvstore.client.sync import (
     SyncCollection,
     SyncCollectionWatch,
     SyncElection,
+    SyncLookup,
     SyncTransaction,
     SyncTypedQueue,
     SyncWatch,
@@ -51,6 +55,7 @@ from kvstore.protocol.errors import (
     LeaseNotFound,
     LockHeld,
     NotANumber,
+    NotUnique,
     OutcomeUnknown,
     OutOfRange,
     QuotaExceeded,
@@ -72,6 +77,8 @@ from kvstore.protocol.model import (
     DeleteResult,
     Event,
     Fingerprint,
+    IndexState,
+    IndexStatus,
     Operation,
     Put,
     PutResult,
@@ -115,6 +122,9 @@ __all__ = [
     "Election",
     "Event",
     "Fingerprint",
+    "Index",
+    "IndexState",
+    "IndexStatus",
     "InternalError",
     "Item",
     "ItemKey",
@@ -127,7 +137,9 @@ __all__ = [
     "Level",
     "Lock",
     "LockHeld",
+    "Lookup",
     "NotANumber",
+    "NotUnique",
     "Operation",
     "OutOfRange",
     "OutcomeUnknown",
@@ -151,6 +163,7 @@ __all__ = [
     "SyncCollection",
     "SyncCollectionWatch",
     "SyncElection",
+    "SyncLookup",
     "SyncTransaction",
     "SyncTypedQueue",
     "SyncWatch",
@@ -161,6 +174,7 @@ __all__ = [
     "TypedJob",
     "TypedQueue",
     "Unavailable",
+    "Unique",
     "Value",
     "Watch",
     "absent",

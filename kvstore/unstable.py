@@ -23,6 +23,7 @@ from kvstore.backup.times import format_time, parse_time
 from kvstore.client.blocks import outside_blocks
 from kvstore.client.client import client_certificate_expiry
 from kvstore.client.collections.collection import TransactionCollection
+from kvstore.client.collections.lookups import TransactionLookup
 from kvstore.client.queue.attempts import AttemptOutcome, JobLost, JobRun
 from kvstore.client.queue.failures import create_isolated_task
 from kvstore.client.queue.jobs import Job, ParkedJob, Queue
@@ -95,6 +96,7 @@ __all__ = [
     "SyncTransactionCollection",
     "TlsProtocolFactory",
     "TransactionCollection",
+    "TransactionLookup",
     "Worker",
     "WriteKey",
     "accept_tls",

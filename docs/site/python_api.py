@@ -26,6 +26,7 @@ _CLIENT: Final = {
     "Tracing": "instrument",
     "Keys and values": "Key KeyPart Value Position key_bytes key_parts show_key parse_key",
     "Collections": "Collection CollectionWatch Item ItemKey Change SyncCollection SyncCollectionWatch",
+    "Indexes": "Index Unique Lookup SyncLookup IndexStatus IndexState",
     "Operations and conditions": """Put Delete Add Append Range SortBy Txn Operation Compare Target Relation absent
         present unchanged lease_for prefix_end key_after""",
     "Optimistic transactions": "Transaction SyncTransaction",
@@ -33,12 +34,12 @@ _CLIENT: Final = {
     "Queues": "TypedQueue SyncTypedQueue TypedJob DeadLetter JobCounts Again Park",
     "Results": "AddResult AppendResult DeleteResult Page PutResult RangeResult Record TxnResult",
     "Errors": """KvError Refused Conflict ConditionFailed OutOfRange NotANumber RecordExists RecordMismatch
-        LeaseNotFound AccessDenied QuotaExceeded RevisionCompacted Unavailable LockHeld OutcomeUnknown StartupError
-        InternalError""",
+        NotUnique LeaseNotFound AccessDenied QuotaExceeded RevisionCompacted Unavailable LockHeld OutcomeUnknown
+        StartupError InternalError""",
 }
-_RETURNED_OBJECTS: Final = """TransactionCollection QueueInTransaction LeaseResult LeaseStatus BackupResult
-    CompactResult DigestResult DoneResult NodeStatus PeerStatus Member NodeReport NodeEvent SlowRequest PrefixSize
-    AccessKey AccessSecret"""
+_RETURNED_OBJECTS: Final = """TransactionCollection TransactionLookup QueueInTransaction LeaseResult LeaseStatus
+    BackupResult CompactResult DigestResult DoneResult NodeStatus PeerStatus Member NodeReport NodeEvent SlowRequest
+    PrefixSize AccessKey AccessSecret"""
 _PROVIDER: Final = {
     "The adapter": "Provider Method Ability",
     "Requests": "Authorise Capture Void Refund Lookup",
@@ -52,7 +53,8 @@ _ALIASES: Final = {
     "Key": """A key or a prefix: bytes, text, or a tuple of parts. Text is stored as UTF-8. Tuples sort part by part,
         and the prefix `("ada",)` covers exactly the tuples whose first part is `"ada"`. `"ada"` and `("ada",)` are
         different keys, as are a UUID and its string.""",
-    "KeyPart": "A part of a tuple: text, bytes, an integer, a UUID, or a `Position` at the end.",
+    "KeyPart": """A part of a tuple: text, bytes, an integer, a UUID, a date, a datetime with a time zone (which is
+        read back in UTC), or a `Position` at the end.""",
     "Value": "A value: bytes, or text, which is stored as UTF-8.",
     "ItemKey": "A key inside a collection: a `KeyPart`, or a tuple of them. `7` and `(7,)` are the same key.",
     "Operation": "A building block of `Client.txn`: `Put`, `Delete`, `Range`, `Add`, `Append` or `Txn`.",

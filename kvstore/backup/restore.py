@@ -16,10 +16,12 @@ from msgspec import msgpack
 from kvstore.backup.format import SavedLease
 from kvstore.protocol import versions
 from kvstore.protocol.digests import PagedHash
+from kvstore.protocol.indexes import CATALOG
 from kvstore.protocol.model import RESTORED_AHEAD, AccessKey, Record, Renewal
 from kvstore.protocol.packing import pack
 from kvstore.state.access.keys import NODE, Access
 from kvstore.state.extension import Extension
+from kvstore.state.indexes.catalog import Catalog
 from kvstore.state.mvcc import Records, Retention
 from kvstore.state.storage import layout
 from kvstore.state.storage.layout import (
@@ -129,7 +131,7 @@ class StateBuilder:
 
         Leases resume from that time. `members` is the encoded Raft configuration. `command_time` is the saved command
         time, or None if the backup lacks it. The cluster version is set to `OLDEST`, because members may be restored by
-        different releases.
+        different releases, unless there are indexes, which the first writes must maintain.
         """
         index = first_index(revision)
         start_revision = revision + RESTORED_AHEAD
@@ -149,10 +151,12 @@ class StateBuilder:
         )
         # Store the extension's counts too. A node would have to scan the records for any count that is missing.
         self._write_batch()
-        position = self._extension.load(position, Records(self._storage, position, [epoch], Retention()))
+        records = Records(self._storage, position, [epoch], Retention())
+        position = self._extension.load(position, records)
+        has_indexes = Catalog(records.get(CATALOG)).is_maintained_at(revision)
         self._batch.put(M_POSITION, layout.encode(position))
         self._batch.put(M_MEMBERS, members)
-        self._batch.put(M_FORMAT, b"%d" % versions.OLDEST)
+        self._batch.put(M_FORMAT, b"%d" % (versions.INDEXES_VERSION if has_indexes else versions.OLDEST))
         self._write_batch()
         self._storage.flush()
 

@@ -12,6 +12,7 @@ from collections.abc import (
     Callable,
     Generator,
     Iterable,
+    Mapping,
     Sequence,
 )
 from contextlib import aclosing, suppress
@@ -20,24 +21,38 @@ from typing import TYPE_CHECKING, Any, Never, TypeVar, cast, overload
 
 from msgspec.structs import replace
 
+from kvstore.client import bulk, index_building
 from kvstore.client.blocks import enclosing
 from kvstore.client.checks.arguments import (
     Level,
+    Pairs,
     check_awaited,
     check_callback,
     check_callback_result,
     check_int,
+    check_limit,
     default_record,
     encode_delete_prefix,
     encode_keys,
+    iter_pairs,
     resolve_lease,
     resolve_range,
     ttl_ms,
     validate_conditions,
     validate_timeout,
 )
-from kvstore.client.collections.collection import Collection, ItemKey, Layout
-from kvstore.client.collections.pages import PAGE_RECORDS, Page, cursor_after, page_bounds
+from kvstore.client.collections import index_reads
+from kvstore.client.collections.collection import Collection
+from kvstore.client.collections.declarations import Index
+from kvstore.client.collections.layout import ItemKey, Layout
+from kvstore.client.collections.pages import (
+    PAGE_RECORDS,
+    SCAN_PAGE_RECORDS,
+    Page,
+    cursor_after,
+    narrow_bounds,
+    page_bounds,
+)
 from kvstore.client.coordination.lease import Lease
 from kvstore.client.coordination.lock import LOCK_TTL_S, Election, Lock
 from kvstore.client.coordination.watch import Stream, Watch, WatchOptions
@@ -58,6 +73,7 @@ from kvstore.client.transport.tls import ClientTls
 from kvstore.client.transport.url import Credentials
 from kvstore.protocol import codec, defaults, limits, model
 from kvstore.protocol.errors import InternalError, Refused
+from kvstore.protocol.indexes import StoredIndex
 from kvstore.protocol.keys import Key, Value, key_bytes
 from kvstore.protocol.model import (
     ANYBODY,
@@ -127,8 +143,6 @@ TRANSACTION_ATTEMPTS = 32
 # The minimum is about one commit's latency. The maximum spreads hundreds of writers over as many commits.
 TRANSACTION_BACKOFF_MIN_S = 0.002
 TRANSACTION_BACKOFF_MAX_S = 0.250
-# A thousand small records take about 100 KiB. Pages of large records are truncated at the 1 MiB result limit.
-SCAN_PAGE_RECORDS = 1000
 _COMPACT_RETRY_DELAY_S = 0.1  # a continuous backup polls five times a second
 _KEYS_PER_REQUEST = 256  # fits in one request even at the maximum key length
 
@@ -259,6 +273,25 @@ class Client(Traceable):
         """
         check_not_in_transaction(self)
         return expect(await self._submitter.write(Put(key, value, resolve_lease(lease, ttl), prev), timeout), PutResult)
+
+    async def put_many(
+        self, items: Pairs[Key, Value], *, ttl: float | None = None, timeout: float | None = None
+    ) -> int:
+        """Write a mapping, or any iterable of (key, value), in order. Returns the number of items.
+
+            await kv.put_many((("user", number), "Ada") for number in range(5000))
+
+        The items are consumed and written in batches, so the whole is not atomic. `timeout` applies to each batch.
+
+        Any exception, even one of the iterable, gains two attributes: the first `written` items were written, and of
+        the next `uncertain` ones, either all or none.
+        """
+        lease = resolve_lease(0, ttl)
+        return await self._put_many((Put(key, value, lease) for key, value in iter_pairs(items)), timeout)
+
+    async def _put_many(self, puts: Iterable[Put], timeout: float | None) -> int:
+        check_not_in_transaction(self)
+        return await bulk.put_many(self, puts, timeout=self._submitter.timeout(timeout))
 
     async def delete(
         self, key: Key, *_: Never, end: Key | None = None, prev: bool = False, timeout: float | None = None
@@ -405,10 +438,14 @@ class Client(Traceable):
     @overload
     def collection(self, name: ItemKey) -> Collection[Any]: ...
     @overload
-    def collection(self, name: ItemKey, kind: type[_T]) -> Collection[_T]: ...
+    def collection(self, name: ItemKey, kind: type[_T], *, indexes: Mapping[str, Index] = ...) -> Collection[_T]: ...
     @overload
-    def collection(self, name: ItemKey, kind: TypeForm[_T]) -> Collection[_T]: ...
-    def collection(self, name: ItemKey, kind: object = Any) -> Collection[Any]:
+    def collection(
+        self, name: ItemKey, kind: TypeForm[_T], *, indexes: Mapping[str, Index] = ...
+    ) -> Collection[_T]: ...
+    def collection(
+        self, name: ItemKey, kind: object = Any, *, indexes: Mapping[str, Index] | None = None
+    ) -> Collection[Any]:
         """Return a collection that stores values of type `kind` under the prefix `name`.
 
             scores = kv.collection("scores", list[int])
@@ -418,9 +455,50 @@ class Client(Traceable):
         `kind` is a dataclass, a Pydantic model, a msgspec struct, or any other type that msgspec can decode from JSON.
         By default, any plain JSON value is accepted. This call sends nothing, so it is safe at import time.
 
-        Raises `TypeError` if `kind` is not such a type.
+        `indexes` maps names to an `Index` or a `Unique`, for `Collection.by`. From then on, this client writes to the
+        collection only once each `Unique` is built, which its first write does if necessary.
+
+        Raises `TypeError` if `kind` is not such a type, or has no field that fits an index.
         """
-        return Collection(self, Layout(name, kind))
+        layout: Layout[Any] = Layout(name, kind, indexes)
+        self._submitter.unique_indexes.declare(layout.indexes.values())
+        return Collection(self, layout)
+
+    async def indexes(self, *, timeout: float | None = None) -> tuple[model.IndexStatus, ...]:
+        """Return the store's indexes, for the collections that this client may read."""
+        response = await self._submitter.read(model.ListIndexes(), codec.ReadLevel.LINEARIZABLE, 0, timeout, Route.ANY)
+        return expect(response, model.IndexList).indexes
+
+    async def drop_index(self, collection: ItemKey, name: str, *, timeout: float | None = None) -> None:
+        """Remove an index of a collection from the store, if it exists. `timeout` applies to each step.
+
+        Another client that still declares the index builds it again when it needs it.
+        """
+        prefix = Layout(collection, Any).prefix
+        await index_building.run_steps(self._submitter, model.SetIndex(prefix, name, None), timeout)
+        self._submitter.unique_indexes.declared.pop((prefix, name), None)
+
+    async def _build_index(self, index: StoredIndex, timeout: float | None) -> None:
+        self._submitter.unique_indexes.declare([index])  # `drop_index` may have removed it
+        await index_building.build(self._submitter, index, timeout)
+
+    async def _index_pages(
+        self, index: StoredIndex, request: model.ReadIndex, limit: int, level: Level, timeout: float | None
+    ) -> AsyncGenerator[RangeResult]:
+        read_level, route = _parse_level(level)
+        transactions = self._validating_transactions(level, 0)
+
+        async def fetch(page: model.ReadIndex) -> RangeResult:
+            if page.revision:
+                return await self._submitter.read_at(page, timeout)
+            return expect(await self._submitter.read_records(page, read_level, 0, timeout, route), RangeResult)
+
+        fetch_built = partial(index_reads.fetch_built, self._submitter, index, fetch, timeout)
+        async with aclosing(index_reads.read_pages(index, request, fetch_built, limit)) as pages:
+            async for seen, page in pages:
+                for txn in transactions:
+                    txn._note_plain_read(seen, page.records)
+                yield page
 
     # --- leases -------------------------------------------------------------------------------------------------------
 
@@ -750,6 +828,7 @@ class Client(Traceable):
         end: Key | None = None,
         *,
         prefix: Key | None = None,
+        limit: int = 0,
         revision: int = 0,
         keys_only: bool = False,
         reverse: bool = False,
@@ -763,7 +842,8 @@ class Client(Traceable):
                 print(record.key, record.value)
 
         The client reads `page_records` records at a time, all from the MVCC snapshot of the first page, so later writes
-        are not visible. `timeout` applies to each page. See `range` for the other arguments.
+        are not visible. It stops after `limit` records, unless that is 0. `timeout` applies to each page. See `range`
+        for the other arguments.
 
         Raises `Refused` with the code `revision_compacted` if the scan takes longer than the store keeps old versions.
         """
@@ -771,6 +851,7 @@ class Client(Traceable):
             start,
             end,
             prefix=prefix,
+            limit=limit,
             revision=revision,
             keys_only=keys_only,
             reverse=reverse,
@@ -789,6 +870,7 @@ class Client(Traceable):
         end: Key | None = None,
         *,
         prefix: Key | None = None,
+        limit: int = 0,
         revision: int = 0,
         keys_only: bool = False,
         reverse: bool = False,
@@ -803,8 +885,10 @@ class Client(Traceable):
         check_int("page_records", page_records)
         if page_records < 1:
             raise ValueError("page_records must be at least 1")
+        check_limit(limit)
+        remaining = limit or model.INT64_MAX
         read_level, route = _parse_level(level)
-        request = Range(start, end, page_records, revision, bool(keys_only), False, bool(reverse))
+        request = Range(start, end, min(page_records, remaining), revision, bool(keys_only), False, bool(reverse))
         response = await self._submitter.read_records(request, read_level, revision, timeout, route)
         first_page = expect(response, RangeResult)
         transactions = self._validating_transactions(level, revision)
@@ -812,12 +896,17 @@ class Client(Traceable):
             async for page_request, page in pages:
                 for txn in transactions:
                     txn._note_plain_read(Seen.of_page(page_request, page, page_request.revision), page.records)
-                yield page.records
+                yield page.records[:remaining]
+                remaining -= len(page.records)
+                if remaining <= 0:
+                    return
 
     async def page(
         self,
         prefix: Key = b"",
         *,
+        start: Key | None = None,
+        end: Key | None = None,
         cursor: str | None = None,
         limit: int = PAGE_RECORDS,
         keys_only: bool = False,
@@ -834,17 +923,17 @@ class Client(Traceable):
         escape the prefix. It is not encrypted, and reveals the last key of the page without the prefix.
 
         Pages do not share a snapshot, but a record that exists throughout appears on exactly one of them. A page holds
-        at most 1 MiB. See `range` for the other arguments.
+        at most 1 MiB. `start` and `end` (exclusive) are whole keys within the prefix. See `range` for the other
+        arguments.
 
-        Raises `ValueError` if the cursor is malformed, or belongs to a different prefix or order.
+        Raises `ValueError` if a bound is outside the prefix, or if the cursor is malformed or belongs to a different
+        prefix or order.
         """
         prefix, reverse = key_bytes(prefix, "prefix"), bool(reverse)
-        check_int("limit", limit)
-        if limit < 1:
-            raise ValueError("limit must be at least 1")
-        start, end = page_bounds(prefix, cursor, reverse)
+        check_limit(limit, 1)
+        low, high = narrow_bounds(prefix, *page_bounds(prefix, cursor, reverse), start, end)
         result = await self.range(
-            start, end, limit=limit, keys_only=keys_only, reverse=reverse, level=level, timeout=timeout
+            low, high, limit=limit, keys_only=keys_only, reverse=reverse, level=level, timeout=timeout
         )
         next_cursor = cursor_after(prefix, result.records[-1].key, reverse) if result.more else None
         return Page(result.records, next_cursor, result.revision)

@@ -12,8 +12,22 @@ from collections.abc import Iterator
 from typing import NamedTuple
 
 from kvstore.protocol.errors import AccessDenied, KvError, describe_denied_range
+from kvstore.protocol.indexes import source_range
 from kvstore.protocol.keys import LOCKS_PREFIX, QUEUES_PREFIX, key_bytes, key_parts, show_key
-from kvstore.protocol.model import Add, Append, Compare, CountSizes, Delete, Digest, Put, Range, Txn, prefix_end
+from kvstore.protocol.model import (
+    Add,
+    Append,
+    Compare,
+    CountSizes,
+    Delete,
+    Digest,
+    Put,
+    Range,
+    ReadIndex,
+    SetIndex,
+    Txn,
+    prefix_end,
+)
 
 _DENIAL = re.compile(r"(?P<opening>.*? may not (?P<verb>read|write)) (?P<range>.*)")
 # Locks and queues generate their keys, so a permission for one of those keys would not cover the next request.
@@ -82,7 +96,11 @@ def _accesses(request: object) -> Iterator[_Access]:
             for part in (*request.compare, *request.success, *request.failure):
                 yield from _accesses(part)
         case Compare():
-            yield _Access("read", request.key, request.end)
+            yield _Access("read", *source_range(request.key, request.end))
+        case ReadIndex():
+            yield _Access("read", *source_range(request.start, request.end))
+        case SetIndex():
+            yield from _accesses(Delete(request.prefix, end=prefix_end(request.prefix)))
         case Range() | Digest() | CountSizes():
             yield _Access("read", request.start, request.end)
         case Put() | Add():

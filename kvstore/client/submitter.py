@@ -11,6 +11,7 @@ import logging
 import random
 from asyncio import get_running_loop
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import TypeVar
 
 from kvstore.client.blocks import outside_blocks
@@ -18,6 +19,7 @@ from kvstore.client.checks.arguments import validate_timeout
 from kvstore.client.checks.forks import register_for_forks
 from kvstore.client.denials import explain_denial
 from kvstore.client.fence import required_fences, write_fenced
+from kvstore.client.index_building import UniqueIndexes, explain_index_error, write_guarded
 from kvstore.client.refusals import find_rejected_key
 from kvstore.client.staleness import Freshness
 from kvstore.client.tracing import Traceable
@@ -31,7 +33,7 @@ from kvstore.client.transport.tls import ClientTls
 from kvstore.client.transport.url import Credentials
 from kvstore.protocol import codec, limits, model
 from kvstore.protocol.errors import InternalError, Refused, Unavailable
-from kvstore.protocol.model import CommandsResult, Member, NodeStatus, Range, RangeResult, Txn, TxnResult
+from kvstore.protocol.model import CommandsResult, Member, NodeStatus, Range, RangeResult, ReadIndex, Txn, TxnResult
 from kvstore.system.cancellation import clean_up
 
 _T = TypeVar("_T")
@@ -70,6 +72,7 @@ class Submitter:
         self.last_cluster_id = ""
         self.revision = 0
         self._freshness = Freshness()
+        self.unique_indexes = UniqueIndexes()
         self.closed = False
         self._state: LoopState | None = None  # cached for the most recently used loop
         self._states: dict[asyncio.AbstractEventLoop, LoopState] = {}
@@ -106,6 +109,8 @@ class Submitter:
         if fences := required_fences(self._client, request):
             with outside_blocks():
                 return await write_fenced(request, fences, lambda fenced: self.write(fenced, timeout, on_submit))
+        if self.unique_indexes.declared and (indexes := self.unique_indexes.required_by(request)):
+            return await write_guarded(self, request, indexes, timeout, partial(self.write, on_submit=on_submit))
         if self._client._tracing.around_request is not None:
             with self._client._tracing.around_request(request):
                 return await self.await_result(self.submit_write(request, timeout, on_submit), request)
@@ -138,7 +143,7 @@ class Submitter:
     # --- reads --------------------------------------------------------------------------------------------------------
 
     async def read_records(
-        self, request: Range | Txn, level: int, revision: int, timeout: float | None, route: Route
+        self, request: Range | ReadIndex | Txn, level: int, revision: int, timeout: float | None, route: Route
     ) -> object:
         """Read like `read`, but from a replica if an enclosing `max_staleness` block allows it."""
         if self._freshness.allows_local_read():
@@ -177,7 +182,7 @@ class Submitter:
         state.dispatcher.submit_read(call)
         return call
 
-    async def read_at(self, request: Range, timeout: float | None) -> RangeResult:
+    async def read_at(self, request: Range | ReadIndex, timeout: float | None) -> RangeResult:
         """Read at a revision that an earlier read returned.
 
         A committed revision is immutable, so any node that has applied it can respond without a quorum. The leader is
@@ -186,7 +191,7 @@ class Submitter:
         result = await self.read_records(request, codec.ReadLevel.LOCAL, request.revision, timeout, Route.ANY)
         return expect(result, RangeResult)
 
-    async def read_for_transaction(self, request: Range, timeout: float | None) -> RangeResult:
+    async def read_for_transaction(self, request: Range | ReadIndex, timeout: float | None) -> RangeResult:
         """Read regardless of `max_staleness`: the commit compares only revisions, and a replica may have diverged."""
         if request.revision:
             result = await self.read(request, codec.ReadLevel.LOCAL, request.revision, timeout, Route.ANY)
@@ -233,6 +238,7 @@ class Submitter:
         except Refused as error:
             error.key = find_rejected_key(request, error)
             explain_denial(request, error)
+            explain_index_error(request, error)
             raise
         revision: int = getattr(result, "revision", 0)
         if revision > self.revision:

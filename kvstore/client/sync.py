@@ -17,10 +17,11 @@ import asyncio
 import functools
 import inspect
 import threading
-from collections.abc import Awaitable, Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Concatenate, Generic, ParamSpec, TypeVar, overload
 
+from kvstore.client import bulk
 from kvstore.client.bridge.client_thread import ClientThread
 from kvstore.client.bridge.context import SyncContext
 from kvstore.client.bridge.loop_thread import check_native_threads
@@ -34,21 +35,29 @@ from kvstore.client.bridge.wrappers import (
     replace_return_type,
     wraps,
 )
-from kvstore.client.checks.arguments import Level, check_callback, check_callback_result
+from kvstore.client.checks.arguments import (
+    Level,
+    Pairs,
+    check_callback,
+    check_callback_result,
+    iter_pairs,
+    resolve_lease,
+)
 from kvstore.client.checks.forks import register_for_forks
 from kvstore.client.client import TRANSACTION_ATTEMPTS, Client
 from kvstore.client.collections.collection import (
     BaseCollection,
     Change,
     Collection,
-    Item,
-    ItemKey,
-    Layout,
     TransactionCollection,
 )
+from kvstore.client.collections.declarations import Index
+from kvstore.client.collections.layout import Item, ItemKey, Layout
+from kvstore.client.collections.lookups import Lookup, TransactionLookup
 from kvstore.client.coordination.lease import Lease
 from kvstore.client.coordination.lock import LOCK_TTL_S, Election, Lock
 from kvstore.client.coordination.watch import Watch
+from kvstore.client.index_building import UniqueIndexes
 from kvstore.client.queue.jobs import ATTEMPTS_MAX, JOB_BACKOFF_MAX_S, JOB_BACKOFF_MIN_S
 from kvstore.client.queue.sigterm import handling_sigterm
 from kvstore.client.queue.threads import HandlerThreads
@@ -108,6 +117,7 @@ class SyncClient(Traceable):
         check_native_threads()
         self._make_client = make_client
         self._tracing = Tracing()
+        self._unique_indexes = UniqueIndexes()
         self._directory = folder  # the real path of an embedded store
         self._client_thread: ClientThread | None = None
         self._start_lock = threading.Lock()
@@ -158,6 +168,8 @@ class SyncClient(Traceable):
     page = blocking(Client.page)
     range = blocking(Client.range)
     scan = blocking_pages(Client.scan, Client._scan_pages)
+    indexes = blocking(Client.indexes)
+    drop_index = blocking(Client.drop_index)
     digest = blocking(Client.digest)
     backup = blocking(Client.backup)
     grant_lease = blocking(Client.grant_lease)
@@ -202,13 +214,27 @@ class SyncClient(Traceable):
     else:
         get = blocking(Client.get)
 
+    def put_many(self, items: Pairs[Key, Value], *, ttl: float | None = None, timeout: float | None = None) -> int:
+        """Write a mapping, or any iterable of (key, value), which runs in the calling thread. See `Client.put_many`."""
+        lease = resolve_lease(0, ttl)
+        return self._put_many((Put(key, value, lease) for key, value in iter_pairs(items)), timeout)
+
+    def _put_many(self, puts: Iterable[Put], timeout: float | None) -> int:
+        client = self._thread().client
+        check_not_in_transaction(client)
+        return bulk.put_many_blocking(self, puts, timeout=client._submitter.timeout(timeout))
+
     @overload
     def collection(self, name: ItemKey) -> SyncCollection[Any]: ...
     @overload
-    def collection(self, name: ItemKey, kind: type[T]) -> SyncCollection[T]: ...
+    def collection(self, name: ItemKey, kind: type[T], *, indexes: Mapping[str, Index] = ...) -> SyncCollection[T]: ...
     @overload
-    def collection(self, name: ItemKey, kind: TypeForm[T]) -> SyncCollection[T]: ...
-    def collection(self, name: ItemKey, kind: object = Any) -> SyncCollection[Any]:
+    def collection(
+        self, name: ItemKey, kind: TypeForm[T], *, indexes: Mapping[str, Index] = ...
+    ) -> SyncCollection[T]: ...
+    def collection(
+        self, name: ItemKey, kind: object = Any, *, indexes: Mapping[str, Index] | None = None
+    ) -> SyncCollection[Any]:
         """Return a collection that stores values of type `kind` under the prefix `name`.
 
             scores = kv.collection("scores", list[int])
@@ -216,7 +242,9 @@ class SyncClient(Traceable):
 
         See `Client.collection`.
         """
-        return SyncCollection(self, Layout(name, kind))
+        layout: Layout[Any] = Layout(name, kind, indexes)
+        self._unique_indexes.declare(layout.indexes.values())
+        return SyncCollection(self, layout)
 
     def transaction(self, *, compare: Sequence[Compare] = (), timeout: float | None = None) -> SyncTransaction:
         """Return an optimistic, strictly serializable transaction. Unlike `run_transaction`, it is not retried.
@@ -349,8 +377,13 @@ class SyncClient(Traceable):
             if self._closed:
                 raise client_closed_error()
             if self._client_thread is None or not self._client_thread.is_usable:
-                self._client_thread = ClientThread(self, self._make_client, self._directory, self._tracing)
+                self._client_thread = ClientThread(self, self._create_client, self._directory, self._tracing)
             return self._client_thread
+
+    def _create_client(self) -> Client:
+        client = self._make_client()
+        client._submitter.unique_indexes = self._unique_indexes  # declarations outlive a fork or a restart
+        return client
 
     def _unwrap(self) -> tuple[ClientThread, Client]:
         thread = self._thread()
@@ -621,6 +654,15 @@ class SyncCollection(BaseCollection[T]):
     get_item = blocking(Collection[T].get_item)
     get_many = blocking(Collection[T].get_many)
     page = blocking(Collection[T].page)
+    build_indexes = blocking(Collection[T].build_indexes)
+
+    def put_many(self, items: Pairs[ItemKey, T], *, ttl: float | None = None, timeout: float | None = None) -> int:
+        """Write a mapping, or any iterable of (key, value), in batches. See `SyncClient.put_many`."""
+        return self._client._put_many(self._layout.encode_many(items, resolve_lease(0, ttl)), timeout)
+
+    def by(self, index: str) -> SyncLookup[T]:
+        """Return the collection in the order of a declared index: `transfers.by("ref").get("psp-7")`."""
+        return SyncLookup(self._client, self._layout, index)
 
     if TYPE_CHECKING:
 
@@ -654,6 +696,7 @@ class SyncCollection(BaseCollection[T]):
         start: ItemKey | None = None,
         after: ItemKey | None = None,
         end: ItemKey | None = None,
+        limit: int = 0,
         reverse: bool = False,
         revision: int = 0,
         level: Level = "linearizable",
@@ -661,7 +704,10 @@ class SyncCollection(BaseCollection[T]):
     ) -> Iterator[Item[T]]:
         """Iterate in key order over a snapshot of the items. See `Collection.scan`."""
         low, high = self._layout.bounds(prefix, start, after, end, reverse)
-        for record in self._client.scan(low, high, revision=revision, reverse=reverse, level=level, timeout=timeout):
+        records = self._client.scan(
+            low, high, limit=limit, revision=revision, reverse=reverse, level=level, timeout=timeout
+        )
+        for record in records:
             yield Item(self._layout, record)
 
     def watch(
@@ -688,6 +734,32 @@ class SyncCollection(BaseCollection[T]):
         return SyncTransactionCollection(thread, TransactionCollection(wrapped, self._layout))
 
 
+class SyncLookup(Generic[T]):
+    """A blocking `Lookup`. Like its client, it can be shared by threads, and used after a fork."""
+
+    def __init__(self, client: SyncClient, layout: Layout[T], index: str) -> None:
+        self._client = client
+        self._layout = layout
+        self._index = layout.index(index)
+
+    def _unwrap(self) -> tuple[ClientThread, Lookup[T]]:
+        thread, client = self._client._unwrap()
+        return thread, Lookup(client, self._layout, self._index.name)
+
+    get = blocking(Lookup[T].get)
+    get_item = blocking(Lookup[T].get_item)
+    page = blocking(Lookup[T].page)
+    scan = blocking_pages(Lookup[T].scan, Lookup[T]._scan_pages)
+
+
+class SyncTransactionLookup(SyncWrapper[TransactionLookup[T]]):
+    """A blocking `TransactionLookup`."""
+
+    get = blocking_read(TransactionLookup[T].get)
+    get_item = blocking_read(TransactionLookup[T].get_item)
+    range = blocking_read(TransactionLookup[T].range)
+
+
 class SyncTransactionCollection(SyncWrapper[TransactionCollection[T]]):
     """A blocking `TransactionCollection`."""
 
@@ -697,6 +769,10 @@ class SyncTransactionCollection(SyncWrapper[TransactionCollection[T]]):
     delete = delegate(TransactionCollection[T].delete)
     get_many = blocking_read(TransactionCollection[T].get_many)
     range = blocking_read(TransactionCollection[T].range)
+
+    def by(self, index: str) -> SyncTransactionLookup[T]:
+        """Return the collection in the order of a declared index, as the transaction sees it."""
+        return SyncTransactionLookup(self._thread, self._wrapped.by(index))
 
     if TYPE_CHECKING:
 
@@ -757,6 +833,7 @@ class DualClient(Client):
     def __enter__(self) -> SyncClient:
         self._sync_client = SyncClient(lambda: self, self._real_path)
         self._sync_client._tracing = self._tracing
+        self._sync_client._unique_indexes = self._submitter.unique_indexes
         return self._sync_client.__enter__()
 
     def __exit__(self, *_: object) -> None:

@@ -34,9 +34,12 @@ class KvError(Exception):
     - `operation`: the path to the rejected operation in a transaction. `(2,)` is the third operation, and `(2, 0)` is
       the first operation of the transaction nested there. Empty if no single operation caused the error.
     - `key`: the affected key or the start of the affected range, if any.
+    - `written`, `uncertain`: how far `put_many` got, if it raised the error.
     """
 
     default_code = "internal"
+    written = 0
+    uncertain = 0
 
     def __new__(cls, *_: object, code: str | None = None, **__: object) -> Self:
         subclass = _CLASSES.get(code or "", cls)
@@ -106,9 +109,20 @@ class RecordExists(Refused):
 
 
 class RecordMismatch(Refused):
-    """The record at `key` does not match the type of the collection it was read from."""
+    """The record at `key` does not match the type of the collection it was read from, or one of its indexes."""
 
     default_code = "record_mismatch"
+
+
+class NotUnique(Refused):
+    """The record at `key` would have the same value in the unique `index` as the one at `other_key`.
+
+    `other_key` is None if the client may not read that record.
+    """
+
+    default_code = "not_unique"
+    index = ""
+    other_key: bytes | None = None
 
 
 class LeaseNotFound(Refused):
@@ -215,7 +229,11 @@ REFUSED_CODES = frozenset(
         "lease_not_found",  # it was never granted, was revoked, or has expired
         "lease_exists",
         "record_exists",  # an Append, or a put with append-only permission, would overwrite a record
-        "record_mismatch",  # a record does not match its collection's type (raised by the client)
+        "record_mismatch",  # a record does not match its collection's type or indexes
+        "not_unique",  # another record has the same value in a unique index
+        "index_missing",  # the index did not exist, or was incomplete, at the revision that was read
+        "index_changed",  # an index of this name has another definition
+        "too_many_indexes",
         "lock_not_held",
         "quota_exceeded",  # the store has reached its quota and rejects new persistent records
         "lease_full",  # too many records attached to one lease
@@ -270,6 +288,7 @@ UNAVAILABLE_CODES = frozenset(
         "closed",
         "lock_held",  # the lock was not released before the wait timed out
         "lock_lost",  # the lock's lease has expired
+        "index_not_ready",  # the index is still being built (raised by the client)
         "upgrade_pending",  # not all members support this feature yet
     }
 )

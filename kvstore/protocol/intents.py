@@ -13,7 +13,7 @@ import msgspec
 from msgspec import Meta, Raw, Struct
 
 from kvstore.protocol.errors import Refused
-from kvstore.protocol.model import Add, Append, ControlRequest, Delete, Mutation, Put, Range, RunCommands, Txn
+from kvstore.protocol.model import Add, Append, ControlRequest, Delete, Mutation, Put, Range, RunCommands, SetIndex, Txn
 
 # Writes that wait for an intent must still complete within the default timeout of 5 s.
 HOLD_MS_MAX = 2_000
@@ -77,17 +77,17 @@ def decode_intent(request: Raw) -> IntentRequest:
         raise Refused(f"not a valid write intent request: {error}") from None
 
 
-def written_keys(request: Mutation) -> Iterator[bytes]:
+def written_keys(request: Mutation, *, with_deletes: bool = True) -> Iterator[bytes]:
     """Yield the individual keys that a request may write. For an `Append`, yield a key at the end of its prefix."""
     if isinstance(request, Txn):
         for operation in (*request.success, *request.failure):
-            yield from written_keys(operation)
+            yield from written_keys(operation, with_deletes=with_deletes)
     elif isinstance(request, (Put, Add)):
         yield request.key
     elif isinstance(request, Append):
         yield request.prefix + b"\xff"
     elif isinstance(request, Delete):
-        if request.end is None:
+        if request.end is None and with_deletes:
             yield request.start
-    elif not isinstance(request, (Range, RunCommands, ControlRequest)):  # for commands, see `Extension.written_keys`
+    elif not isinstance(request, (Range, RunCommands, ControlRequest, SetIndex)):  # see `Extension.written_keys`
         assert_never(request)

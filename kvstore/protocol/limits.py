@@ -10,10 +10,10 @@ from __future__ import annotations
 
 import re
 
-from kvstore.protocol import model
+from kvstore.protocol import indexes, model
 from kvstore.protocol.addresses import check_address
 from kvstore.protocol.errors import Refused
-from kvstore.protocol.keys import KEY_BYTES_MAX
+from kvstore.protocol.keys import KEY_BYTES_MAX, TUPLE_TAGS
 from kvstore.protocol.model import (
     INT64_MAX,
     INT64_MIN,
@@ -68,6 +68,21 @@ def check_mutation(request: model.Mutation, size_bytes: int) -> None:
         _check_revocation(request)
     elif isinstance(request, model.NoteBackup):
         _check_backup_note(request)
+    elif isinstance(request, model.SetIndex):
+        _check_index(request, size_bytes)
+
+
+def _check_index(request: model.SetIndex, size_bytes: int) -> None:
+    if not is_node_name(request.name):
+        raise Refused(
+            f"{_short_repr(request.name)} is not a valid index name: use 1 to 64 letters, digits, '.', '_', '-'"
+        )
+    if not request.prefix.startswith(TUPLE_TAGS):
+        raise Refused("an index belongs to a collection, whose prefix is a tuple")
+    if size_bytes > indexes.DEFINITION_BYTES_MAX:
+        raise Refused(f"an index's collection, fields and defaults must fit in {indexes.DEFINITION_BYTES_MAX} bytes")
+    if request.spec is not None and not 0 < len(request.spec.fields) <= indexes.FIELDS_MAX:
+        raise Refused(f"an index must have 1 to {indexes.FIELDS_MAX} fields")
 
 
 def payload_bytes(part: object) -> int:
@@ -105,6 +120,9 @@ def check_read(request: model.Read, size_bytes: int) -> None:
         if request.limit < 0:
             raise Refused("limit must not be negative", code="invalid_request")
         return
+    if isinstance(request, model.ReadIndex):
+        _check_operation(Range(request.start, request.end, request.limit, request.revision), ())
+        return
     if isinstance(request, model.Digest):
         _check_digest(request)
         return
@@ -119,7 +137,7 @@ def check_read(request: model.Read, size_bytes: int) -> None:
     if isinstance(request, model.ReadChanges):
         _check_read_changes(request)
         return
-    if isinstance(request, (model.ListAccess, model.ListRevoked, model.Report)):
+    if isinstance(request, (model.ListAccess, model.ListRevoked, model.ListIndexes, model.Report)):
         return
     check_mutation(request, size_bytes)
     if isinstance(request, Txn) and not is_read_only(request):

@@ -685,6 +685,58 @@ class NoteBackup(Struct, array_like=True, forbid_unknown_fields=True, frozen=Tru
     clock_ms: int = 0
 
 
+class FieldKind(IntEnum):
+    """How the JSON of an indexed field is read and ordered."""
+
+    TEXT = 0
+    NUMBER = 1
+    BOOLEAN = 2
+    UUID = 3
+    DATE = 4
+    AWARE_TIME = 5
+    NAIVE_TIME = 6
+
+
+class IndexField(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False):
+    """A field's `name` in JSON, and the JSON that stands in for it if a record lacks it. Empty if it is required."""
+
+    name: str
+    kind: FieldKind
+    default: bytes = b""
+
+
+class IndexSpec(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False):
+    """The `fields` by which an index is ordered, and whether it `is_unique`."""
+
+    fields: tuple[IndexField, ...]
+    is_unique: bool
+
+
+class SetIndex(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False, tag=64):
+    """Do one step of building an index of the records under `prefix`, or of dropping it if `spec` is None."""
+
+    prefix: bytes
+    name: str
+    spec: IndexSpec | None
+
+
+class ReadIndex(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False, tag=65):
+    """Read the records whose index entries are in `[start, end)`, like a `Range` (`indexes.py`).
+
+    In a `Compare`, such a range also stands for these records. A `Compare` on a single key holds if the index is ready.
+    """
+
+    start: bytes
+    end: bytes
+    limit: int = 0
+    revision: int = 0
+    reverse: bool = False
+
+
+class ListIndexes(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False, tag=66):
+    """List the indexes of the collections that the client may read."""
+
+
 class WatchedKey(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False):
     """A Redis key that must not have changed since `revision`.
 
@@ -754,6 +806,8 @@ Read = Union[
     ListRevoked,
     Report,
     CountSizes,
+    ReadIndex,
+    ListIndexes,
     RunCommands,
 ]
 """A read-only request. A `Txn` qualifies if all its operations are ranges, and `RunCommands` if no command writes."""
@@ -779,7 +833,7 @@ ControlRequest = (
 )
 """A write that manages sessions, leases, access or the cluster. It never creates or updates a record."""
 
-Mutation = Union[Operation, ControlRequest, RunCommands]
+Mutation = Union[Operation, ControlRequest, RunCommands, SetIndex]
 """A request that may appear in a log entry. This includes `Range`, for transactions that both read and write. The
 leader serves a standalone `Range` as a read."""
 
@@ -1095,6 +1149,37 @@ class PrefixSize(Struct, frozen=True, gc=False):
     complete: bool
 
 
+class IndexState(IntEnum):
+    """Writes maintain an index unless it is `DROPPING`, and it can be read only if it is `READY`."""
+
+    BUILDING = 0
+    READY = 1
+    DROPPING = 2
+
+
+class IndexStatus(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False):
+    """The index `name` of the collection whose keys start with `prefix`.
+
+    While it is built or dropped, `done` records have been handled, and `resume_at` marks the next. The last such step
+    was at the revision `changed_at`.
+    """
+
+    prefix: bytes
+    name: str
+    spec: IndexSpec
+    state: IndexState
+    done: int = 0
+    resume_at: bytes = b""
+    changed_at: int = 0
+
+
+class IndexList(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False, tag=64):
+    """The response to ListIndexes, and to SetIndex, for which it contains that index unless it is gone."""
+
+    revision: int
+    indexes: tuple[IndexStatus, ...]
+
+
 class ErrorResult(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False, tag=127):
     """The result of a rejected request, which changed nothing. The fields are as in `errors.KvError`."""
 
@@ -1119,6 +1204,7 @@ Result = Union[
     RevokedList,
     NodeReport,
     SizesPage,
+    IndexList,
     CommandsResult,
     ErrorResult,
 ]

@@ -8,9 +8,9 @@ directories.
 A rolling upgrade works as follows:
 
 - Each node announces its `VERSION` in the handshake, and rejects peers that announce less than `OLDEST_PEER`.
-- The cluster version is part of the state, and never decreases. It is `OLDEST` in an empty or restored state. Once all
-  members support a newer version, the leader raises it through a log entry. A new leader does that before any other
-  write if all members have connected, so a new cluster normally starts at `VERSION`.
+- The cluster version is part of the state, and never decreases. It is `OLDEST` in an empty state, and in a restored
+  one without indexes. Once all members support a newer version, the leader raises it through a log entry. A new leader
+  does that before any other write if all members have connected, so a new cluster normally starts at `VERSION`.
 - Each log entry carries the cluster version at the time it was proposed. A node rejects an entry or state with an
   unsupported version (`data_format_newer`, `data_format_older`).
 - The leader rejects requests that require a newer cluster version (`upgrade_pending`).
@@ -28,18 +28,19 @@ from collections.abc import Iterator
 
 from kvstore.protocol import model
 from kvstore.protocol.errors import StartupError, Unavailable
+from kvstore.protocol.indexes import ENTRIES
 
 VERSION = 16
 OLDEST = 13
 """The oldest version of stored states and log entries. 3.6.0 writes the first entries of every cluster with it."""
 OLDEST_PEER = 15
 """The `VERSION` of the previous release."""
-SINCE: dict[type, int] = {}
+SINCE: dict[type, int] = {model.SetIndex: 16}
 """The minimum version of each request or operation type introduced after `OLDEST`."""
 CHECKSUM_VERSION = 15
 """The first version that computes and compares checksums of the state (`state/checksum.py`)."""
 INDEXES_VERSION = 16
-"""The first version with indexes (`state/indexes.py`), and with transactions above `SMALL_TXN_OPERATIONS_MAX`."""
+"""The first version with indexes (`state/indexes/`), and with transactions above `SMALL_TXN_OPERATIONS_MAX`."""
 SMALL_TXN_OPERATIONS_MAX = 1024
 """The largest transaction that every version accepts. Work that must continue during an upgrade stays within it."""
 
@@ -48,7 +49,8 @@ def required_version(mutation: model.Mutation) -> int:
     """Return the minimum cluster version for this request."""
     if isinstance(mutation, model.Txn):
         parts = list(_parts(mutation))
-        version = INDEXES_VERSION if len(parts) > SMALL_TXN_OPERATIONS_MAX else OLDEST
+        uses_index = any(isinstance(part, model.Compare) and part.key.startswith(ENTRIES) for part in parts)
+        version = INDEXES_VERSION if uses_index or len(parts) > SMALL_TXN_OPERATIONS_MAX else OLDEST
         return max([version, *[SINCE.get(type(part), OLDEST) for part in parts]])
     return SINCE.get(type(mutation), OLDEST)
 

@@ -60,6 +60,7 @@ from kvstore.state.checksum import extend_checksum
 from kvstore.state.committed import CommittedState
 from kvstore.state.entries import ProposedEntries
 from kvstore.state.extension import Extension
+from kvstore.state.indexes import steps as index_steps
 from kvstore.state.leases import EXPIRED_PER_ENTRY_MAX, EXPIRED_RECORDS_PER_ENTRY_MAX
 from kvstore.state.mvcc import Overlay
 from kvstore.state.prefetch import predict_keys
@@ -140,6 +141,8 @@ class Applier:
         state.sessions.begin(index, log_time_ms)
         view.leases.now_ms = log_time_ms
         view.prefetch(predict_keys([item.request for item in entry.items], self._extension))
+        if view.revision >= view.indexes.renew_at:
+            index_steps.renew(view)
         results = self._execute_requests(view, entry, authorized, log_time_ms)
         if len(self.charged_work) > 1:
             self.charged_work.append((0, view.budget.work.done_us + _REQUEST_TOTAL_COST_US * len(results)))
@@ -154,6 +157,9 @@ class Applier:
         self.charged_work = []
         state.sessions.begin(index, state.position.log_time_ms)
         view = Overlay(state.records, state.leases, state.access, state.version)
+        if view.revision >= view.indexes.renew_at:  # a restored store's first entry, which precedes any backup of it
+            view.leases.now_ms = state.position.log_time_ms
+            index_steps.renew(view)
         self._commit(index, term, state.position.log_time_ms, None, view, members, [])
         self.replay_cost.add_empty_entry()
 
@@ -209,8 +215,11 @@ class Applier:
                     continue
                 session = admitted
             # Authorise, unless the same permissions were checked before the request entered the log. Then execute.
-            is_allowed = rights.is_admin or rights is allowed_by
-            if not is_allowed and (denied := authorize(rights, request) or self._extension.authorize(request, rights)):
+            has_indexes = view.version >= versions.INDEXES_VERSION
+            is_allowed = rights.is_admin or (rights is allowed_by and has_indexes)
+            if not is_allowed and (
+                denied := authorize(rights, request, has_indexes) or self._extension.authorize(request, rights)
+            ):
                 response = denied
             elif kind in OPERATION_TYPES:
                 response = execute(view, request)  # type: ignore[arg-type]
@@ -335,9 +344,15 @@ class Applier:
             return codec.encode_result(DoneResult(view.revision))
         if isinstance(request, model.RaiseVersion):
             versions.check_supported(f"entry {state.position.index + 1}", request.version)
+            if view.version < versions.INDEXES_VERSION <= request.version:
+                index_steps.enable(view)
             view.version = max(view.version, request.version)
             return codec.encode_result(DoneResult(view.revision))
         try:
+            if isinstance(request, model.SetIndex):
+                if view.version < versions.INDEXES_VERSION:
+                    return RETRY_LATER
+                return codec.encode_result(index_steps.set_index(view, request))
             if isinstance(request, AccessRequest):
                 check_not_reserved(request, self._extension.prefix)
                 view.access = view.access.with_change(request, state.sessions.now_ms, view.revision)
@@ -402,6 +417,9 @@ class Applier:
         for expired in state.leases.iter_expired(now_ms, view.leases):
             deleted += txn.end_lease(view, expired.id)
             count += 1
+            if view.leases.find(expired.id) is not None:
+                state.leases.expire_again(expired)
+                break
             if count >= EXPIRED_PER_ENTRY_MAX or deleted >= EXPIRED_RECORDS_PER_ENTRY_MAX or view.budget.is_exhausted:
                 break
         if not count:
@@ -412,10 +430,10 @@ class Applier:
         return DoneResult(view.revision, count)
 
 
-def authorize(rights: Rights, request: model.Mutation | model.Read) -> bytes | None:
+def authorize(rights: Rights, request: model.Mutation | model.Read, has_indexes: bool = True) -> bytes | None:
     """Return an encoded error if `rights` do not permit the request, otherwise None."""
     try:
-        rights.check(request)
+        rights.check(request, has_indexes)
     except Refused as error:
         return txn.encode_error(error)
     return None

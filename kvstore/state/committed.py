@@ -8,6 +8,7 @@ import msgspec
 
 from kvstore.protocol import model, versions
 from kvstore.protocol.errors import StartupError
+from kvstore.protocol.indexes import CATALOG
 from kvstore.state.access.keys import (
     Access,
     last_change,
@@ -17,6 +18,7 @@ from kvstore.state.budget import BYTES_PER_US
 from kvstore.state.export import Export
 from kvstore.state.extension import Extension
 from kvstore.state.feed import Feed
+from kvstore.state.indexes.catalog import Catalog
 from kvstore.state.leases import Leases
 from kvstore.state.mvcc import Records, Retention
 from kvstore.state.sessions import Sessions
@@ -66,6 +68,8 @@ class CommittedState:
             self.access_change = last_change(storage)
             self.backups = BackupNotes.load(storage)
             self.records = Records(storage, position, epochs, retention)
+            if self.version >= versions.INDEXES_VERSION:
+                self.records.indexes = Catalog(self.records.get(CATALOG))
             self.position = extension.load(position, self.records)
         except (msgspec.DecodeError, ValueError, KeyError) as error:
             storage.close()

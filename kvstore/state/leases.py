@@ -155,7 +155,7 @@ class Leases:
     def iter_expired(self, log_time_ms: int, changes: LeaseChanges) -> Iterator[Lease]:
         """Yield expired leases in deadline order, taking the current entry's `changes` into account.
 
-        The caller must remove each lease before advancing the iterator.
+        The caller must remove each lease before advancing the iterator, or else pass it to `expire_again`.
         """
         while self.expiry_due(log_time_ms):
             lease = changes.find(self._deadlines.pop())
@@ -163,6 +163,9 @@ class Leases:
                 self._deadlines.add(lease.deadline_ms, lease.id)  # renewed earlier in this entry
             elif lease is not None:
                 yield lease
+
+    def expire_again(self, lease: Lease) -> None:
+        self._deadlines.add(lease.deadline_ms, lease.id)
 
     def renewals(self, since_ms: int, after_id: int, limit: int) -> tuple[list[model.Renewal], bool]:
         """Return the first `limit` renewals after (`since_ms`, `after_id`), and whether more follow. May pause."""

@@ -30,6 +30,7 @@ from msgspec import Struct
 from kvstore.protocol import defaults
 from kvstore.state.access.keys import Access
 from kvstore.state.budget import BYTES_PER_US, Budget, Pairs
+from kvstore.state.indexes.catalog import DISABLED
 from kvstore.state.leases import LeaseChanges, Leases
 from kvstore.state.storage import layout
 from kvstore.state.storage.layout import (
@@ -117,6 +118,10 @@ def _no_charge(_cost_us: int) -> None:
     pass
 
 
+Pending = dict[bytes, bytes | None]
+"""Packed records by key, with None for a key that is deleted or missing."""
+
+
 class Change(Struct, gc=False):
     """The current entry's net change to one key.
 
@@ -146,6 +151,7 @@ class Records:
         "checksum",
         "compacted_revision",
         "epochs",
+        "indexes",
         "records_bytes",
         "revision",
     )
@@ -159,6 +165,7 @@ class Records:
         self.revision = position.revision
         self.compacted_revision = position.compacted_revision
         self.epochs = epochs
+        self.indexes = DISABLED
         self._first_revisions = [epoch.first_revision for epoch in epochs]
         self._hot: dict[bytes, bytes] = {}
         self._cold: dict[bytes, bytes] = {}
@@ -523,6 +530,7 @@ class Records:
         """Merge an entry's changes once the batch filled by `prepare` has been written."""
         self.absent.clear()
         self.records_bytes = records_bytes
+        self.indexes = overlay.indexes
         if epochs is not self.epochs:
             self.epochs = epochs
             self._first_revisions = list(map(_get_first_revision, epochs))
@@ -622,6 +630,7 @@ class Overlay:
         "compacted_revision",
         "events",
         "get",
+        "indexes",
         "leases",
         "revision",
         "version",
@@ -630,6 +639,7 @@ class Overlay:
     def __init__(self, base: Records, leases: Leases, access: Access, version: int, *, is_entry: bool = False) -> None:
         self._base = base
         self.access = access
+        self.indexes = base.indexes
         self.leases = LeaseChanges(leases, version)
         self._base_revision = base.revision
         self.revision = base.revision

@@ -16,6 +16,7 @@ from kvstore.protocol import codec, model
 from kvstore.protocol.counter import parse_number
 from kvstore.protocol.digests import RecordsHash
 from kvstore.protocol.errors import Refused
+from kvstore.protocol.indexes import entries_of
 from kvstore.protocol.model import (
     Range,
     RangeResult,
@@ -26,7 +27,8 @@ from kvstore.protocol.model import (
     TxnResult,
 )
 from kvstore.state.budget import BYTES_PER_US, LARGE_RECORD_BYTES, Budget, Pairs
-from kvstore.state.mvcc import Overlay
+from kvstore.state.indexes.reads import scan_index, scan_records
+from kvstore.state.mvcc import Overlay, Pending
 from kvstore.state.storage.layout import (
     HEADER_BYTES,
     unpack_header,
@@ -53,7 +55,6 @@ HEADER_INDEX = {Target.CREATE_REVISION: 1, Target.MOD_REVISION: 2, Target.VERSIO
 _VALUE = Target.VALUE  # enum member lookup is slow in Python 3.11
 
 _encode = codec.encode_result
-Pending = dict[bytes, bytes | None]
 
 
 def read_point(revision: int, key: bytes, packed: bytes | None) -> bytes:
@@ -118,6 +119,18 @@ def read_digest(view: Overlay, request: model.Digest) -> bytes:
     return _encode(model.DigestResult(revision, hasher.digest(), count, last))
 
 
+def read_index(view: Overlay, request: model.ReadIndex) -> bytes:
+    """Return an encoded page of an index. Its `count` is the number of its records. Raises `Refused`."""
+    _check_readable(view, request.revision, view.revision)
+    status = view.indexes.ready.get(entries_of(request.start))
+    if status is None or 0 < request.revision < status.changed_at:
+        raise Refused("this index was not complete at the revision that was read: read again", code="index_missing")
+    revision = 0 if request.revision == view.revision else request.revision
+    pairs = scan_index(view, request.start, request.end, request.reverse, revision)
+    page = fill_page(Range(request.start, request.end, request.limit), pairs, model.SCANNED_MAX, model.INT64_MAX)
+    return _encode(RangeResult(view.revision, page.records, len(page.records), page.next is not None))
+
+
 def _check_readable(view: Overlay, revision: int, newest: int) -> None:
     if revision > newest:
         raise Refused(f"revision {revision} is in the future; the newest is {newest}", code="revision_in_future")
@@ -157,12 +170,9 @@ def read_range(view: Overlay, request: Range, pending: Pending | None) -> RangeR
             return RangeResult(revision, (), 1)
         return RangeResult(revision, (unpack_record(start, packed, request.keys_only),), 1)
     view.budget.begin()
-    if is_current:
-        pairs = view.scan(start, end, request.reverse, pending)
-    else:
-        if pending is not None:
-            view.budget.count_past_range()
-        pairs = view.scan_at(start, end, read_revision, request.reverse)
+    if pending is not None and not is_current:
+        view.budget.count_past_range()
+    pairs = scan_records(view, start, end, request.reverse, pending, 0 if is_current else read_revision)
     if request.count_only:
         return _count_range(revision, view.budget, pairs, pending is None)
     if request.sort is not SortBy.KEY:

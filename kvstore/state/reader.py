@@ -75,14 +75,29 @@ class Reader:
             return codec.encode_result(model.RevokedList(dict(sorted(state.access.revoked.items()))))
         elif isinstance(request, model.CountSizes):
             return codec.encode_result(count_page(self._read_view(), request))
-        elif isinstance(request, model.Digest):
-            return self._read_digest(request)
+        elif isinstance(request, (model.Digest, model.ReadIndex)):
+            return self._read_page(request)
         elif not is_read_only(request):  # type: ignore[arg-type]
             return txn.encode_error(Refused("a read may contain only ranges; send this transaction as a write"))
         return txn.execute(self._read_view(), request)  # type: ignore[arg-type]  # exports use `start_export`
 
-    def _read_digest(self, request: model.Digest) -> bytes:
+    def list_indexes(self, credential_id: int) -> bytes:
+        """Return the encoded list of the indexes whose collections the client may read."""
+        state = self._state
+        rights = state.access.rights(credential_id)
+        if rights is None:
+            return UNAUTHENTICATED
+        statuses = [
+            status
+            for status in state.records.indexes.statuses.values()
+            if rights.reads.contains(status.prefix, model.prefix_end(status.prefix))
+        ]
+        return codec.encode_result(model.IndexList(state.position.revision, tuple(statuses)))
+
+    def _read_page(self, request: model.Digest | model.ReadIndex) -> bytes:
         try:
+            if isinstance(request, model.ReadIndex):
+                return ranges.read_index(self._read_view(), request)
             return ranges.read_digest(self._read_view(), request)
         except Refused as error:
             return txn.encode_error(error)

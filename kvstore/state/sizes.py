@@ -5,6 +5,7 @@ from __future__ import annotations
 from kvstore.protocol import model
 from kvstore.protocol.keys import part_end
 from kvstore.state.budget import BYTES_PER_US
+from kvstore.state.indexes.reads import scan_records
 from kvstore.state.mvcc import Overlay
 from kvstore.state.storage.layout import HEADER_BYTES
 from kvstore.work import pace
@@ -19,7 +20,7 @@ def count_page(view: Overlay, request: model.CountSizes) -> model.SizesPage:
     offset = request.prefix_bytes
     groups: dict[bytes, list[int]] = {}
     read_bytes = 0
-    for record_count, (key, packed) in enumerate(view.scan(request.start, request.end)):
+    for record_count, (key, packed) in enumerate(scan_records(view, request.start, request.end)):
         end = part_end(key[: offset + _GROUP_BYTES_MAX], offset)
         group = key[offset:end] if end is not None and end < len(key) else b""
         if (

@@ -22,6 +22,7 @@ from typing import NamedTuple, assert_never
 from kvstore.protocol import codec, model
 from kvstore.protocol.counter import apply_add
 from kvstore.protocol.errors import Refused, Unavailable
+from kvstore.protocol.indexes import ENTRIES, entries_of
 from kvstore.protocol.model import (
     Add,
     AddResult,
@@ -44,12 +45,13 @@ from kvstore.protocol.model import (
     append_key,
 )
 from kvstore.state.budget import LARGE_RECORD_BYTES, retry_later_error
+from kvstore.state.indexes.reads import scan_index, scan_records
+from kvstore.state.indexes.upkeep import derive, first_to_expire
 from kvstore.state.leases import SHARED_IDS, LeaseMoves, lease_not_found
-from kvstore.state.mvcc import Overlay
+from kvstore.state.mvcc import Overlay, Pending
 from kvstore.state.ranges import (
     HEADER_INDEX,
     RECORD_OVERHEAD_BYTES,
-    Pending,
     count_read,
     read_range,
     result_too_large,
@@ -81,8 +83,10 @@ def execute(view: Overlay, request: Operation) -> bytes:
     """
     kind = type(request)
     try:
-        if kind is Put and not (request.lease and _may_be_shared(request.lease)):  # type: ignore[union-attr]
-            return _encode(_execute_put(view, request))  # type: ignore[arg-type]
+        if type(request) is Put and not (
+            (request.lease and _may_be_shared(request.lease)) or request.key.startswith(view.indexes.prefixes)
+        ):
+            return _encode(_execute_put(view, request))
         view.budget.next_request()
         if kind is Txn:
             return _execute_txn(view, request)  # type: ignore[arg-type]
@@ -166,19 +170,26 @@ def count_replaced(view: Overlay, key: bytes, before: bytes) -> None:
 def end_lease(view: Overlay, lease_id: int) -> int:
     """Delete a lease and its records in one revision, and return the number of records.
 
+    A shared lease remains if it has too many index entries for one revision.
+
     Raises `Refused(lease_not_found)`, or `Unavailable(overloaded)` if the entry has no budget left.
     """
     keys = view.leases.attached_keys(lease_id)
     view.budget.begin()
+    if lease_id in SHARED_IDS and not view.leases.require(lease_id).owner:
+        keys = first_to_expire(view, keys)
     replaced: Pending = {}
     size_bytes = 0
     for key in paced(keys, _OPERATION_COST_US):
         before = replaced[key] = view.get(key)
         assert before is not None, f"{key!r} is attached to lease {lease_id}, but does not exist"
         size_bytes += len(key) + len(before)
-    view.write(dict.fromkeys(keys), replaced)
-    view.budget.end_lease(len(keys), size_bytes)
-    view.leases.remove(lease_id)
+    writes: Pending = dict.fromkeys(keys)
+    derive(view, writes, replaced, pace)  # an expiry cannot be rejected for its work
+    view.write(writes, replaced)
+    view.budget.end_lease(len(writes), size_bytes)
+    if not view.leases.key_count(lease_id):
+        view.leases.remove(lease_id)
     return len(keys)
 
 
@@ -367,7 +378,7 @@ class _Executor:
                 count_replaced(view, delete.start, before)
         else:
             view.budget.begin()
-            pairs = list(view.budget.track_replaced(view.scan(delete.start, delete.end, False, writes)))
+            pairs = list(view.budget.track_replaced(scan_records(view, delete.start, delete.end, False, writes)))
         for key, before in paced(pairs, 1):
             if key in writes:
                 raise _append_conflict(key)
@@ -401,6 +412,7 @@ class _Executor:
             raise result_too_large()
 
     def finish(self) -> None:
+        derive(self._view, self._writes, self._before, self._view.budget.work.spend)
         if self._lease_moves is not None:
             self._lease_moves.finish()
         self._view.write(self._writes, self._before)
@@ -507,14 +519,19 @@ def evaluate_compare(view: Overlay, compare: Compare) -> bool:
             return operand == unpack_header(packed)[HEADER_INDEX[target]]
     if isinstance(operand, bytes) is not (target is _VALUE):
         raise Refused("a compare on VALUE takes bytes, any other a number", code="invalid_request")
+    is_on_index = compare.key.startswith(ENTRIES) and bool(view.indexes.prefixes)
+    if is_on_index and entries_of(compare.key) not in view.indexes.ready:
+        return False
     if compare.end is None:
+        if is_on_index:
+            return True
         packed = view.get(compare.key)
         if packed is None:
             return target is not _VALUE and _satisfies(0, operand, compare.relation)
         count_read(view, compare.key, packed)
         return _satisfies(target_value(packed, target), operand, compare.relation)
     view.budget.begin()
-    pairs = view.budget.track_scanned(view.scan(compare.key, compare.end))
+    pairs = view.budget.track_scanned((scan_index if is_on_index else scan_records)(view, compare.key, compare.end))
     if target is Target.COUNT:
         return _satisfies(sum(1 for _ in pairs), operand, compare.relation)
     return all(_satisfies(target_value(packed, target), operand, compare.relation) for _, packed in pairs)

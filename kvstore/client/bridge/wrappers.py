@@ -11,11 +11,12 @@ from typing import Any, Concatenate, Generic, ParamSpec, Protocol, TypeVar
 
 from kvstore.client.bridge.client_thread import ClientThread
 from kvstore.client.collections.collection import TransactionCollection
+from kvstore.client.collections.lookups import TransactionLookup
 from kvstore.client.transactions.transaction import Transaction
 
 P = ParamSpec("P")
 T = TypeVar("T")
-Reader = TypeVar("Reader", bound=Transaction | TransactionCollection[Any])
+Reader = TypeVar("Reader", bound=Transaction | TransactionCollection[Any] | TransactionLookup[Any])
 Wrapped = TypeVar("Wrapped")
 Wrapped_co = TypeVar("Wrapped_co", covariant=True)
 Func = TypeVar("Func", bound=Callable[..., Any])

@@ -4,13 +4,17 @@ from __future__ import annotations
 
 import asyncio
 import inspect
-from collections.abc import Callable, Iterable
-from typing import Any, Literal
+from collections.abc import Callable, Iterable, Mapping
+from typing import Any, Literal, TypeVar
 
 from kvstore.protocol.keys import Key, KeyPart, Value, key_bytes, value_bytes
 from kvstore.protocol.model import LEASE_TTL_MS_MAX, LEASE_TTL_MS_MIN, Compare, Record, prefix_end
 
+_K = TypeVar("_K")
+_V = TypeVar("_V")
+
 Level = Literal["linearizable", "local"]
+Pairs = Mapping[_K, _V] | Iterable[tuple[_K, _V]]
 
 # Longer than any caller would wait, but finite so that an abandoned call is eventually cleaned up.
 TIMEOUT_MAX_S = 3600.0
@@ -149,3 +153,13 @@ def validate_wait(wait_s: float | None) -> float | None:
 def _check_number(name: str, value: object) -> None:
     if isinstance(value, bool) or not isinstance(value, (int, float)):
         raise TypeError(f"{name} must be a number, not {type(value).__name__}")
+
+
+def iter_pairs(items: Pairs[_K, _V]) -> Iterable[tuple[_K, _V]]:
+    return items.items() if isinstance(items, Mapping) else items
+
+
+def check_limit(limit: int, minimum: int = 0) -> None:
+    check_int("limit", limit)
+    if limit < minimum:
+        raise ValueError(f"limit must be at least {minimum}" if minimum else "limit must not be negative")

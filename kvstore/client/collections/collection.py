@@ -9,14 +9,15 @@ from collections.abc import AsyncIterator, Iterable, Sequence
 from functools import cached_property
 from typing import Generic, Protocol, TypeVar, overload
 
-from kvstore.client.checks.arguments import Level, encode_keys, resolve_lease
+from kvstore.client.checks.arguments import Level, Pairs, encode_keys, resolve_lease
 from kvstore.client.checks.async_with import AsyncOnlyContext
+from kvstore.client.collections.layout import Item, ItemKey, Layout
+from kvstore.client.collections.lookups import IndexClient, Lookup, TransactionLookup
 from kvstore.client.collections.pages import PAGE_RECORDS, Page
-from kvstore.client.collections.values import ValueCodec
 from kvstore.client.coordination.watch import Watch
 from kvstore.client.transactions.transaction import Transaction
-from kvstore.protocol.errors import RecordMismatch
-from kvstore.protocol.keys import Key, KeyPart, Position, key_bytes, key_parts, show_key
+from kvstore.protocol.indexes import StoredIndex
+from kvstore.protocol.keys import Key, KeyPart, show_key
 from kvstore.protocol.model import (
     Add,
     AddResult,
@@ -32,7 +33,6 @@ from kvstore.protocol.model import (
     Range,
     Record,
     absent,
-    key_after,
     prefix_end,
     present,
     unchanged,
@@ -41,11 +41,8 @@ from kvstore.protocol.model import (
 T = TypeVar("T")
 Default = TypeVar("Default")
 
-ItemKey = KeyPart | tuple[KeyPart, ...]
-"""A key inside a collection: text, bytes, an integer, a UUID, or a tuple of these. `7` and `(7,)` are the same key."""
 
-
-class CollectionClient(Protocol):
+class CollectionClient(IndexClient, Protocol):
     """The subset of `Client` that a collection uses."""
 
     async def put(
@@ -67,112 +64,29 @@ class CollectionClient(Protocol):
     async def get_many(self, keys: list[bytes], *, level: Level, timeout: float | None) -> Sequence[Record | None]: ...
 
     async def page(
-        self, *, prefix: Key, limit: int, cursor: str | None, reverse: bool, level: Level, timeout: float | None
+        self,
+        *,
+        prefix: Key,
+        start: Key,
+        end: Key,
+        limit: int,
+        cursor: str | None,
+        reverse: bool,
+        level: Level,
+        timeout: float | None,
     ) -> Page[Record]: ...
 
     def scan(
-        self, start: Key, end: Key, *, revision: int, reverse: bool, level: Level, timeout: float | None
+        self, start: Key, end: Key, *, limit: int, revision: int, reverse: bool, level: Level, timeout: float | None
     ) -> AsyncIterator[Record]: ...
 
     def watch(
         self, *, prefix: Key, from_revision: int, fingerprint: Fingerprint | None, prev: bool, timeout: float | None
     ) -> Watch: ...
 
+    async def _put_many(self, puts: Iterable[Put], timeout: float | None) -> int: ...
 
-class Layout(Generic[T]):
-    """A collection's prefix, and the encoding of its keys and values."""
-
-    def __init__(self, name: ItemKey, kind: object) -> None:
-        self.parts = _as_tuple(name)
-        if not self.parts or Position in map(type, self.parts):
-            raise ValueError(
-                f"the name of a collection must be a string, bytes, an integer or a tuple of these, not {name!r}"
-            )
-        self.prefix = key_bytes(self.parts, "name")
-        self.values: ValueCodec[T] = ValueCodec(kind)
-
-    def key(self, key: ItemKey) -> bytes:
-        if key == ():
-            raise ValueError("the key must not be an empty tuple")
-        return self.full_prefix(key)
-
-    def full_prefix(self, prefix: ItemKey) -> bytes:
-        return key_bytes(self.parts + _as_tuple(prefix))
-
-    def encode_put(self, key: ItemKey, value: T) -> tuple[bytes, bytes]:
-        full_key = self.key(key)
-        return full_key, self.values.encode(full_key, value)
-
-    def encode_append(self, prefix: ItemKey, value: T) -> tuple[bytes, bytes]:
-        if Position in map(type, _as_tuple(prefix)):
-            raise ValueError(
-                "a Position must be the last part of a key: in a prefix, pass its revision and number as separate parts"
-            )
-        full_prefix = self.full_prefix(prefix)
-        return full_prefix, self.values.encode(full_prefix, value)
-
-    def counter_key(self, key: ItemKey) -> bytes:
-        if self.values.kind is not int:
-            raise TypeError(f"add() requires a collection of int, not of {self.values.name}")
-        return self.key(key)
-
-    def bounds(
-        self, prefix: ItemKey, start: ItemKey | None, after: ItemKey | None, end: ItemKey | None, reverse: bool
-    ) -> tuple[bytes, bytes]:
-        """Return the key range that satisfies all four filters, clamped to the collection."""
-        low = self.full_prefix(prefix)
-        high = prefix_end(low)
-        if start is not None:
-            low = max(low, self.full_prefix(start))
-        if after is not None and reverse:
-            high = min(high, self.full_prefix(after))
-        elif after is not None:
-            low = max(low, key_after(self.full_prefix(after)))
-        if end is not None:
-            high = min(high, self.full_prefix(end))
-        return low, max(low, high)
-
-    def item_key(self, key: bytes) -> ItemKey:
-        try:
-            parts = key_parts(key)[len(self.parts) :]
-        except ValueError:
-            message = f"the key {show_key(key)} is in the collection {show_key(self.prefix)}, but is not a tuple"
-            raise RecordMismatch(f"{message}: delete the record", key=key) from None
-        return parts[0] if len(parts) == 1 else parts
-
-    def value(self, record: Record | None) -> T | None:
-        return None if record is None else self.values.decode(record)
-
-
-def _as_tuple(key: ItemKey) -> tuple[KeyPart, ...]:
-    return key if isinstance(key, tuple) and not isinstance(key, Position) else (key,)
-
-
-class Item(Generic[T]):
-    """One record of a collection, with its `key`, `value` and `revision`."""
-
-    def __init__(self, layout: Layout[T], record: Record) -> None:
-        self._layout = layout
-        self.record = record
-        """The raw record."""
-
-    @property
-    def key(self) -> ItemKey:
-        """The key inside the collection: a single part, or a tuple of several."""
-        return self._layout.item_key(self.record.key)
-
-    @cached_property
-    def value(self) -> T:
-        """The value. Raises `RecordMismatch` if the record does not match the type of the collection."""
-        return self._layout.values.decode(self.record)
-
-    @property
-    def revision(self) -> int:
-        """The revision of the last write, for `Collection.unchanged`."""
-        return self.record.mod_revision
-
-    def __repr__(self) -> str:
-        return f"<Item {show_key(self.record.key)}: {self.record.value[:200]!r}>"
+    async def _build_index(self, index: StoredIndex, timeout: float | None) -> None: ...
 
 
 class Change(Generic[T]):
@@ -299,6 +213,12 @@ class Collection(BaseCollection[T]):
         """Set `key` to `value`. With `ttl`, the record expires after that many seconds. Returns the `revision`."""
         return await self._client.put(*self._layout.encode_put(key, value), ttl=ttl, lease=lease, timeout=timeout)
 
+    async def put_many(
+        self, items: Pairs[ItemKey, T], *, ttl: float | None = None, timeout: float | None = None
+    ) -> int:
+        """Write a mapping, or any iterable of (key, value), in batches. Returns the number of items."""
+        return await self._client._put_many(self._layout.encode_many(items, resolve_lease(0, ttl)), timeout)
+
     async def append(
         self, value: T, *, prefix: ItemKey = (), ttl: float | None = None, lease: int = 0, timeout: float | None = None
     ) -> ItemKey:
@@ -372,18 +292,22 @@ class Collection(BaseCollection[T]):
         start: ItemKey | None = None,
         after: ItemKey | None = None,
         end: ItemKey | None = None,
+        limit: int = 0,
         reverse: bool = False,
         revision: int = 0,
         level: Level = "linearizable",
         timeout: float | None = None,
     ) -> AsyncIterator[Item[T]]:
-        """Iterate in key order over a snapshot of the items.
+        """Iterate in key order over a snapshot of up to `limit` items, or of all if it is 0.
 
-        The arguments are filters. A key must start with `prefix`, and be at least `start` and less than `end`. It must
-        also follow `after` in the direction of the scan, so pass the last key that you received to continue.
+        A key must start with `prefix`. `start` and `end` (exclusive) bound its next part, or as a longer tuple, the
+        whole key. It must also follow `after` in the direction of the scan, so pass the last key that you received to
+        continue.
         """
         low, high = self._layout.bounds(prefix, start, after, end, reverse)
-        records = self._client.scan(low, high, revision=revision, reverse=reverse, level=level, timeout=timeout)
+        records = self._client.scan(
+            low, high, limit=limit, revision=revision, reverse=reverse, level=level, timeout=timeout
+        )
         async for record in records:
             yield Item(self._layout, record)
 
@@ -391,16 +315,30 @@ class Collection(BaseCollection[T]):
         self,
         *,
         prefix: ItemKey = (),
+        start: ItemKey | None = None,
+        end: ItemKey | None = None,
         limit: int = PAGE_RECORDS,
         cursor: str | None = None,
         reverse: bool = False,
         level: Level = "linearizable",
         timeout: float | None = None,
     ) -> Page[Item[T]]:
-        """Return up to `limit` items in key order. Pass the returned `cursor` to get the next page."""
+        """Return up to `limit` items in key order. Pass the returned `cursor` to get the next page.
+
+        See `scan` for `prefix`, `start` and `end`.
+        """
         full_prefix = self._layout.full_prefix(prefix)
+        after_prefix = prefix_end(full_prefix)
+        low, high = (min(bound, after_prefix) for bound in self._layout.bounds(prefix, start, None, end, reverse))
         page = await self._client.page(
-            prefix=full_prefix, limit=limit, cursor=cursor, reverse=reverse, level=level, timeout=timeout
+            prefix=full_prefix,
+            start=low,
+            end=high,
+            limit=limit,
+            cursor=cursor,
+            reverse=reverse,
+            level=level,
+            timeout=timeout,
         )
         return Page(tuple([Item(self._layout, record) for record in page.records]), page.cursor, page.revision)
 
@@ -420,6 +358,23 @@ class Collection(BaseCollection[T]):
         )
         return CollectionWatch(watch, self._layout)
 
+    def by(self, index: str) -> Lookup[T]:
+        """Return the collection in the order of a declared index: `await transfers.by("ref").get("psp-7")`."""
+        return Lookup(self._client, self._layout, index)
+
+    async def build_indexes(self, *, timeout: float | None = None) -> None:
+        """Build the declared indexes that the store lacks, and wait until they are complete.
+
+        Call this when the program starts. Otherwise the first call that needs an index builds it, within its own
+        timeout. Other clients can write meanwhile, and an interrupted build resumes. `timeout` applies to each step,
+        and the `kvstore` logger reports the progress of a long build.
+
+        Raises `NotUnique` or `RecordMismatch` for a record that does not fit, and `Refused` with the code
+        `index_changed` if the store has another index of that name.
+        """
+        for index in self._layout.indexes.values():
+            await self._client._build_index(index, timeout)
+
     def within(self, txn: Transaction) -> TransactionCollection[T]:
         """Return a view of the collection bound to `txn`: `orders.within(txn).put(7, order)`."""
         if not isinstance(txn, Transaction):
@@ -433,6 +388,10 @@ class TransactionCollection(Generic[T]):
     def __init__(self, txn: Transaction, layout: Layout[T]) -> None:
         self._txn = txn
         self._layout = layout
+
+    def by(self, index: str) -> TransactionLookup[T]:
+        """Return the collection in the order of a declared index, as the transaction sees it."""
+        return TransactionLookup(self._txn, self._layout, index)
 
     @overload
     async def get(self, key: ItemKey, default: None = None) -> T | None: ...

@@ -13,10 +13,12 @@ from typing import Generic, TypeVar
 
 from msgspec import Struct
 
-from kvstore.protocol.keys import KEY_BYTES_MAX
+from kvstore.protocol.keys import KEY_BYTES_MAX, Key, key_bytes
 from kvstore.protocol.model import key_after, prefix_end
 
 PAGE_RECORDS = 100  # the default page size
+# A thousand small records take about 100 KiB. Pages of large records are truncated at the 1 MiB result limit.
+SCAN_PAGE_RECORDS = 1000
 
 _Item = TypeVar("_Item")
 _CHECKSUM_BYTES = 4
@@ -49,3 +51,14 @@ def page_bounds(prefix: bytes, cursor: str | None, reverse: bool) -> tuple[bytes
     if not last_key or not bound or len(last_key) > KEY_BYTES_MAX or cursor != cursor_after(prefix, last_key, reverse):
         raise ValueError("invalid cursor for this prefix and order: start again without a cursor")
     return (prefix, bound) if reverse else (bound, prefix_end(prefix))
+
+
+def narrow_bounds(prefix: bytes, low: bytes, high: bytes, start: Key | None, end: Key | None) -> tuple[bytes, bytes]:
+    """Return the part of a range that is within `start` and `end`. Raises `ValueError` if they are outside `prefix`."""
+    first = prefix if start is None else key_bytes(start, "start")
+    last = (b"" if end is None else key_bytes(end, "end")) or prefix_end(prefix)
+    if not all(bound.startswith(prefix) or bound == prefix_end(prefix) for bound in (first, last)):
+        raise ValueError("start and end must be whole keys that start with the prefix")
+    low = max(low, first)
+    high = min(filter(None, (high, last)), default=b"")  # as a bound, b"" means all keys
+    return low, max(low, high) if high else high

@@ -26,6 +26,7 @@ from kvstore.client.transport.pool import Route
 from kvstore.client.transport.session import WriteCall
 from kvstore.protocol import codec
 from kvstore.protocol.errors import Conflict, KvError, Refused, Unavailable
+from kvstore.protocol.indexes import source_range
 from kvstore.protocol.intents import (
     HOLD_MS_MAX,
     INTENT_BYTES_MAX,
@@ -166,15 +167,16 @@ class RetryState:
             return False
         submitter = self._client._submitter
         state = submitter.loop_state()
+        # The leader does not know which index entries a write changes, so an intent covers their whole collection.
+        spans = [source_range(compare.key, compare.end) for compare in failed_commit.compare]
         # An intent on a key that the body writes with `kv.txn` would block the body itself.
-        is_written_outside = attempt._plain_reads.is_written_outside
-        compares = [compare for compare in failed_commit.compare if not is_written_outside(compare)]
-        ranges = {compare.key: compare.end for compare in compares if compare.end is not None}
+        spans = [span for span in spans if not attempt._plain_reads.is_written_outside(*span)]
+        ranges = {start: end for start, end in spans if end is not None}
         starts = _truncate_keys(ranges, INTENT_RANGES_MAX, lambda start: len(start) + len(ranges[start]))
         self._intent = IntentBegin(
             state.sessions.id,
             state.pool.next_id(),
-            _truncate_keys((compare.key for compare in compares if compare.end is None), INTENT_KEYS_MAX),
+            _truncate_keys((key for key, end in spans if end is None), INTENT_KEYS_MAX),
             tuple((start, ranges[start]) for start in starts),
             _truncate_keys(written_keys(failed_commit), INTENT_KEYS_MAX),
             min(int(wait_s * 1000) + 1, WAIT_MS_MAX),

@@ -13,6 +13,7 @@ from collections.abc import Awaitable, Callable, Container, Iterable, Iterator
 from itertools import chain
 from typing import NamedTuple, cast
 
+from kvstore.protocol.indexes import ENTRIES
 from kvstore.protocol.model import (
     SCANNED_BYTES_MAX,
     SCANNED_MAX,
@@ -151,6 +152,8 @@ class PlainReads:
         for seen in dict.fromkeys(self._all):
             if (seen.mod_revision or seen.revision) <= revision <= seen.revision:
                 continue
+            if seen.start.startswith(ENTRIES):  # only a condition can check a range of an index
+                return False
             spans = [_Span(seen.start, seen.end)]
             if await _mod_revisions(read_at, spans, revision) != await _mod_revisions(read_at, spans, seen.revision):
                 return False
@@ -160,10 +163,10 @@ class PlainReads:
         """Return whether `key` is a key, or the start of a range, that was read."""
         return any(span.start == key for span in self._seen)
 
-    def is_written_outside(self, compare: Compare) -> bool:
-        """Return whether `kv.txn` wrote a single key that `compare` covers. Range deletes never wait for intents."""
+    def is_written_outside(self, start: bytes, end: bytes | None) -> bool:
+        """Return whether `kv.txn` wrote a single key in this range. Range deletes never wait for intents."""
         writes = chain.from_iterable(self._own_writes.values())
-        return any(write.end is None and in_range(write.start, compare.key, compare.end) for write in writes)
+        return any(write.end is None and in_range(write.start, start, end) for write in writes)
 
     async def conditions(self, written_keys: Container[bytes], read_at: ReadAt) -> list[Compare]:
         """Return the conditions that hold unless someone else has changed what was read."""

@@ -37,6 +37,7 @@ from msgspec.structs import replace
 from kvstore.client.blocks import Block, enclosing
 from kvstore.client.checks.arguments import (
     check_int,
+    check_limit,
     default_record,
     encode_delete_prefix,
     encode_keys,
@@ -48,6 +49,7 @@ from kvstore.client.transactions.plain_reads import PLAIN_READ_ADVICE, PlainRead
 from kvstore.client.transactions.sharing import Sharing
 from kvstore.protocol.counter import apply_add, combine, rejected_sum
 from kvstore.protocol.errors import ConditionFailed, Conflict, InternalError, KvError, Refused
+from kvstore.protocol.indexes import source_range
 from kvstore.protocol.keys import Key, Value, key_bytes, show_key
 from kvstore.protocol.limits import payload_bytes, request_too_large
 from kvstore.protocol.model import (
@@ -63,6 +65,7 @@ from kvstore.protocol.model import (
     Put,
     Range,
     RangeResult,
+    ReadIndex,
     Record,
     Txn,
     TxnResult,
@@ -74,7 +77,7 @@ from kvstore.protocol.model import (
 )
 from kvstore.system.cancellation import clean_up
 
-Read = Callable[[Range, "float | None"], Awaitable[RangeResult]]
+Read = Callable[[Range | ReadIndex, "float | None"], Awaitable[RangeResult]]
 Commit = Callable[[Txn, "float | None"], Awaitable[TxnResult]]
 FindChanged = Callable[[list[Compare], "float | None"], Awaitable["bytes | None"]]
 
@@ -126,6 +129,7 @@ class Transaction(AsyncOnlyContext):
         "_enclosing",
         "_find_changed",
         "_first_read_at",
+        "_index_entries",
         "_kept_locks",
         "_lock",
         "_lock_conditions",
@@ -170,7 +174,8 @@ class Transaction(AsyncOnlyContext):
         self._state = "new"
         self._point_reads: dict[bytes, Record | None] = {}  # validated key by key
         self._range_records: dict[bytes, Record] = {}  # validated through their ranges
-        self._ranges: list[Seen] = []
+        self._ranges: dict[Seen, None] = {}
+        self._index_entries: dict[tuple[bytes, Put], bytes] = {}  # saves parsing the buffered puts for each lookup
         self._plain_reads = PlainReads()
         self._blind_spots: set[tuple[bytes, bytes | None]] = set()  # plain reads that missed a buffered write
         self._first_read_at: float | None = None
@@ -250,9 +255,7 @@ class Transaction(AsyncOnlyContext):
         start, end = resolve_range(start, end, prefix)
         if end is None:
             end = key_after(start)
-        check_int("limit", limit)
-        if limit < 0:
-            raise ValueError("limit must not be negative")
+        check_limit(limit)
         base, start, end, more = await self._read_range(start, end, limit, keys_only, reverse)
         self._note_read(start, end)
         merged = self._merge_writes(base, start, end, keys_only, reverse)
@@ -443,7 +446,7 @@ class Transaction(AsyncOnlyContext):
             message += ". It wrote under a lock that had another holder by the commit: take the lock outside it"
         elif key is not None and self._plain_reads.includes(key):
             message += f". The key was not read through `txn`, but {PLAIN_READ_ADVICE}"
-        return Conflict(message, key=key)
+        return Conflict(message, key=key and source_range(key, None)[0])
 
     async def _has_failed_condition(self) -> bool:
         """Return whether a failed commit is due to the caller's conditions, rather than only to a conflict."""
@@ -512,8 +515,8 @@ class Transaction(AsyncOnlyContext):
         self._plain_reads.keep(records)
         with self._lock:
             self._sharing.note_read(seen.start, seen.end)
-            if self._has_written_in(seen.start, seen.end):
-                self._blind_spots.add((seen.start, seen.end))
+            if self._has_written_in(*(source := source_range(seen.start, seen.end))):
+                self._blind_spots.add(source)
 
     def _has_written_in(self, start: bytes, end: bytes | None) -> bool:
         if end is None:
@@ -523,7 +526,7 @@ class Transaction(AsyncOnlyContext):
     def _note_read(self, start: bytes, end: bytes | None) -> None:
         with self._lock:
             self._sharing.note_read(start, end)
-            self._blind_spots.discard((start, end))
+            self._blind_spots.discard(source_range(start, end))
 
     def _note_first_read(self) -> None:
         if self._first_read_at is None:
@@ -567,7 +570,7 @@ class Transaction(AsyncOnlyContext):
             outer._note_plain_read(Seen.of_key(key, self._snapshot or 0, record))
         return record
 
-    async def _fetch(self, request: Range) -> RangeResult:
+    async def _fetch(self, request: Range | ReadIndex) -> RangeResult:
         """Read from the snapshot, which the first read establishes."""
         if self._snapshot == 0:
             # The snapshot is empty. In a request, revision 0 would mean the latest revision.
@@ -581,7 +584,7 @@ class Transaction(AsyncOnlyContext):
             return await self._fetch(request)
         return result
 
-    async def _read_at(self, request: Range) -> RangeResult:
+    async def _read_at(self, request: Range | ReadIndex) -> RangeResult:
         try:
             with self._pending_reads:
                 return await self._read(request, self._timeout)
@@ -618,15 +621,16 @@ class Transaction(AsyncOnlyContext):
                 page_start = key_after(page.records[-1].key)
         if more:
             start, end = (page_end, end) if reverse else (start, page_start)
-        seen = Seen(start, end, self._snapshot or 0, len(records))
-        if seen not in self._ranges:
-            self._ranges.append(seen)
+        self._add_range(Seen(start, end, self._snapshot or 0, len(records)), () if keys_only else records)
+        return records, start, end, more
+
+    def _add_range(self, seen: Seen, records: Iterable[Record]) -> None:
+        """Add a range to the read set, and remember its records."""
+        self._ranges[seen] = None
         for outer in self._enclosing:
             outer._note_plain_read(seen)
-        if not keys_only:
-            for record in records:
-                self._range_records.setdefault(record.key, record)
-        return records, start, end, more
+        for record in records:
+            self._range_records.setdefault(record.key, record)
 
     def _merge_writes(
         self, base: list[Record], start: bytes, end: bytes, keys_only: bool, reverse: bool

@@ -41,6 +41,7 @@ from kvstore.redis.touched import touched_records
 from kvstore.state.access.rights import Rights
 from kvstore.state.budget import BYTES_PER_US, CHANGES_PER_ENTRY_MAX, LARGE_RECORD_BYTES, Budget
 from kvstore.state.extension import ReadContext
+from kvstore.state.indexes.upkeep import derive
 from kvstore.state.mvcc import Overlay, ReadView
 from kvstore.state.ranges import count_read
 from kvstore.state.storage.layout import HEADER_BYTES, unpack_mod_revision
@@ -564,6 +565,7 @@ class _BlockView:
         stored_bytes = size_bytes + sum(map(len, filter(None, self._before.values())))
         if stored_bytes >= _STORED_BYTES_PER_US:
             self.work.spend_atomic(stored_bytes // _STORED_BYTES_PER_US)
+        derive(view, writes, self._before, view.budget.work.spend)  # an admin can choose a root in a collection
         view.budget.written_bytes += size_bytes
         view.write(writes, self._before)
 

@@ -24,6 +24,7 @@ from kvstore.protocol.model import (
     Put,
     Range,
     RunCommands,
+    SetIndex,
     Txn,
     append_key,
     prefix_end,
@@ -67,7 +68,7 @@ def could_forge(request: Mutation) -> bool:
         return _is_redis_key(append_key(request.prefix, 0))  # the appended digits could form a database number
     if isinstance(request, (Put, Add)):
         return _is_redis_key(request.key)
-    if isinstance(request, (Delete, Range, ControlRequest)):
+    if isinstance(request, (Delete, Range, ControlRequest, SetIndex)):
         return False
     assert_never(request)
 

@@ -330,6 +330,8 @@ class Reads:
                 result = self._machine.reader.read(request, self._log_time_ms())
             elif type(request) is model.Report:
                 result = codec.encode_result(self._report(credential_id))
+            elif type(request) is model.ListIndexes:
+                result = self._machine.reader.list_indexes(credential_id)
             elif type(request) is model.Export:
                 result = self._exports.read(request, read.share_owner)
             elif type(request) is model.ReadChanges:

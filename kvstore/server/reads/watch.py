@@ -50,6 +50,7 @@ from msgspec import Raw
 
 from kvstore.protocol import codec, limits, model
 from kvstore.protocol.errors import KvError, Refused, Unavailable
+from kvstore.protocol.indexes import ROOT as INDEX_ROOT
 from kvstore.protocol.keys import KEY_BYTES_MAX
 from kvstore.raft.node import RaftNode
 from kvstore.server.access.authentication import key_revoked_error
@@ -641,6 +642,8 @@ class WatchHub:
                 continue
             change_cursor = change.place
             cursor = change.after
+            if change.key.startswith(INDEX_ROOT):
+                continue
             encoded: dict[bool, bytes] = {}
             for watch in matching(change.key):
                 pace(2)

@@ -16,6 +16,7 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from kvstore.protocol import codec, model
+from kvstore.protocol.indexes import source_range
 from kvstore.state.access.keys import NOBODY, NODE, Access
 from kvstore.system.env import Clock
 
@@ -108,4 +109,6 @@ def _first_key(request: object) -> bytes:
             return key
         case model.Range(start) | model.Delete(start) | model.Digest(start) | model.CountSizes(start):
             return start
+        case model.ReadIndex(start) | model.SetIndex(start):
+            return source_range(start, None)[0]
     return b""

@@ -75,6 +75,8 @@ class Quota:
             growth = self._machine.extension.growth(mutation)
             may_grow = growth != "none"
             only_adds = growth == "only"
+        elif isinstance(mutation, model.SetIndex):
+            may_grow = only_adds = mutation.spec is not None
         else:
             may_grow, only_adds = _may_grow(mutation), _only_adds(mutation)
         has_reserve = self._machine.state.size_bytes < self._quota_bytes * _HARD_LIMIT_RATIO

@@ -7,6 +7,9 @@
 | `Append` | write or append, for the whole prefix |
 | `Add`, `Delete`, or returning the previous record | write and read, because the response reveals the old state |
 | transaction | everything that its conditions and both branches require, whichever branch runs |
+| read an index, or compare a range of it | read, for the whole collection |
+| test whether an index is ready | none |
+| build or drop an index | write and read, for the whole collection |
 | grant a lease | write or append, for at least one prefix |
 | list leases, access keys or revoked certificates; create or report a backup | read, for all keys |
 | run commands | per block: read for the keys of all commands, and write for the keys of write commands |
@@ -28,6 +31,7 @@ from __future__ import annotations
 from bisect import bisect_left, bisect_right
 
 from kvstore.protocol.errors import Refused, describe_denied_range
+from kvstore.protocol.indexes import ENTRIES, entries_of, source_range
 from kvstore.protocol.model import (
     ANYBODY,
     AccessKey,
@@ -43,6 +47,7 @@ from kvstore.protocol.model import (
     KeepLease,
     KeepSession,
     ListAccess,
+    ListIndexes,
     ListLeases,
     ListRevoked,
     NoteBackup,
@@ -50,19 +55,22 @@ from kvstore.protocol.model import (
     Put,
     Range,
     ReadChanges,
+    ReadIndex,
     Report,
     RevokeLease,
     RunCommands,
+    SetIndex,
     Txn,
     has_append_suffix,
     prefix_end,
+    present,
 )
 from kvstore.work import pace
 
 # Any access key may send these, because they are checked elsewhere: sessions and leases by ownership, commands by the
-# extension, and reports by filtering their contents.
+# extension, and reports and lists of indexes by filtering their contents.
 _ALWAYS_ALLOWED = frozenset(
-    {OpenSession, CloseSession, KeepSession, KeepLease, RevokeLease, DescribeLease, RunCommands, Report}
+    {OpenSession, CloseSession, KeepSession, KeepLease, RevokeLease, DescribeLease, RunCommands, Report, ListIndexes}
 )
 _NEEDS_FULL_READ = frozenset({ListLeases, ListAccess, ListRevoked, Export, ReadChanges, NoteBackup})
 _DENIED_CODE = "access_denied"
@@ -141,8 +149,11 @@ class Rights:
         """Return whether this key may use leases that belong to the key numbered `owner`."""
         return self.is_admin or owner == self.number
 
-    def check(self, request: object) -> None:
-        """Raise `Refused(access_denied)` if the key may not send this request."""
+    def check(self, request: object, has_indexes: bool = True) -> None:
+        """Raise `Refused(access_denied)` if the key may not send this request.
+
+        `has_indexes` is false in a state before version 16, where older nodes would deny a condition on an index.
+        """
         if self.is_admin:
             return
         kind = type(request)
@@ -154,7 +165,7 @@ class Rights:
             if request.prev:  # type: ignore[attr-defined]
                 self.check_read(request.key, None)  # type: ignore[attr-defined]
         elif kind is Txn:
-            self._check_txn(request)  # type: ignore[arg-type]
+            self._check_txn(request, has_indexes)  # type: ignore[arg-type]
         elif isinstance(request, (Range, Digest, CountSizes)):
             self.check_read(request.start, request.end)
         elif isinstance(request, Add):
@@ -166,6 +177,10 @@ class Rights:
         elif isinstance(request, Delete):
             self.check_write(request.start, request.end)
             self.check_read(request.start, request.end)
+        elif isinstance(request, ReadIndex):
+            self.check_read(*source_range(request.start, request.end))
+        elif isinstance(request, SetIndex):
+            self.check(Delete(request.prefix, end=prefix_end(request.prefix)))
         elif kind not in _ALWAYS_ALLOWED:
             self._check_request_type(kind)
 
@@ -200,7 +215,7 @@ class Rights:
         if key.startswith(self.appends.prefixes) and has_append_suffix(key):
             raise self._denied_error("put", key, None, ": only an Append creates such a key there")
 
-    def _check_txn(self, txn: Txn) -> None:
+    def _check_txn(self, txn: Txn, has_indexes: bool) -> None:
         pace(len(txn.compare) + len(txn.success) + len(txn.failure))
         # Hot path on every node: allow common cases inline, and call `check` only for the rest.
         readable = self.reads.prefixes
@@ -208,7 +223,12 @@ class Rights:
         append_only = self.appends.prefixes
         for compare in txn.compare:
             if compare.end is not None or not compare.key.startswith(readable):
-                self.check_read(compare.key, compare.end)
+                if not (has_indexes and compare.key.startswith(ENTRIES)):
+                    self.check_read(compare.key, compare.end)
+                elif compare.end is not None:
+                    self.check_read(*source_range(compare.key, compare.end))
+                elif compare != present(entries_of(compare.key)):
+                    self.check_read(compare.key, None)
         for branch in (txn.success, txn.failure):
             position = 0
             try:
@@ -219,7 +239,7 @@ class Rights:
                     elif not (
                         type(operation) is Range and operation.end is None and operation.start.startswith(readable)
                     ):
-                        self.check(operation)
+                        self.check(operation, has_indexes)
                     position += 1
             except Refused as error:
                 error.operation = (position, *error.operation)

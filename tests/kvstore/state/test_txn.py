@@ -15,6 +15,7 @@ from kvstore.protocol.model import (
     VALUE_BYTES_MAX,
     Add,
     AddResult,
+    Append,
     Compare,
     Delete,
     DeleteResult,
@@ -413,3 +414,9 @@ def test_multi_get_fast_path_matches_general_path(store: Store, keys: tuple[byte
     request = Txn((), tuple(map(Range, keys)))
     assert ranges.is_multi_get(request)
     assert [store.machine.reader.read(request)] == store.apply_raw(request)
+
+
+def test_appends_are_limited_to_four_digits() -> None:
+    node = StateNode()
+    assert error_code(node.execute(Txn(success=(Append(b"log/", b""),) * 10_001))) == "too_many_operations"
+    assert node.execute(Txn(success=(Append(b"log/", b""),) * 10_000)).results[-1].key.endswith(b"-9999")

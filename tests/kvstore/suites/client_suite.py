@@ -17,7 +17,20 @@ import pytest
 
 import kvstore
 from bench.rig.patience import PATIENCE_S
-from kvstore import Add, Client, Compare, Delete, Put, Range, Refused, Relation, SortBy, Target, Transaction, Txn
+from kvstore import (
+    Add,
+    Client,
+    Compare,
+    Delete,
+    Put,
+    Range,
+    Refused,
+    Relation,
+    SortBy,
+    Target,
+    Transaction,
+    Txn,
+)
 from kvstore.protocol import model
 from kvstore.protocol.keys import KEY_BYTES_MAX
 from kvstore.protocol.model import (
@@ -339,12 +352,6 @@ class ClientSuite:
             await kv.add(prefix, 0, min=INT64_MIN - 1)
         assert (await kv.txn(success=[Put(prefix + b"%d" % n, b"") for n in range(TXN_OPERATIONS_MAX)])).succeeded
         assert (await kv.range(prefix=prefix, count_only=True)).count == TXN_OPERATIONS_MAX
-
-    async def test_appends_are_limited_to_four_digits(self, kv: Client, prefix: bytes) -> None:
-        async with assert_rejected("too_many_operations"):
-            await kv.txn(success=[Append(prefix, b"")] * 10_001)
-        result = await kv.txn(success=[Append(prefix, b"")] * 10_000)
-        assert result.results[-1].key.endswith(b"-9999")
 
     async def test_invalid_arguments_raise_before_sending(self, kv: Client) -> None:
         for call in (

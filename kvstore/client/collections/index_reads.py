@@ -1,0 +1,121 @@
+"""Turns the values of a lookup into a range of index entries, and reads the records of that range."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncGenerator, Awaitable, Callable
+from functools import partial
+from typing import cast
+
+import msgspec
+from msgspec.structs import replace
+
+from kvstore.client.index_building import build_until
+from kvstore.client.submitter import Submitter
+from kvstore.client.transactions.intents import IntentClient
+from kvstore.client.transactions.plain_reads import Seen
+from kvstore.client.transactions.transaction import Transaction
+from kvstore.protocol import indexes
+from kvstore.protocol.errors import Conflict, Refused
+from kvstore.protocol.indexes import StoredIndex
+from kvstore.protocol.model import INT64_MAX, Put, RangeResult, ReadIndex, Record, key_after
+
+Fetch = Callable[[ReadIndex], Awaitable[RangeResult]]
+
+
+def encode_values(index: StoredIndex, values: tuple[object, ...]) -> bytes:
+    """Return the prefix of the entries whose first fields have these values. Raises `TypeError` or `ValueError`."""
+    if len(values) > len(index.spec.fields):
+        names = ", ".join(field.name for field in index.spec.fields)
+        raise ValueError(f"the index '{index.name}' has only the fields {names}, but got {len(values)} values")
+    encoded = index.entries
+    for value, field in zip(values, index.spec.fields, strict=False):
+        try:
+            text = msgspec.json.encode(value)
+            if isinstance(value, (bytes, bytearray)) or (text == b"null" and value is not None):  # base64, or nan
+                raise TypeError
+            encoded += indexes.encode_field(field, text)
+        except (TypeError, ValueError):
+            subject = f"the field {field.name!r} of the index '{index.name}'"
+            raise TypeError(f"{subject} is {indexes.describe_kind(field)}, but {value!r:.100} is not") from None
+    return encoded[: indexes.ENTRY_BYTES_MAX + 1]  # no entry is longer, so the rest cannot affect a comparison
+
+
+def entry_of(index: StoredIndex, record: Record | Put) -> bytes:
+    return index.entry(record.key, indexes.parse(record.key, record.value))
+
+
+async def fetch_built(
+    submitter: Submitter, index: StoredIndex, fetch: Fetch, timeout: float | None, request: ReadIndex
+) -> RangeResult:
+    """Return `fetch(request)`, after building the index if this is its first use."""
+    deadline = asyncio.get_running_loop().time() + submitter.timeout(timeout)
+    try:
+        return await fetch(request)
+    except Refused as error:
+        if error.code != "index_missing":
+            raise
+    await build_until(submitter, index, deadline)
+    return await fetch(request)
+
+
+async def read_pages(
+    index: StoredIndex, request: ReadIndex, fetch: Fetch, limit: int
+) -> AsyncGenerator[tuple[Seen, RangeResult]]:
+    """Yield the pages of up to `limit` records, or of all if it is 0, each with the entries that it depends on."""
+    remaining = limit or INT64_MAX
+    while True:
+        page = await fetch(replace(request, limit=min(remaining, request.limit)))
+        revision = request.revision or page.revision
+        seen = Seen(request.start, request.end, revision, page.count)
+        if page.more:
+            last = entry_of(index, page.records[-1])
+            if request.reverse:
+                seen = seen._replace(start=last)
+                request = replace(request, end=last, revision=revision)
+            else:
+                seen = seen._replace(end=key_after(last))
+                request = replace(request, start=key_after(last), revision=revision)
+        yield seen, page
+        remaining -= page.count
+        if not page.more or not remaining:
+            return
+
+
+async def read_in_transaction(txn: Transaction, index: StoredIndex, request: ReadIndex, limit: int) -> list[Record]:
+    """Return up to `limit` records, or all if it is 0, as the transaction sees them. The commit validates them."""
+    txn._check_open()
+    written = {key: write for key, write in txn._writes.items() if key.startswith(index.prefix)}
+    submitter = cast(IntentClient, txn._client)._submitter
+    fetch = partial(fetch_built, submitter, index, txn._fetch, txn._timeout)
+    records: list[Record] = []
+    try:
+        with txn._pending_reads:
+            # The transaction's own writes may hide some of the stored records.
+            async for seen, page in read_pages(index, request, fetch, limit + len(written) if limit else 0):
+                txn._add_range(seen._replace(revision=txn.revision or 0), page.records)
+                records += [record for record in page.records if record.key not in written]
+    except Refused as error:
+        if error.code != "index_missing":
+            raise
+        txn.conflicted = True
+        raise Conflict(
+            f"the index '{index.name}' was built after this transaction's first read, so nothing was written: retry "
+            "it, and call `build_indexes` when the program starts",
+            key=index.prefix,
+        ) from None
+    matching = []
+    for put in written.values():
+        if isinstance(put, Put):
+            if (entry := txn._index_entries.get((index.entries, put))) is None:
+                entry = txn._index_entries[index.entries, put] = entry_of(index, put)
+            if request.start <= entry < request.end:
+                matching.append(put.key)
+    if matching:
+        records += filter(None, await txn.get_many(matching))
+        records.sort(key=partial(entry_of, index), reverse=request.reverse)
+    del records[limit or len(records) :]
+    for record in records:
+        txn._note_read(record.key, None)
+    txn._note_read(request.start, request.end)
+    return records

@@ -1,0 +1,184 @@
+"""Reads a collection through one of its indexes."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator, AsyncIterator, Sequence
+from contextlib import aclosing
+from typing import Generic, Protocol, TypeVar
+
+from kvstore.client.checks.arguments import Level, check_limit
+from kvstore.client.collections.index_reads import encode_values, entry_of, read_in_transaction
+from kvstore.client.collections.layout import Item, Layout, as_tuple, whole_bound
+from kvstore.client.collections.pages import PAGE_RECORDS, SCAN_PAGE_RECORDS, Page, cursor_after, page_bounds
+from kvstore.client.transactions.transaction import Transaction
+from kvstore.protocol.indexes import NULL, StoredIndex
+from kvstore.protocol.model import RangeResult, ReadIndex, key_after, prefix_end
+
+T = TypeVar("T")
+
+
+class IndexClient(Protocol):
+    """The subset of `Client` that a lookup uses."""
+
+    def _index_pages(
+        self, index: StoredIndex, request: ReadIndex, limit: int, level: Level, timeout: float | None
+    ) -> AsyncGenerator[RangeResult]: ...
+
+
+class BaseLookup(Generic[T]):
+    def __init__(self, layout: Layout[T], name: str) -> None:
+        self._layout = layout
+        self._index = layout.index(name)
+
+    def _unique_request(self, value: object) -> ReadIndex:
+        spec = self._index.spec
+        values = as_tuple(value)
+        if not spec.is_unique or len(values) < len(spec.fields) or any(part is None for part in values):
+            raise ValueError(
+                "several records could match: get() needs a Unique index, and a value other than None for each of its "
+                "fields. Pass the value as `prefix` to list them"
+            )
+        entry = encode_values(self._index, values)
+        return ReadIndex(entry, key_after(entry), 1)
+
+    def _request(
+        self, prefix: object, start: object, end: object, reverse: bool, page_records: int, cursor: str | None = None
+    ) -> ReadIndex:
+        values = as_tuple(prefix)
+        base = encode_values(self._index, values)
+        low, high = page_bounds(base, cursor, reverse)
+        if start is not None:
+            low = max(low, encode_values(self._index, whole_bound(values, start)))
+        elif end is not None:  # as in SQL, None is not less than any value
+            low = max(low, prefix_end(base + NULL))
+        if end is not None:
+            high = min(high, encode_values(self._index, whole_bound(values, end)))
+        return ReadIndex(low, max(low, high), page_records, 0, reverse)
+
+
+class Lookup(BaseLookup[T]):
+    """A collection in the order of one index. Returned by `Collection.by`.
+
+        transfer = await transfers.by("ref").get("psp-7")
+        page = await transfers.by("statement").page(prefix="ada", start=march, end=april, reverse=True, limit=50)
+
+    `prefix` is the value of the first field, or a tuple for the first several. `start` and `end` (exclusive) bound the
+    next field, and leave out records in which it is None. As a longer tuple, a bound starts from the first field.
+
+    The first read builds the index if necessary, and raises `Unavailable` (`index_not_ready`) if that exceeds
+    `timeout`. A value that does not match its field raises `TypeError`.
+    """
+
+    def __init__(self, client: IndexClient, layout: Layout[T], name: str) -> None:
+        super().__init__(layout, name)
+        self._client = client
+
+    async def get(self, value: object, *, level: Level = "linearizable", timeout: float | None = None) -> T | None:
+        """Return the record that has this value in a unique index, or `None`. For several fields, pass a tuple."""
+        item = await self.get_item(value, level=level, timeout=timeout)
+        return None if item is None else item.value
+
+    async def get_item(
+        self, value: object, *, level: Level = "linearizable", timeout: float | None = None
+    ) -> Item[T] | None:
+        """Like `get`, but return the record with its key and revision."""
+        records = (await self._first_page(self._unique_request(value), level, timeout)).records
+        return Item(self._layout, records[0]) if records else None
+
+    async def page(
+        self,
+        *,
+        prefix: object = (),
+        start: object = None,
+        end: object = None,
+        limit: int = PAGE_RECORDS,
+        cursor: str | None = None,
+        reverse: bool = False,
+        level: Level = "linearizable",
+        timeout: float | None = None,
+    ) -> Page[Item[T]]:
+        """Return up to `limit` items. Pass the returned `cursor` to get the next page.
+
+        The cursor reveals the indexed fields and the key of the last item. An item whose indexed fields change between
+        two pages may appear on both, or on neither.
+        """
+        check_limit(limit, 1)
+        request = self._request(prefix, start, end, bool(reverse), limit, cursor)
+        page = await self._first_page(request, level, timeout)
+        next_cursor = None
+        if page.more:
+            base = encode_values(self._index, as_tuple(prefix))
+            next_cursor = cursor_after(base, entry_of(self._index, page.records[-1]), request.reverse)
+        return Page(tuple([Item(self._layout, record) for record in page.records]), next_cursor, page.revision)
+
+    async def scan(
+        self,
+        *,
+        prefix: object = (),
+        start: object = None,
+        end: object = None,
+        limit: int = 0,
+        reverse: bool = False,
+        level: Level = "linearizable",
+        timeout: float | None = None,
+    ) -> AsyncIterator[Item[T]]:
+        """Iterate over a snapshot of up to `limit` items, or of all if it is 0."""
+        pages = self._scan_pages(
+            prefix=prefix, start=start, end=end, limit=limit, reverse=reverse, level=level, timeout=timeout
+        )
+        async with aclosing(pages):
+            async for items in pages:
+                for item in items:
+                    yield item
+
+    async def _scan_pages(
+        self,
+        *,
+        prefix: object = (),
+        start: object = None,
+        end: object = None,
+        limit: int = 0,
+        reverse: bool = False,
+        level: Level = "linearizable",
+        timeout: float | None = None,
+    ) -> AsyncGenerator[Sequence[Item[T]]]:
+        check_limit(limit)
+        request = self._request(prefix, start, end, bool(reverse), SCAN_PAGE_RECORDS)
+        async with aclosing(self._client._index_pages(self._index, request, limit, level, timeout)) as pages:
+            async for page in pages:
+                yield [Item(self._layout, record) for record in page.records]
+
+    async def _first_page(self, request: ReadIndex, level: Level, timeout: float | None) -> RangeResult:
+        async with aclosing(self._client._index_pages(self._index, request, 0, level, timeout)) as pages:
+            return await anext(pages)
+
+
+class TransactionLookup(BaseLookup[T]):
+    """A `Lookup` inside a transaction, returned by `TransactionCollection.by`.
+
+    It sees the transaction's own puts and deletes. The commit fails if another client has since changed the result,
+    even by adding a record.
+    """
+
+    def __init__(self, txn: Transaction, layout: Layout[T], name: str) -> None:
+        super().__init__(layout, name)
+        self._txn = txn
+
+    async def get(self, value: object) -> T | None:
+        """Return the record that has this value in a unique index, or `None`. For several fields, pass a tuple."""
+        item = await self.get_item(value)
+        return None if item is None else item.value
+
+    async def get_item(self, value: object) -> Item[T] | None:
+        """Like `get`, but return the record with its key."""
+        records = await read_in_transaction(self._txn, self._index, self._unique_request(value), 1)
+        return Item(self._layout, records[0]) if records else None
+
+    async def range(
+        self, *, prefix: object = (), start: object = None, end: object = None, limit: int = 0, reverse: bool = False
+    ) -> list[Item[T]]:
+        """Return up to `limit` items, or all of them if it is 0. See `Lookup` for the filters."""
+        check_limit(limit)
+        request = self._request(prefix, start, end, bool(reverse), SCAN_PAGE_RECORDS)
+        records = await read_in_transaction(self._txn, self._index, request, limit)
+        return [Item(self._layout, record) for record in records]

@@ -1,0 +1,161 @@
+"""Builds and drops indexes, and makes sure that a declared `Unique` is complete before its collection is written.
+
+Each such write is conditional on the index, so nothing is remembered that a drop or a restore could make untrue.
+"""
+
+from __future__ import annotations
+
+import ast
+import asyncio
+import logging
+import re
+from collections.abc import Awaitable, Callable, Iterable
+from typing import Protocol, cast
+
+from kvstore.client.blocks import outside_blocks
+from kvstore.client.transport.pool import Route
+from kvstore.protocol import codec
+from kvstore.protocol.errors import AccessDenied, NotUnique, OutcomeUnknown, Refused, Unavailable
+from kvstore.protocol.indexes import ENTRIES, StoredIndex
+from kvstore.protocol.intents import written_keys
+from kvstore.protocol.keys import show_key
+from kvstore.protocol.model import (
+    IndexList,
+    IndexState,
+    ListIndexes,
+    Mutation,
+    Operation,
+    Read,
+    ReadIndex,
+    SetIndex,
+    Txn,
+    TxnResult,
+    present,
+)
+
+_LOG_INTERVAL_S = 5.0
+_RECORD = re.compile(r"""the record (b'(?:[^'\\]|\\.)*'|b"(?:[^"\\]|\\.)*")""")
+_UNIQUE_INDEX = re.compile(r"unique index '([^']+)' as ")
+_log = logging.getLogger("kvstore")
+
+
+class Sender(Protocol):
+    """The subset of `Submitter` that this module uses."""
+
+    def timeout(self, timeout: float | None) -> float: ...
+    async def write(self, request: Mutation, timeout: float | None) -> object: ...
+    async def read(self, request: Read, level: int, revision: int, timeout: float | None, route: Route) -> object: ...
+
+
+class UniqueIndexes:
+    """The unique indexes that a client's collections declare. Threads may declare more at any time."""
+
+    def __init__(self) -> None:
+        self.declared: dict[tuple[bytes, str], StoredIndex] = {}
+
+    def declare(self, indexes: Iterable[StoredIndex]) -> None:
+        for index in indexes:
+            if index.spec.is_unique:
+                self.declared[index.prefix, index.name] = index
+
+    def required_by(self, request: Mutation) -> list[StoredIndex]:
+        """Return the indexes that `request` could violate, unless `write_guarded` has made it."""
+        if isinstance(request, Txn) and request.compare and _is_guard(request):
+            return []
+        keys = list(written_keys(request, with_deletes=False))
+        return [index for index in list(self.declared.values()) if any(key.startswith(index.prefix) for key in keys)]
+
+
+def _is_guard(request: Txn) -> bool:
+    return request.compare[0].end is None and request.compare[0].key.startswith(ENTRIES)
+
+
+async def write_guarded(
+    sender: Sender,
+    request: Mutation,
+    indexes: list[StoredIndex],
+    timeout: float | None,
+    send: Callable[[Txn, float], Awaitable[object]],
+) -> object:
+    """Send `request` inside a transaction that requires `indexes`, and return the request's own result."""
+    guarded = Txn(tuple([present(index.entries) for index in indexes]), (cast(Operation, request),))
+    now = asyncio.get_running_loop().time
+    timeout = sender.timeout(timeout)
+    deadline = now() + timeout
+    while True:
+        try:
+            with outside_blocks():  # `request` already tests the locks
+                result = cast(TxnResult, await send(guarded, timeout))
+        except Refused as error:
+            error.operation = error.operation[1:]
+            raise
+        if result.succeeded:
+            return result.results[0]
+        for index in indexes:
+            timeout = await build_until(sender, index, deadline)
+
+
+async def build_until(sender: Sender, index: StoredIndex, deadline: float) -> float:
+    """Build an index on its first use, and return the seconds that remain. Raises `Unavailable` if there are none."""
+    try:
+        async with asyncio.timeout_at(deadline):
+            await build(sender, index, None)
+        if (remaining_s := deadline - asyncio.get_running_loop().time()) > 0:
+            return remaining_s
+    except (TimeoutError, OutcomeUnknown):
+        pass  # reported below: the caller's own request has had no effect
+    raise Unavailable(
+        f"the index '{index.name}' is not built yet, so nothing was done: call `build_indexes` when the program "
+        "starts. It continues from here, and waits for as long as that takes",
+        code="index_not_ready",
+        key=index.prefix,
+    )
+
+
+async def build(sender: Sender, index: StoredIndex, timeout: float | None) -> None:
+    """Return once the index is complete. If it is, this needs no permissions."""
+    is_ready = await sender.read(Txn((present(index.entries),)), codec.ReadLevel.LINEARIZABLE, 0, timeout, Route.ANY)
+    if not cast(TxnResult, is_ready).succeeded:
+        try:
+            await run_steps(sender, SetIndex(index.prefix, index.name, index.spec), timeout)
+        except Refused as error:
+            if isinstance(error, AccessDenied):
+                error._add_advice(f"or let another key build the index '{index.name}' first")
+            elif error.code in ("not_unique", "record_mismatch"):
+                error._add_advice("the index cannot be built: delete the record, or call `drop_index` and repair it")
+            raise
+
+
+async def run_steps(sender: Sender, request: SetIndex, timeout: float | None) -> None:
+    """Repeat `request` until the index is complete or gone, and log the progress if that takes long."""
+    now = asyncio.get_running_loop().time
+    log_at = now() + _LOG_INTERVAL_S
+    while True:
+        statuses = cast(IndexList, await sender.write(request, timeout)).indexes
+        if not statuses and request.spec is None:
+            return
+        for status in statuses:
+            if status.state is IndexState.READY:
+                return
+            if now() >= log_at:
+                log_at = now() + _LOG_INTERVAL_S
+                subject = f"the index '{status.name}' of {show_key(status.prefix)}"
+                _log.warning("%s %s: %s records so far", status.state.name.lower(), subject, f"{status.done:,}")
+
+
+def explain_index_error(request: object, error: Refused) -> None:
+    """Update `error` in place if it concerns an index. The store's own messages show keys as bytes.
+
+    Raises `Unavailable(upgrade_pending)` if a node does not know the request.
+    """
+    if isinstance(request, (SetIndex, ReadIndex, ListIndexes)) and error.message.startswith("not a valid"):
+        raise Unavailable("indexes need kvstore 4.0.0 on all nodes: upgrade them first", code="upgrade_pending")
+    if error.code not in ("not_unique", "record_mismatch"):
+        return
+    keys = [ast.literal_eval(literal) for literal in _RECORD.findall(error.message)]
+    if isinstance(error, NotUnique) and (match := _UNIQUE_INDEX.search(_RECORD.sub("", error.message))):
+        error.index = match[1]
+        error.other_key = keys[1] if len(keys) > 1 else None
+    error.key = keys[0] if keys else None
+    error.message = _RECORD.sub(lambda match: f"the record {show_key(ast.literal_eval(match[1]))}", error.message)
+    error.args = (error.message,)

@@ -1,0 +1,40 @@
+"""Scans as clients see them. A range of index entries stands for the records that they point to, in their order.
+
+A condition on such a range therefore covers those records too, so a transaction validates it like any other range.
+"""
+
+from __future__ import annotations
+
+from itertools import chain
+
+from kvstore.protocol.indexes import ROOT, ROOT_END, entries_of
+from kvstore.protocol.model import prefix_end
+from kvstore.state.budget import Pairs
+from kvstore.state.mvcc import Overlay, Pending
+from kvstore.state.storage.layout import HEADER_BYTES
+
+_LOOKUP_COST_US = 8
+
+
+def scan_records(
+    view: Overlay, start: bytes, end: bytes, reverse: bool = False, pending: Pending | None = None, revision: int = 0
+) -> Pairs:
+    """Scan like `Overlay.scan`, or at an earlier `revision`, but skip the records of indexes."""
+    if start >= ROOT_END or b"" < end <= ROOT or not view.indexes.prefixes:
+        return view.scan_at(start, end, revision, reverse) if revision else view.scan(start, end, reverse, pending)
+    spans = [(low, high) for low, high in ((start, ROOT), (ROOT_END, end)) if low < high or not high]
+    if reverse:
+        spans.reverse()
+    return chain.from_iterable(scan_records(view, *span, reverse, pending, revision) for span in spans)
+
+
+def scan_index(view: Overlay, start: bytes, end: bytes, reverse: bool = False, revision: int = 0) -> Pairs:
+    """Yield the records whose entries are in `[start, end)`. The index of `start` must be ready."""
+    entries = entries_of(start)
+    prefix = view.indexes.ready[entries].prefix
+    end = min(end or ROOT_END, prefix_end(entries))
+    for _, entry in view.scan_at(start, end, revision, reverse) if revision else view.scan(start, end, reverse):
+        view.budget.work.spend(_LOOKUP_COST_US)
+        key = prefix + entry[HEADER_BYTES:]
+        if (packed := view.get_at(key, revision) if revision else view.get(key)) is not None:
+            yield key, packed
