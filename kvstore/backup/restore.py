@@ -21,7 +21,7 @@ from kvstore.protocol.model import RESTORED_AHEAD, AccessKey, Record, Renewal
 from kvstore.protocol.packing import pack
 from kvstore.state.access.keys import NODE, Access
 from kvstore.state.extension import Extension
-from kvstore.state.indexes.catalog import Catalog
+from kvstore.state.index_catalog import Catalog
 from kvstore.state.mvcc import Records, Retention
 from kvstore.state.storage import layout
 from kvstore.state.storage.layout import (

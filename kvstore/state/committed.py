@@ -18,7 +18,7 @@ from kvstore.state.budget import BYTES_PER_US
 from kvstore.state.export import Export
 from kvstore.state.extension import Extension
 from kvstore.state.feed import Feed
-from kvstore.state.indexes.catalog import Catalog
+from kvstore.state.index_catalog import Catalog
 from kvstore.state.leases import Leases
 from kvstore.state.mvcc import Records, Retention
 from kvstore.state.sessions import Sessions

@@ -30,7 +30,7 @@ from msgspec import Struct
 from kvstore.protocol import defaults
 from kvstore.state.access.keys import Access
 from kvstore.state.budget import BYTES_PER_US, Budget, Pairs
-from kvstore.state.indexes.catalog import DISABLED
+from kvstore.state.index_catalog import DISABLED
 from kvstore.state.leases import LeaseChanges, Leases
 from kvstore.state.storage import layout
 from kvstore.state.storage.layout import (

@@ -3,5 +3,5 @@
 - `upkeep.py` changes a record's entries in the same revision as the record. Every write path calls it.
 - `steps.py` builds and drops an index, a few hundred records at a time, while writes continue.
 - `reads.py` reads through an index, and hides its records from all other ranges.
-- `catalog.py` holds the definitions in memory.
+- `../index_catalog.py` holds the definitions in memory.
 """

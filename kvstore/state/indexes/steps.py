@@ -12,8 +12,8 @@ from kvstore.protocol import indexes
 from kvstore.protocol.errors import Refused
 from kvstore.protocol.indexes import CATALOG, StoredIndex
 from kvstore.protocol.model import IndexList, IndexState, IndexStatus, SetIndex, prefix_end
+from kvstore.state.index_catalog import Catalog
 from kvstore.state.indexes import upkeep
-from kvstore.state.indexes.catalog import Catalog
 from kvstore.state.mvcc import Overlay, Pending
 
 # One step delays other writes by about 10 ms.
@@ -115,5 +115,5 @@ def enable(view: Overlay) -> None:
 
 
 def renew(view: Overlay) -> None:
-    """Rewrite the catalog, which shows that the indexes were maintained up to this revision (`catalog.py`)."""
+    """Rewrite the catalog, which shows that the indexes were maintained up to this revision (`index_catalog.py`)."""
     _save(view, view.indexes.statuses.values(), {}, {})
