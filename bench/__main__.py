@@ -15,6 +15,7 @@ from bench.commands import (
     crowd,
     failover,
     imports,
+    indexes,
     redis_gateway,
     rough,
     sale,
@@ -72,6 +73,7 @@ def main() -> int:
     catalogue.add_arguments(commands.add_parser("catalogue", help="measure a shop with 100,000 products"))
     imports.add_arguments(commands.add_parser("import", help="measure an import of 50,000 rows of products"))
     bulk.add_arguments(commands.add_parser("bulk", help="measure `kvstore import` and `kvstore export`"))
+    indexes.add_arguments(commands.add_parser("indexes", help="measure the CPU time of inserts and of index pages"))
     scale_out.add_arguments(
         commands.add_parser("scale-out", help="measure scaling over 1, 2 and 4 throttled processes")
     )
@@ -95,6 +97,7 @@ def main() -> int:
         "catalogue": catalogue.run,
         "import": imports.run,
         "bulk": bulk.run,
+        "indexes": indexes.run,
         "scale-out": scale_out.run,
         "compare": compare.run,
         "report": summary.run,

@@ -122,7 +122,8 @@ async def build(sender: Sender, index: StoredIndex, timeout: float | None) -> No
             if isinstance(error, AccessDenied):
                 error._add_advice(f"or let another key build the index '{index.name}' first")
             elif error.code in ("not_unique", "record_mismatch"):
-                error._add_advice("the index cannot be built: delete the record, or call `drop_index` and repair it")
+                error.message = f"the index '{index.name}' cannot be built over the stored records: {error.message}"
+                error._add_advice("delete that record, or repair it from a program that does not declare the index")
             raise
 
 

@@ -78,8 +78,10 @@ class StoredIndex:
         """Return the key of a record's entry. Raises `Refused(record_mismatch)`."""
         parts = []
         for field in self.spec.fields:
+            if not (text := bytes(fields.get(field.name, field.default))):
+                raise self._mismatch(key, f"it lacks the field {field.name!a}, which has no fixed default")
             try:
-                parts.append(encode_field(field, bytes(fields.get(field.name, field.default))))
+                parts.append(encode_field(field, text))
             except ValueError:
                 raise self._mismatch(key, f"its field {field.name!a} must be {describe_kind(field)}") from None
         short_key = key[len(self.prefix) :]

@@ -70,6 +70,8 @@ from kvstore.work import TooMuchWork, pace, paced
 
 # The cost of a single-key operation or compare that misses the cache.
 _OPERATION_COST_US = 5
+# This many of them run without a pause, which keeps typical transactions fast.
+_UNPACED_MAX = 1024
 
 _VALUE, _EQUAL = Target.VALUE, Relation.EQUAL  # enum member lookup is slow in Python 3.11
 
@@ -234,7 +236,7 @@ class _Executor:
         view = self._view
         view.budget.work.spend(_OPERATION_COST_US * (1 + len(txn.compare) + len(txn.success) + len(txn.failure)))
         succeeded = True
-        for compare in txn.compare:
+        for compare in txn.compare if len(txn.compare) <= _UNPACED_MAX else paced(txn.compare, _OPERATION_COST_US):
             if not evaluate_compare(view, compare):
                 succeeded = False
                 break
@@ -254,7 +256,7 @@ class _Executor:
         revision = self._revision
         put_result = PutResult(revision)
         append_only = self._view.leases.rights.appends.prefixes
-        for operation in operations:
+        for operation in operations if len(operations) <= _UNPACED_MAX else paced(operations, _OPERATION_COST_US):
             if type(operation) is Put:
                 key = operation.key
                 lease = operation.lease

@@ -17,9 +17,10 @@ from bench.rig import patience
 from bench.rig.cluster import CLI_MODULE, Cluster, run_command, until
 from bench.rig.environment import ROOT
 from bench.rig.patience import PATIENCE_S
-from kvstore import Client, OutcomeUnknown, Refused, Unavailable
+from kvstore import Client, NotUnique, OutcomeUnknown, Refused, Unavailable
 from kvstore.backup.format import FORMAT, BackupWriter, Header
 from kvstore.protocol import model, versions
+from kvstore.protocol.keys import key_bytes
 from kvstore.protocol.model import Record
 from tests.cluster.load import WRITE_INTERVAL_S, Load
 from tests.cluster.operations import (
@@ -29,6 +30,7 @@ from tests.cluster.operations import (
     run_cli,
     wait_for_version,
 )
+from tests.kvstore.client.indexes.ledger import INDEXES, Transfer, scanned
 from tests.support.damage import TableDamage
 
 NEXT_MAIN = "tests.cluster.programs.next_version"
@@ -128,6 +130,7 @@ def build_writes(revision: int) -> list[model.Mutation]:
         model.Range(b"kinds/add"),  # reaches the log only inside the transaction
         model.Delete(b"kinds/start", prev=True),
     )
+    index = model.IndexSpec((model.IndexField("n", model.FieldKind.TEXT),), True)
     block = model.Block(0, 2, ((b"INCR", b"counter"),), (model.WatchedKey(0, b"absent", 0),))
     return [
         model.KeepSession(),
@@ -137,6 +140,7 @@ def build_writes(revision: int) -> list[model.Mutation]:
         model.KeepLease(revision),
         model.RevokeLease(revision),
         model.RunCommands(b"redis/", (block,)),
+        model.SetIndex(key_bytes(("kinds",)), "n", index),
         model.Compact(revision),
         model.NoteBackup(revision, 0, False),
         model.SetAccess("reader", True, read=(b"kinds/",)),
@@ -268,6 +272,45 @@ async def test_rolling_upgrade_from_previous_release_under_load(tmp_path: Path) 
         await cluster.converged()
         for error in ("malformed", "replicas_differ"):
             assert not any(error in node.log() for node in cluster.nodes.values())
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(not PREVIOUS, reason="run with `make verify NAME=upgrade`")
+async def test_previous_release_upgrades_under_load_and_then_builds_an_index(tmp_path: Path) -> None:
+    async with ReleaseCluster(tmp_path) as cluster, cluster.client() as old_kv, cluster.client() as kv:
+        undeclared = old_kv.collection("transfers", Transfer)
+        await undeclared.put_many((n, Transfer("ada", None, f"psp-{n}")) for n in range(3000))
+        is_upgraded = False
+
+        async def keep_writing() -> None:
+            rng = Random(1)
+            while not is_upgraded:
+                number = rng.randrange(3000)
+                await undeclared.put(number, Transfer(rng.choice(["ada", "bob"]), None, f"psp-{number}"))
+                await undeclared.delete(rng.randrange(1, 3000))
+
+        writer = asyncio.ensure_future(keep_writing())
+        transfers = kv.collection("transfers", Transfer, indexes=INDEXES)
+        await cluster.restart_as("n1", new=True)
+        for leader in ("n1", "n2"):  # neither release may accept the write, or find nothing in the index
+            await cluster.make_leader(kv, leader)
+            for call in (
+                transfers.put(1, Transfer("eve", None), timeout=3),
+                transfers.by("ref").get("psp-0", timeout=3),
+            ):
+                with pytest.raises(Unavailable, match=r"upgrade_pending|index_not_ready"):
+                    await call
+        for name in ("n2", "n3"):
+            await cluster.restart_as(name, new=True)
+        await transfers.build_indexes()
+        is_upgraded = True
+        await writer
+        for account in ("ada", "bob"):
+            expected = [item.key async for item in transfers.scan() if item.value.account == account]
+            assert await scanned(transfers.by("statement"), prefix=account) == expected
+        with pytest.raises(NotUnique):
+            await undeclared.put(-1, Transfer("eve", None, "psp-0"))
+        await cluster.converged()
 
 
 @pytest.mark.slow

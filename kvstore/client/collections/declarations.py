@@ -6,12 +6,17 @@ two could disagree.
 
 from __future__ import annotations
 
+import sys
+from collections.abc import Callable, Iterable
 from typing import Any, NamedTuple
 
 import msgspec
 from msgspec import inspect
 
-from kvstore.protocol.model import FieldKind, IndexField, IndexSpec
+from kvstore.protocol.errors import Refused
+from kvstore.protocol.indexes import StoredIndex
+from kvstore.protocol.limits import check_mutation
+from kvstore.protocol.model import FieldKind, IndexField, IndexSpec, SetIndex
 
 _KINDS: dict[type, FieldKind] = {
     inspect.StrType: FieldKind.TEXT,
@@ -30,7 +35,7 @@ _MODEL_KINDS = {
     "uuid": FieldKind.UUID,
     "date": FieldKind.DATE,
 }
-_TRANSPARENT_SCHEMAS = {"definitions", "model", "model-field", "default", "nullable"}
+_TRANSPARENT_SCHEMAS = {"definitions", "model", "default", "nullable"}
 _VALUE_KINDS = {str: FieldKind.TEXT, int: FieldKind.NUMBER, bool: FieldKind.BOOLEAN}
 _TEXT_CONVERSIONS = ("to_lower", "to_upper", "strip_whitespace")
 
@@ -44,7 +49,8 @@ class Index:
     `datetime` must have a time zone, unless its type says that it has none.
 
     The index sees the stored JSON. A type with a validator or `__post_init__` that could change the field is therefore
-    rejected, unless `as_stored` confirms that you look records up by their stored values.
+    rejected, unless `as_stored` confirms that every writer stores the final value. A value that you look up passes the
+    field's own Pydantic validators, but not those of the whole model.
     """
 
     _is_unique = False
@@ -53,10 +59,11 @@ class Index:
         self._fields = (field, *fields)
         self._as_stored = as_stored
 
-    def _spec(self, value_type: Any) -> IndexSpec:
-        """Return the definition for records of `value_type`. Raises `TypeError`."""
+    def _declare(self, prefix: bytes, index_name: str, value_type: Any) -> DeclaredIndex:
+        """Return the index for a collection of `value_type`. Raises `TypeError` or `ValueError`."""
         describe = _describe_model_field if hasattr(value_type, "model_fields") else _describe_field
         fields = []
+        validators = []
         for name in self._fields:
             field = describe(value_type, name)
             if len(field.kinds) != 1 or (kind := field.kinds.pop()) is None:
@@ -66,13 +73,21 @@ class Index:
                 )
             if field.may_change and not self._as_stored:
                 raise TypeError(
-                    f"a validator, alias or __post_init__ may change the field {name!r} when it is read, but an index "
-                    "sees only the stored JSON. If every writer stores the final value, and you look records up by "
-                    "that value, pass as_stored=True"
+                    f"a validator, __post_init__ or a second name may change the field {name!r} when it is read, but "
+                    "an index sees only the stored JSON. If every writer stores the final value as "
+                    f"{field.stored_name!r}, as this type does, pass as_stored=True"
                 )
             default = b"" if field.default is msgspec.NODEFAULT else msgspec.json.encode(field.default)
             fields.append(IndexField(field.stored_name, kind, default))
-        return IndexSpec(tuple(fields), self._is_unique)
+            validators.append(field.validate)
+        spec = IndexSpec(tuple(fields), self._is_unique)
+        try:
+            check_mutation(SetIndex(prefix, index_name, spec), 0)
+        except Refused as error:
+            raise ValueError(error.message) from None
+        index = DeclaredIndex(prefix, index_name, spec)
+        index.validators = validators
+        return index
 
 
 class Unique(Index):
@@ -84,11 +99,18 @@ class Unique(Index):
     _is_unique = True
 
 
+class DeclaredIndex(StoredIndex):
+    """An index with a function for each field that converts a value as the type does, or None if it does not."""
+
+    validators: list[Callable[[object], object] | None]
+
+
 class _Field(NamedTuple):
     stored_name: str
     kinds: set[FieldKind | None]
     default: object
     may_change: bool
+    validate: Callable[[object], object] | None = None
 
 
 def _describe_field(value_type: Any, name: str) -> _Field:
@@ -96,9 +118,9 @@ def _describe_field(value_type: Any, name: str) -> _Field:
     is_object = isinstance(info, (inspect.DataclassType, inspect.TypedDictType, inspect.StructType))
     if not is_object or getattr(info, "array_like", False):
         raise TypeError("an index needs a collection of a dataclass, a Pydantic model, a TypedDict or a msgspec struct")
-    field = next((field for field in getattr(info, "fields", ()) if field.name == name), None)
-    if field is None:
-        raise _unknown_field(value_type, name)
+    fields = {field.name: field for field in getattr(info, "fields", ())}
+    _check_exists(value_type, name, fields)
+    field = fields[name]
     kinds: set[FieldKind | None] = set()
     may_change = any(hasattr(value_type, hook) for hook in ("__post_init__", "__attrs_post_init__"))
     for member in _members(field.type):
@@ -123,9 +145,8 @@ def _members(info: inspect.Type) -> list[inspect.Type]:
 
 def _describe_model_field(model: Any, name: str) -> _Field:
     """Describe a field from the model's core schema, in which each validator wraps what it validates."""
-    info = model.model_fields.get(name)
-    if info is None:
-        raise _unknown_field(model, name)
+    _check_exists(model, name, model.model_fields)
+    info = model.model_fields[name]
     root = model.__pydantic_core_schema__
     definitions = {part["ref"]: part for part in root.get("definitions", ())}
     config = model.model_config
@@ -137,13 +158,14 @@ def _describe_model_field(model: Any, name: str) -> _Field:
     )
     may_change = bool(has_default and has_other_names)
     schema = root
+    field_schema = core_config = None
     while True:
+        core_config = core_config or schema.get("config")
         may_change |= bool(schema.get("post_init") or schema.get("custom_init"))
         if schema["type"] == "definition-ref":
             schema = definitions[schema["schema_ref"]]
-        elif schema["type"] == "model-fields" and name in schema["fields"] and model is not None:
-            schema = schema["fields"][name]
-            model = None  # a nested model is no value
+        elif schema["type"] == "model-fields" and field_schema is None:
+            schema = field_schema = schema["fields"][name]["schema"]
         elif inner := schema.get("schema") or schema.get("json_schema") or schema.get("lax_schema"):
             may_change |= schema["type"] not in _TRANSPARENT_SCHEMAS
             schema = inner
@@ -157,7 +179,11 @@ def _describe_model_field(model: Any, name: str) -> _Field:
         may_change |= "cls" in schema and _has_aliases(schema["cls"])
     elif schema["type"] == "str":
         may_change |= any(schema.get(option) or config.get(f"str_{option}") for option in _TEXT_CONVERSIONS)
-    return _Field(stored_name, kinds, info.default if has_default else msgspec.NODEFAULT, may_change)
+    validate = None
+    if may_change and field_schema is not None and "with-info" not in repr(field_schema):  # these need a whole record
+        standalone = {"type": "definitions", "schema": field_schema, "definitions": list(definitions.values())}
+        validate = sys.modules["pydantic_core"].SchemaValidator(standalone, core_config).validate_python
+    return _Field(stored_name, kinds, info.default if has_default else msgspec.NODEFAULT, may_change, validate)
 
 
 def _value_kinds(values: Any) -> set[FieldKind | None]:
@@ -170,5 +196,7 @@ def _has_aliases(enum: Any) -> bool:
     return bool(enum._missing_.__module__ != "enum")
 
 
-def _unknown_field(value_type: Any, name: str) -> TypeError:
-    return TypeError(f"{getattr(value_type, '__name__', value_type)} has no field {name!r} to index")
+def _check_exists(value_type: Any, name: str, names: Iterable[str]) -> None:
+    if not isinstance(name, str) or name not in names:
+        type_name = getattr(value_type, "__name__", value_type)
+        raise TypeError(f"{type_name} has no field {name!r} to index, only {', '.join(names)}")

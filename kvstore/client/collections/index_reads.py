@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncGenerator, Awaitable, Callable
+from contextlib import suppress
+from enum import Enum
 from functools import partial
 from typing import cast
 
 import msgspec
 from msgspec.structs import replace
 
+from kvstore.client.collections.declarations import DeclaredIndex
 from kvstore.client.index_building import build_until
 from kvstore.client.submitter import Submitter
 from kvstore.client.transactions.intents import IntentClient
@@ -18,21 +21,27 @@ from kvstore.client.transactions.transaction import Transaction
 from kvstore.protocol import indexes
 from kvstore.protocol.errors import Conflict, Refused
 from kvstore.protocol.indexes import StoredIndex
-from kvstore.protocol.model import INT64_MAX, Put, RangeResult, ReadIndex, Record, key_after
+from kvstore.protocol.model import INT64_MAX, FieldKind, Put, RangeResult, ReadIndex, Record, key_after
 
 Fetch = Callable[[ReadIndex], Awaitable[RangeResult]]
 
 
-def encode_values(index: StoredIndex, values: tuple[object, ...]) -> bytes:
+def encode_values(index: DeclaredIndex, values: tuple[object, ...]) -> bytes:
     """Return the prefix of the entries whose first fields have these values. Raises `TypeError` or `ValueError`."""
     if len(values) > len(index.spec.fields):
         names = ", ".join(field.name for field in index.spec.fields)
         raise ValueError(f"the index '{index.name}' has only the fields {names}, but got {len(values)} values")
     encoded = index.entries
-    for value, field in zip(values, index.spec.fields, strict=False):
+    for given, field, validate in zip(values, index.spec.fields, index.validators, strict=False):
+        value = given
+        if validate is not None and given is not None:
+            with suppress(ValueError):  # a bound need not be valid, and an invalid value matches no record
+                value = validate(given)
         try:
             text = msgspec.json.encode(value)
-            if isinstance(value, (bytes, bytearray)) or (text == b"null" and value is not None):  # base64, or nan
+            # In JSON, nan would pass for None, and a date or bytes for text.
+            is_text = isinstance(value, (str, Enum)) or field.kind is not FieldKind.TEXT
+            if value is not None and (text == b"null" or not is_text):
                 raise TypeError
             encoded += indexes.encode_field(field, text)
         except (TypeError, ValueError):

@@ -7,16 +7,13 @@ from functools import cached_property
 from typing import Any, Generic, TypeVar
 
 from kvstore.client.checks.arguments import Pairs, iter_pairs
-from kvstore.client.collections.declarations import Index
+from kvstore.client.collections.declarations import DeclaredIndex, Index
 from kvstore.client.collections.values import ValueCodec
 from kvstore.protocol.errors import RecordMismatch
-from kvstore.protocol.indexes import StoredIndex
 from kvstore.protocol.keys import KeyPart, Position, key_bytes, key_parts, show_key
-from kvstore.protocol.limits import check_mutation
 from kvstore.protocol.model import (
     Put,
     Record,
-    SetIndex,
     key_after,
     prefix_end,
 )
@@ -39,14 +36,12 @@ class Layout(Generic[T]):
             )
         self.prefix = key_bytes(self.parts, "name")
         self.values: ValueCodec[T] = ValueCodec(kind)
-        self.indexes: dict[str, StoredIndex] = {}
-        for index_name, index in (indexes or {}).items():
-            if not isinstance(index, Index) or not isinstance(index_name, str):
-                raise TypeError('indexes must map names to indexes: {"ref": kvstore.Unique("reference")}')
-            self.indexes[index_name] = StoredIndex(self.prefix, index_name, index._spec(kind))
-            check_mutation(SetIndex(self.prefix, index_name, self.indexes[index_name].spec), 0)
+        indexes = indexes or {}
+        if not isinstance(indexes, Mapping) or not all(isinstance(index, Index) for index in indexes.values()):
+            raise TypeError('indexes must map names to indexes: {"ref": kvstore.Unique("reference")}')
+        self.indexes = {label: index._declare(self.prefix, label, kind) for label, index in indexes.items()}
 
-    def index(self, name: str) -> StoredIndex:
+    def index(self, name: str) -> DeclaredIndex:
         if name not in self.indexes:
             raise ValueError(f"the collection has no index {name!r}: its `indexes` declares {list(self.indexes)}")
         return self.indexes[name]

@@ -15,7 +15,8 @@ from typing import Any, NamedTuple, TypeVar
 from msgspec import msgpack
 
 from kvstore.protocol import codec, model, versions
-from kvstore.protocol.keys import KEY_BYTES_MAX
+from kvstore.protocol.indexes import FIELDS_MAX, PER_RECORD_MAX, StoredIndex
+from kvstore.protocol.keys import KEY_BYTES_MAX, key_bytes
 from kvstore.protocol.model import Block, Compare, Delete, Put, Range, Relation, RunCommands, SortBy, Target, Txn
 from kvstore.redis.internal import effects
 from kvstore.server.writes.batcher import ENTRY_BYTES_MAX, ENTRY_OPERATIONS_MAX
@@ -24,6 +25,7 @@ T = TypeVar("T")
 Command = tuple[bytes, ...]
 GENE_COUNT = 24
 ROOT = b"redis/"
+INDEXED = key_bytes(("indexed",))
 LEASE_ID = 7
 EFFECTS = model.EFFECTS.decode()
 _MEGA = 1_000_000
@@ -281,9 +283,9 @@ def _append(genome: _Genome) -> Callable[[], model.Append]:
 
 
 def _txn(genome: _Genome) -> Txn:
-    count = genome.pick(1, 16, 300, 500, 1000, 300_000)
+    count = genome.pick(1, 16, 300, 1000, int(16_000 * genome.scale), 300_000)
     depth = genome.pick(0, 0, 7)
-    if count > 1000:  # rejected, but only after decoding
+    if count > model.TXN_OPERATIONS_MAX:  # rejected, but only after decoding
         return Txn(success=(genome.pick(Txn(), Range(b"a")),) * int(count * genome.scale))
     factories = [genome.pick(_range, _put, _delete, _add, _append)(genome) for _ in range(2)]
     start, end = _span(genome)
@@ -294,6 +296,24 @@ def _txn(genome: _Genome) -> Txn:
     for _ in range(depth):
         txn = Txn(success=(txn,))
     return txn
+
+
+def _index_spec(field: str) -> model.IndexSpec:
+    return model.IndexSpec((model.IndexField(field, model.FieldKind.NUMBER, b"null"),) * FIELDS_MAX, False)
+
+
+def _indexed_write(genome: _Genome) -> Any:
+    nested = b'{"x":[%b[]]}' % (b"[]," * 300_000)
+    wide = b'{%b"x":1}' % b"".join(b'"%d":1,' % number for number in range(90_000))
+    count, value = genome.pick((1, nested), (1, wide), (int(16_000 * genome.scale), b'{"n":1.5}'), (0, b""))
+    if not count:
+        return Delete(INDEXED, end=model.prefix_end(INDEXED))
+    return Txn(success=tuple(Put(INDEXED + b"%d" % number, value, genome.pick(0, -1000)) for number in range(count)))
+
+
+def _read_index(genome: _Genome) -> model.ReadIndex:
+    entries = StoredIndex(INDEXED, "0", _index_spec("n")).entries
+    return model.ReadIndex(entries, model.prefix_end(entries), genome.pick(0, 50), 0, genome.pick(False, True))
 
 
 def _access(genome: _Genome) -> model.SetAccess:
@@ -308,6 +328,11 @@ NATIVE: dict[str, Callable[[_Genome], Any]] = {
     "Add": lambda genome: _add(genome)(),
     "Append": lambda genome: _append(genome)(),
     "Txn": _txn,
+    "IndexedWrite": _indexed_write,
+    "ReadIndex": _read_index,
+    "SetIndex": lambda genome: genome.pick(
+        model.SetIndex(INDEXED, "0", None), model.SetIndex(INDEXED, "new", _index_spec("n"))
+    ),
     "RunCommands": lambda genome: RunCommands(
         ROOT,
         (
@@ -341,6 +366,7 @@ NATIVE: dict[str, Callable[[_Genome], Any]] = {
         for kind in (
             *(model.OpenSession, model.KeepSession, model.CloseSession, model.ExpireSessions),
             *(model.ExpireLeases, model.ListLeases, model.ListAccess, model.ListRevoked, model.SkipRevisions),
+            model.ListIndexes,
         )
     },
 }
@@ -366,7 +392,9 @@ def initial_entries(scale: float) -> Iterator[list[Any]]:
 
     hot_key_txn = Txn(success=tuple(Put(b"hot/%d" % number, b"1") for number in range(1000)))
     yield [hot_key_txn] * 50  # revisions 1 to 3 are in the middle of a large entry
-    yield [model.GrantLease(1000, LEASE_ID)]
+    yield [model.GrantLease(1000, LEASE_ID), model.RaiseVersion(versions.VERSION)]
+    yield [model.SetIndex(INDEXED, str(number), _index_spec("n")) for number in range(PER_RECORD_MAX - 1)]
+    yield from puts(INDEXED, scaled(10_000), b'{"n":1}', lease=-60_000)
     yield from puts(b"small/", scaled(110_000))
     yield from puts(b"fat/", scaled(70), b"v" * _MEGA)
     yield from puts(ROOT + b"fat/", scaled(200), b"v" * _MEGA)  # more than the cache holds

@@ -1,6 +1,7 @@
 from __future__ import annotations
 
 import itertools
+from datetime import UTC, date, datetime, timedelta, timezone
 from typing import Any
 from uuid import UUID
 
@@ -85,3 +86,18 @@ def test_operations_convert_arguments_to_bytes() -> None:
     assert Compare("a", Target.VALUE, Relation.EQUAL, "x", "b") == Compare(
         b"a", Target.VALUE, Relation.EQUAL, b"x", b"b"
     )
+
+
+def test_dates_and_datetimes_sort_in_time_and_read_back() -> None:
+    tokyo = timezone(timedelta(hours=9))
+    times = [datetime(999, 1, 1, tzinfo=UTC), datetime(2027, 1, 8, 8, tzinfo=tokyo), datetime(2027, 1, 8, tzinfo=UTC)]
+    times.insert(2, date(2027, 1, 8))
+    keys = [("at", part) for part in (*times, times[-1].replace(microsecond=1), date(2027, 1, 9))]
+    encoded = [key_bytes(key) for key in keys]
+    assert encoded == sorted(set(encoded))
+    assert encoded[1] == b"\xfaat\0\xfa\xfe2027-01-07T23:00:00.000000+00:00\0"
+    assert [key_parts(key) for key in encoded] == keys
+    assert [parse_key(show_key(key)) for key in encoded] == encoded
+    assert show_key(encoded[-1]) == '("at", date("2027-01-09"))'
+    with pytest.raises(ValueError, match="without a time zone"):
+        key_bytes((datetime(2027, 1, 8),))

@@ -61,20 +61,20 @@ async def test_guarded_write_returns_its_own_result_and_error(kv, transfers):
     assert (caught.value.operation, caught.value.key) == ((1,), b"stock")
 
 
-async def test_first_use_times_out_and_the_build_resumes(kv, monkeypatch, caplog):
+async def test_first_use_is_interrupted_and_the_build_resumes(kv, monkeypatch, caplog):
     await load(kv)
     transfers = kv.collection("transfers", Transfer, indexes=INDEXES)
     write = kv._submitter.write
 
-    async def stall_after_one_step(request, *args, **kwargs):
+    async def fail_after_one_step(request, *args, **kwargs):
         result = await write(request, *args, **kwargs)
         if isinstance(request, kvstore.protocol.model.SetIndex):
-            await asyncio.Event().wait()
+            raise kvstore.OutcomeUnknown("no response")
         return result
 
     with monkeypatch.context() as patch:
-        patch.setattr(kv._submitter, "write", stall_after_one_step)
-        for call in (transfers.put(50, DUPLICATE, timeout=0.5), transfers.by("ref").get("psp-1", timeout=0.5)):
+        patch.setattr(kv._submitter, "write", fail_after_one_step)
+        for call in (transfers.put(50, DUPLICATE), transfers.by("ref").get("psp-1")):
             with pytest.raises(Unavailable, match=r"'ref' is not built yet.*build_indexes.*index_not_ready"):
                 await call
     assert [(index.state, index.done) for index in await kv.indexes()] == [(IndexState.BUILDING, 6)]
@@ -83,6 +83,14 @@ async def test_first_use_times_out_and_the_build_resumes(kv, monkeypatch, caplog
         await transfers.build_indexes()
     assert caplog.messages[0] == """building the index 'ref' of ("transfers",): 9 records so far"""
     assert await scanned(transfers.by("ref")) == list(range(10))
+
+
+async def test_first_use_builds_only_until_its_deadline(kv):
+    await load(kv)
+    index = kv.collection("transfers", Transfer, indexes=INDEXES)._layout.index("ref")
+    with pytest.raises(Unavailable, match="index_not_ready"):
+        await index_building.build_until(kv._submitter, index, asyncio.get_running_loop().time())
+    assert await kv.indexes() == ()
 
 
 async def test_transaction_older_than_the_index_is_retried(kv):
@@ -100,7 +108,7 @@ async def test_existing_duplicates_can_be_repaired(kv):
     await load(kv)
     await kv.collection("transfers", Transfer).put(50, DUPLICATE)
     transfers = kv.collection("transfers", Transfer, indexes=INDEXES)
-    with pytest.raises(NotUnique, match=r'"transfers", 50.*"transfers", 1.*drop_index'):
+    with pytest.raises(NotUnique, match=r"'ref' cannot be built.*50.*1.*does not declare"):
         await transfers.build_indexes()
     await kv.drop_index("transfers", "ref")
     await transfers.put(50, Transfer("eve", None, "psp-50"))
@@ -144,7 +152,6 @@ async def test_whole_store_calls_neither_show_nor_break_indexes(kv, transfers):
 
 
 async def test_dropping_leaves_no_record(kv, transfers):
-    for name in (*INDEXES, "unknown"):
-        await kv.drop_index("transfers", name)
+    assert [await kv.drop_index("transfers", name) for name in (*INDEXES, "unknown")] == [True, True, False]
     assert await kv.indexes() == ()
     assert (await kv.digest(revision=kv.revision)).count == 10

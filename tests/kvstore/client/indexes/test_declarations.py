@@ -86,7 +86,7 @@ async def test_old_record_without_a_fixed_default_stops_the_build(kv):
         at: date = field(default_factory=date.today)
 
     await kv.put(("rows", 1), "{}")
-    with pytest.raises(RecordMismatch, match="its field 'at' must be a date"):
+    with pytest.raises(RecordMismatch, match="lacks the field 'at'"):
         await kv.collection("rows", Row, indexes={"at": Index("at")}).build_indexes()
 
 
@@ -165,6 +165,18 @@ async def test_field_that_may_change_when_read_needs_confirmation(kv, kind):
     assert (await rows.by("x").get_item("red")).key == 1
 
 
+@pytest.mark.parametrize(
+    "kind", [ByField, ByConfig, model_of(Annotated[str, pydantic.AfterValidator(str.lower)] | None)]
+)
+async def test_lookup_passes_the_fields_own_validators(kv, kind):
+    rows = kv.collection("rows", kind, indexes={"x": Unique("x", as_stored=True)})
+    await rows.put(1, kind(x="Ada"))
+    assert (await rows.by("x").get("ADA")).x == "ada"
+    assert await scanned(rows.by("x"), start="A", end="B") == [1]
+    with pytest.raises(TypeError, match="is text"):
+        await rows.by("x").get(7)
+
+
 async def test_checks_and_other_fields_validators_need_no_confirmation(kv):
     kv.collection("rows", ByField, indexes={"other": Index("other")})
     constrained = model_of(Annotated[str, pydantic.Field(max_length=5, pattern="[a-z]")])
@@ -181,7 +193,7 @@ class Pair(NamedTuple):
     [
         (Any, "needs a collection of a dataclass"),
         (Pair, "needs a collection of a dataclass"),
-        (make_dataclass("Row", [("y", str)]), "Row has no field 'x'"),
+        (make_dataclass("Row", [("y", str)]), "Row has no field 'x' to index, only y"),
         *[(make_dataclass("Row", [("x", kind)]), "cannot be indexed") for kind in (float, list[str], int | str, Any)],
         *[(model_of(kind), "cannot be indexed") for kind in (float, list[str], int | str, Any, ByConfig)],
     ],

@@ -77,7 +77,7 @@ async def test_mistaken_lookups_raise(transfers):
     for name, value in (("statement", ("ada", day(1))), ("ref", None), ("ref", ())):
         with pytest.raises(ValueError, match="several records could match"):
             await transfers.by(name).get(value)
-    for value in (7, b"psp-7", float("nan"), object()):
+    for value in (7, b"psp-7", float("nan"), object(), day(1)):
         with pytest.raises(TypeError, match="'reference' of the index 'ref' is text"):
             await transfers.by("ref").get(value)
     for bound in (date(2027, 3, 1), datetime(2027, 3, 1)):
