@@ -13,7 +13,7 @@ import msgspec
 from msgspec.structs import replace
 
 from kvstore.client.collections.declarations import DeclaredIndex
-from kvstore.client.index_building import build_until
+from kvstore.client.index_building import build, build_until
 from kvstore.client.submitter import Submitter
 from kvstore.client.transactions.intents import IntentClient
 from kvstore.client.transactions.plain_reads import Seen
@@ -100,6 +100,8 @@ async def read_in_transaction(txn: Transaction, index: StoredIndex, request: Rea
     records: list[Record] = []
     try:
         with txn._pending_reads:
+            if txn.revision == 0:  # an empty snapshot is not read from the store, but the commit needs the index
+                await build(submitter, index, txn._timeout)
             # The transaction's own writes may hide some of the stored records.
             async for seen, page in read_pages(index, request, fetch, limit + len(written) if limit else 0):
                 txn._add_range(seen._replace(revision=txn.revision or 0), page.records)

@@ -104,6 +104,15 @@ async def test_transaction_older_than_the_index_is_retried(kv):
     assert await kv.run_transaction(body) == 10
 
 
+async def test_first_transaction_of_an_empty_store(kv):
+    transfers = kv.collection("transfers", Transfer, indexes={"statement": INDEXES["statement"]})
+    async with kv.transaction() as txn:
+        assert await txn.get("first") is None
+        assert await transfers.within(txn).by("statement").range() == []
+        transfers.within(txn).put(1, DUPLICATE)
+    assert await scanned(transfers.by("statement")) == [1]
+
+
 async def test_existing_duplicates_can_be_repaired(kv):
     await load(kv)
     await kv.collection("transfers", Transfer).put(50, DUPLICATE)
