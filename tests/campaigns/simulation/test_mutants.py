@@ -39,7 +39,7 @@ def test_rule_numbers_have_no_gaps() -> None:
     assert {f"G{number}" for number in range(1, 12)} <= numbers
     assert {f"S{number}" for number in range(1, 10)} <= numbers
     assert {f"D{number}" for number in range(1, 27)} <= numbers
-    assert {f"X{number}" for number in range(1, 18)} <= numbers
+    assert {f"X{number}" for number in range(1, 20)} <= numbers
 
 
 def find_disk_operations(source: str) -> dict[str, set[str]]:

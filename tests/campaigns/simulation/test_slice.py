@@ -86,6 +86,13 @@ def test_campaign_finds_no_violation(seeds: range) -> None:
     assert all(floor["value"] >= floor["least"] for floor in seed_floors.values()), seed_floors
 
 
+def test_indexes_survive_faults() -> None:
+    """The first seeds of a campaign have no indexes."""
+    report = read_result(start(CAMPAIGN_SCRIPT, [options_for_aim("indexes", 1)]))
+    assert not (violations := format_violations([report])), violations
+    assert report["total"]["crashes"]
+
+
 @pytest.mark.slow
 def test_every_fault_and_statistic_occurs(reports: list[dict[str, Any]]) -> None:
     assert not (violations := format_violations(reports)), violations

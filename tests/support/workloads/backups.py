@@ -13,10 +13,13 @@ from collections.abc import Callable, Sequence
 from random import Random
 from typing import Any, cast
 
+from msgspec.structs import replace
+
 from kvstore import Client, Delete, OutcomeUnknown, Put, Record, Refused, TxnResult, Unavailable
 from kvstore.backup.take import back_up
 from kvstore.protocol.digests import PagedHash
 from kvstore.protocol.errors import KvError
+from kvstore.protocol.indexes import ROOT as INDEX_ROOT
 from kvstore.protocol.model import ExportPage, Operation, key_after
 from tests.support.checkers.backups import (
     Backup,
@@ -155,7 +158,9 @@ class BackupWorkload:
 
             try:
                 records = await retry(scan) if backup.revision else []
-                check_same(backup, records, "a scan")
+                # A scan skips the records of indexes, which only the digest covers.
+                visible = tuple(record for record in backup.records if not record.key.startswith(INDEX_ROOT))
+                check_same(replace(backup, records=visible), records, "a scan")
             except Refused:
                 continue  # the history has been compacted
             except Inconsistent as violation:

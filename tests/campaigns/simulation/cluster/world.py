@@ -45,6 +45,7 @@ from kvstore.redis.storage import table as redis_table
 from kvstore.server.reads import watch as watch_hub
 from kvstore.server.writes import batcher
 from kvstore.state import applier, feed, replay_cost, sessions
+from kvstore.state.indexes import steps as index_steps
 from tests.campaigns.simulation.checks.final_transfer import check_final_transfer
 from tests.campaigns.simulation.checks.progress import ProgressCheck
 from tests.campaigns.simulation.checks.rules import Checks
@@ -62,6 +63,7 @@ from tests.support.checkers.history import Outcome as Answered
 from tests.support.checkers.verdict import CheckBudgetExceeded, Inconsistent
 from tests.support.fakes.network import FakeNetwork, VirtualTime
 from tests.support.workloads import Workload, all_workloads, redis_workloads
+from tests.support.workloads.indexes import IndexWorkload
 
 WORKERS = 5
 # Additional Redis clients, each with its own gateway. They run operations concurrently, but wait longer in between.
@@ -69,6 +71,8 @@ REDIS_WORKERS = 2
 REDIS_STEP_DELAY_S = 0.8
 # Probability that a sandbox stalls after a script. If it were higher, the clients would mostly be waiting.
 REDIS_STALL_PROBABILITY = 0.1
+# The two clients of the indexed collection wait longer too, which keeps their share of a run's CPU time small.
+INDEX_STEP_DELAY_S = 1.0
 # Scale of a worker's random delay between operations. The resulting load is cheap, but enough to cause races.
 STEP_DELAY_S = 0.25
 # Approximate step rate when faults delay half of the operations. Used only to size the workloads.
@@ -98,6 +102,11 @@ PRODUCTION_LIMITS_EVERY = 7
 def has_redis(seed: int) -> bool:
     """Return whether a run includes Redis clients. Two of every four seeds do, one for each cluster size."""
     return seed % 4 in (3, 0)
+
+
+def has_indexes(seed: int) -> bool:
+    """Return whether an ordinary run has indexes. Two of every eight seeds cover a store that never had any."""
+    return seed % 8 not in (1, 2)
 
 
 def run(options: Options, print_line: Callable[[str], None] | None = None) -> Outcome:
@@ -189,6 +198,8 @@ def _small_limits(rng: Random, overrides: Mapping[str, int]) -> Iterator[None]:
         # delays.
         (mirror, "_TTL_MS_MIN", 0),
         (mirror, "_COMMIT_DELAY_MS_MAX", 5_000),
+        # Build and drop even small indexes in several steps, so that writes and faults occur in between.
+        (index_steps, "STEP_RECORDS", rng.choice([2, 5, 512])),
     ]
     assert overrides.keys() <= {name for _, name, _ in values}, overrides
     originals = [(module, name, getattr(module, name)) for module, name, _ in values]
@@ -301,8 +312,12 @@ class World:
                 Worker(self, number, selected, STEP_DELAY_S, is_balanced=number == 1)
                 for number in range(1, WORKERS + 1)
             ]
-        if len(selected) < len(self.aim.workloads) if self.aim.workloads else has_redis(self.options.seed):
+        if IndexWorkload.name in self.aim.workloads:
+            await self._start_indexes(STEP_DELAY_S / 2)
+        elif len(selected) < len(self.aim.workloads) if self.aim.workloads else has_redis(self.options.seed):
             await self._start_redis()
+        if self.options.aim in ("", "lifecycle") and has_indexes(self.options.seed):
+            await self._start_indexes(INDEX_STEP_DELAY_S)
         min_operations = len(self.history.entries) + self.options.duration_s * OPERATIONS_PER_S
         self._elections_at_start = self.counts.elections
         self.nemesis.start()
@@ -350,6 +365,13 @@ class World:
         selected = self._select_workloads(workloads)
         for number in range(1, count + 1):
             self.workers.append(Worker(self, WORKERS + number, selected, delay_s, is_balanced=number == count))
+
+    async def _start_indexes(self, delay_s: float) -> None:
+        workload = IndexWorkload(self.history)
+        await workload.set_up(self.operator.client)
+        self.workloads = [*self.workloads, workload]
+        for role in (workload, workload.plain_writer):
+            self.workers.append(Worker(self, len(self.workers) + 1, [role], delay_s, is_balanced=False))
 
     def _select_workloads(self, workloads: list[Workload]) -> list[Workload]:
         return [workload for workload in workloads if workload.name in self.aim.workloads or not self.aim.workloads]

@@ -133,6 +133,9 @@ AIMS: dict[str, Aim] = {
     "watches during installs": _aim("isolate, slow link", 25, 1.0, limits=_SHORT_LOG),
     "lagging followers": _aim("delay", 20, 1.0, limits=_NO_FLUSH, delay_grows=True),
     "changing rights": _aim("delay, isolate, slow apply", 15, 1.0, "access"),
+    "indexes": _aim(
+        "kill, isolate, client crash, compaction", 15, 2.0, "indexes", limits=_SHORT_LOG | {"STEP_RECORDS": 2}
+    ),
     # --- Redis
     "scripts": _aim("delay", 6, 2.0, "redis keys, raffle", limits={"SMALL_MEMBERS_MAX": 2, "_TRUST_THRESHOLD": 0}),
     "slow scripts": _aim(

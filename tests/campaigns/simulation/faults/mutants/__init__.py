@@ -14,6 +14,7 @@ from tests.campaigns.simulation.faults.mutants import (
     client_requests,
     elections,
     engine,
+    indexes,
     leases,
     locks,
     messages,
@@ -44,6 +45,7 @@ _ALL = [
         locks,
         access,
         redis_commands,
+        indexes,
     )
     for mutant in module.catalogue.mutants
 ]

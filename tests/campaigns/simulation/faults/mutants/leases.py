@@ -38,7 +38,7 @@ def lease_expiry_keeps_records(patches: Patches) -> None:
         txn,
         "end_lease",
         (
-            "view.write(dict.fromkeys(keys), replaced)",
+            "view.write(writes, replaced)",
             "[view.leases.track_write(key, None, replaced[key]) for key in keys]",
         ),
     )
