@@ -3,7 +3,7 @@
 Rules
 
 - The `Host` header must name this console, to prevent DNS rebinding.
-- A POST must come from the console's own `Origin`. The only POSTs are sign-in and sign-out; no page changes a record.
+- A POST must come from the console's own `Origin`. It signs in, signs out or drops an index; no GET changes anything.
 - Browsers send cookies to every port of a host. The session token is therefore split between a URL path prefix and a
   cookie scoped to that prefix, so that a server on another port receives neither part.
 - Pages load only the files in `static/`, cannot be framed, and are never cached.
@@ -28,7 +28,7 @@ from aiohttp import web
 from aiohttp.http import HttpProcessingError
 
 from kvstore.console import display
-from kvstore.console.pages import PAGES, Page, Visit
+from kvstore.console.pages import DROP_INDEX, PAGES, Page, Visit
 from kvstore.console.sessions import Session, Sessions
 from kvstore.protocol.addresses import is_loopback, listen_error, split_address
 from kvstore.protocol.alarms import ADVICE
@@ -40,7 +40,7 @@ REQUESTS_PER_SESSION_MAX: Final = 8  # concurrent requests; bounds the memory th
 _FORM_BYTES_MAX: Final = 4096  # a name and a secret total at most 320 characters
 _LINE_BYTES_MAX: Final = 64 * 1024  # a URL may contain two 4 KiB keys, at up to 8 characters per byte
 _SWEEP_INTERVAL_S: Final = 60.0  # bounds how long an expired session's secret stays in memory
-_SHUTDOWN_TIMEOUT_S: Final = 1.0  # requests are read-only, so they are safe to abort
+_SHUTDOWN_TIMEOUT_S: Final = 1.0  # requests are safe to abort, because dropping an index can be resumed
 _COOKIE_NAME: Final = "kvstore-console"
 _PATH_TOKEN_LENGTH: Final = 16  # 96 bits of the token; the cookie holds the other 160
 _PACKAGE_DIR: Final = Path(__file__).parent
@@ -93,6 +93,7 @@ class _Console:
         app.router.add_post("/sign-in", self._sign_in)
         prefix = f"/{{token:[A-Za-z0-9_-]{{{_PATH_TOKEN_LENGTH}}}}}"
         app.router.add_post(f"{prefix}/sign-out", self._sign_out)
+        app.router.add_post(f"{prefix}/drop-index", partial(self._show_page, DROP_INDEX))
         for path, page in PAGES.items():
             app.router.add_get(path, _redirect_to_sign_in)
             app.router.add_get(prefix + path, partial(self._show_page, page), allow_head=False)
@@ -136,7 +137,7 @@ class _Console:
             return web.Response(status=429, text="Too many concurrent requests. Try again in a moment.\n")
         session.requests += 1
         try:
-            visit = Visit(session.client, await session.monitor.view(), request.query)
+            visit = Visit(session, await session.monitor.view(), request.query)
             if visit.cluster.error == "unauthenticated":
                 return self._end_session(session)
             values, error = await page.respond(visit)

@@ -94,10 +94,12 @@ def timestamp(at_s: float) -> str:
     return time.strftime("%Y-%m-%d %H:%M:%S", time.gmtime(at_s))
 
 
-def link(path: str, **parameters: bytes | int | None) -> str:
+def link(path: str, **parameters: bytes | str | int | None) -> str:
     """Build a page URL, omitting empty parameters and formatting bytes as keys."""
     query = {
-        name: show_key(value) if isinstance(value, bytes) else int(value) for name, value in parameters.items() if value
+        name: show_key(value) if isinstance(value, bytes) else value if isinstance(value, str) else int(value)
+        for name, value in parameters.items()
+        if value
     }
     return f"{path}?{urlencode(query)}" if query else path
 

@@ -13,11 +13,13 @@ from typing import Any, Final, NamedTuple
 from aiohttp import web
 
 from kvstore.client.checks.arguments import Level
-from kvstore.client.client import Client
+from kvstore.client.client import Client, _parse_level
+from kvstore.client.submitter import expect
 from kvstore.console.monitor import ClusterView, NodeView
+from kvstore.console.sessions import Session
 from kvstore.protocol.errors import KvError, Refused
 from kvstore.protocol.keys import KEY_BYTES_MAX, parse_key
-from kvstore.protocol.model import NodeReport, Record, key_after, prefix_end
+from kvstore.protocol.model import IndexList, IndexStatus, ListIndexes, NodeReport, Record, key_after, prefix_end
 
 PAGE_RECORDS: Final = 50  # two screens
 ROWS_MAX: Final = 200  # events or slow requests, across all nodes
@@ -29,9 +31,13 @@ Context = dict[str, Any]
 
 
 class Visit(NamedTuple):
-    client: Client
+    session: Session
     cluster: ClusterView
     query: Mapping[str, str]
+
+    @property
+    def client(self) -> Client:
+        return self.session.client
 
     @property
     def level(self) -> Level:
@@ -141,6 +147,33 @@ async def _sizes_page(visit: Visit) -> Context:
     }
 
 
+async def _list_indexes(visit: Visit) -> tuple[IndexStatus, ...]:
+    level, route = _parse_level(visit.level)
+    return expect(await visit.client._submitter.read(ListIndexes(), level, 0, None, route), IndexList).indexes
+
+
+async def _indexes_page(visit: Visit) -> Context:
+    return {"indexes": await _list_indexes(visit)}
+
+
+async def _get_index(visit: Visit) -> IndexStatus | None:
+    wanted = (visit.key("collection"), visit.query.get("name"))
+    return next((index for index in await _list_indexes(visit) if (index.prefix, index.name) == wanted), None)
+
+
+async def _confirm_drop_page(visit: Visit) -> Context:
+    return {"index": await _get_index(visit)}
+
+
+async def _drop_index(visit: Visit) -> Context | web.Response:
+    index = await _get_index(visit)
+    if index is None:
+        return {"index": None}
+    await visit.session.start_drop(index.prefix, index.name)
+    return web.Response(status=303, headers={"Location": "indexes"})
+
+
+DROP_INDEX: Final = Page("drop_index.html", _drop_index)
 PAGES: Final = {
     "/": Page("overview.html", _nodes_page),
     "/members": Page("members.html", _nodes_page),
@@ -150,4 +183,6 @@ PAGES: Final = {
     "/record": Page("record.html", _record_page),
     "/download": Page("record.html", _download),
     "/sizes": Page("sizes.html", _sizes_page),
+    "/indexes": Page("indexes.html", _indexes_page),
+    "/drop-index": Page("drop_index.html", _confirm_drop_page),
 }

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import asyncio
 import ipaddress
+import logging
 import secrets
 import time
 from typing import Final
@@ -19,12 +20,15 @@ from cachetools import TTLCache
 from msgspec.structs import replace
 
 from kvstore.client.client import Client
+from kvstore.client.index_building import run_steps
+from kvstore.client.submitter import expect
 from kvstore.client.transport.cluster_pin import create_pin
 from kvstore.client.transport.tls import create_client_tls
 from kvstore.client.transport.url import Cluster, Credentials
 from kvstore.console.monitor import Monitor
-from kvstore.protocol.errors import Refused, Unavailable
+from kvstore.protocol.errors import KvError, Refused, Unavailable
 from kvstore.protocol.limits import is_node_name
+from kvstore.protocol.model import IndexList, SetIndex
 from kvstore.protocol.secret import check_secret, hash_secret
 
 SESSIONS_MAX: Final = 64  # each connects to every node, and sends ten small requests a second while active
@@ -38,6 +42,8 @@ _PENDING_SIGN_INS_MAX: Final = 32  # across all addresses
 _ADDRESSES_MAX: Final = 10_000  # about 2 MB
 _TOKEN_BYTES: Final = 32
 
+_log = logging.getLogger("kvstore.console")
+
 
 class Session:
     """A visitor's session. `name` is the access key's name (empty for a guest); `requests` counts those in flight."""
@@ -49,15 +55,33 @@ class Session:
         self.requests = 0
         self.started_at = self.last_used_at = time.monotonic()
         self._monitor_task = asyncio.create_task(self.monitor.run())
+        self._drop_tasks: dict[SetIndex, asyncio.Task[None]] = {}
 
     @property
     def has_expired(self) -> bool:
         return time.monotonic() > min(self.last_used_at + IDLE_TIMEOUT_S, self.started_at + LIFETIME_S)
 
+    async def start_drop(self, prefix: bytes, name: str) -> None:
+        """Do the first step of dropping an index, and continue in the background. Raises `KvError`."""
+        request = SetIndex(prefix, name, None)
+        remaining = expect(await self.client._submitter.write(request, None), IndexList).indexes
+        if remaining and request not in self._drop_tasks:
+            self._drop_tasks[request] = asyncio.create_task(self._finish_drop(request))
+
+    async def _finish_drop(self, request: SetIndex) -> None:
+        try:
+            await run_steps(self.client._submitter, request, None)
+        except KvError as error:
+            _log.warning("dropping the index '%s' stopped with %s: drop it again to resume", request.name, error.code)
+        finally:
+            del self._drop_tasks[request]
+
     async def close(self) -> None:
-        self._monitor_task.cancel()
+        tasks = [self._monitor_task, *self._drop_tasks.values()]
+        for task in tasks:
+            task.cancel()
         await self.client.close()
-        await asyncio.wait([self._monitor_task])
+        await asyncio.wait(tasks)
 
 
 class Sessions:

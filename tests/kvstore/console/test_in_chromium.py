@@ -11,6 +11,7 @@ from playwright.async_api import async_playwright, expect
 from bench.rig.patience import PATIENCE_S
 from kvstore import Put
 from kvstore.console import monitor
+from tests.kvstore.client.indexes.ledger import INDEXES, Transfer
 from tests.kvstore.console.visitor import console, one_node
 from tests.kvstore.server.single_node import ADMIN_KEY
 from tests.support.browser import CHROMIUM_ARGS, NARROW, NO_CHROMIUM, WIDE, find_chromium
@@ -29,6 +30,7 @@ async def test_console_works_from_sign_in_until_key_is_removed(tmp_path: Path, m
         await playwright.chromium.launch(executable_path=find_chromium(), args=CHROMIUM_ARGS) as browser,
     ):
         await ops.txn(success=[Put(("orders", 7), '{"note":"<img src=x onerror=alert(1)>"}'), Put("x" * 300, b"\xff")])
+        await ops.collection("transfers", Transfer, indexes=INDEXES).build_indexes()
         page = await browser.new_page(viewport=NARROW, color_scheme="dark")
         page.set_default_timeout(PATIENCE_S * 1000)
         errors: list[str] = []
@@ -49,7 +51,7 @@ async def test_console_works_from_sign_in_until_key_is_removed(tmp_path: Path, m
         await check(with_axe=True)
         overview = page.url
         assert await page.context.cookies("http://127.0.0.1:8000/") == []
-        for path in ("members", "events", "slowest", "sizes", "keys"):
+        for path in ("members", "events", "slowest", "sizes", "indexes", "keys"):
             await page.goto(overview + path)
             await check()
         await page.set_viewport_size(WIDE)
@@ -60,6 +62,13 @@ async def test_console_works_from_sign_in_until_key_is_removed(tmp_path: Path, m
         await check(with_axe=True)
         await page.get_by_role("link", name='("orders", 7)').click()
         await expect(page.locator("#value")).to_contain_text('"note": "<img src=x')
+
+        await page.get_by_role("link", name="Indexes").click()
+        await page.get_by_role("row", name="Unique").get_by_role("link", name="Drop").click()
+        await check(with_axe=True)
+        await page.get_by_role("button", name="Drop index").click()
+        await expect(page.locator("tbody th")).to_have_text(["statement"])
+        await check(with_axe=True)
 
         await page.get_by_role("link", name="Overview").click()
         await ops.note_backup(1, age_s=3 * 3600 + 60)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from datetime import UTC, date, datetime
 from pathlib import Path
 
 import pytest
@@ -12,8 +13,9 @@ from kvstore.console.display import DISPLAY_BYTES_MAX, format_value, link
 from tests.kvstore.console.visitor import console, one_node, open_visitor
 
 SCRIPT = "</pre>\"'><script>alert(1)</script>"
+DATED = (date(2027, 3, 1), datetime(2027, 3, 1, 9, 30, tzinfo=UTC))
 KEYS = sorted(
-    map(key_bytes, [f"<script>:{SCRIPT}", "a +&#%\u202e", '("text",)', ("order", 7), b"\0\n", b"\xff" * 4096])
+    map(key_bytes, [f"<script>:{SCRIPT}", "a +&#%\u202e", '("text",)', ("order", 7), DATED, b"\0\n", b"\xff" * 4096])
 )
 
 
@@ -42,7 +44,7 @@ async def test_paging_visits_each_key_once_in_both_directions(tmp_path: Path, mo
         assert (visitor.body, visitor.response.content_type) == (SCRIPT.encode(), "application/octet-stream")
 
         await visitor.open("/sizes")
-        assert {"<script>:", '("order",)'} <= set(visitor.texts("tbody th"))
+        assert {"<script>:", '("order",)', '(date("2027-03-01"),)'} <= set(visitor.texts("tbody th"))
         for value in ("%00", "%ff", "(", "%22><script>", "x" * 5000, "(" + "9" * 5000 + ")"):
             for path in ("/keys", "/record", "/sizes"):
                 await visitor.open(f"{path}?prefix={value}&key={value}&after={value}&count={value}")
