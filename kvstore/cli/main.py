@@ -44,7 +44,7 @@ Exit codes:
   3    unavailable: nothing changed; try again later
   4    outcome unknown: the change may have taken effect; check before you retry
   5    a node refused to start, or a package is missing
-  6    no such key or dead letter
+  6    no such key, dead letter or index
   7    done, but the output could not be written
   70   a bug in kvstore
   130  interrupted"""
@@ -61,6 +61,8 @@ _ADVICE_BY_CODE = {
     "the key's permissions, so list the existing ones too.",
     "upgrade_pending": "Nothing changed. `kvstore status` shows unreachable members and, with --output json, each "
     "member's version.",
+    "not_unique": "Change the value, or the other record. `kvstore index list` shows the fields of each index.",
+    "record_mismatch": "`kvstore index list` shows the fields that the records of each indexed collection need.",
 }
 _ADVICE_BY_CLASS = {
     Unavailable: f"Nothing changed. Check that the nodes are running and listed in {URL_VARIABLES[0]} or --endpoints, "
@@ -76,6 +78,7 @@ MODULES = {
     "data.records": ("get", "put", "add", "del", "range", "txn"),
     "data.exporting": ("export",),
     "data.importing": ("import",),
+    "data.indexes": ("index",),
     "data.history": ("watch", "compact"),
     "data.leases": ("lease",),
     "data.locks": ("lock",),
