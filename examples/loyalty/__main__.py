@@ -28,6 +28,7 @@ async def main() -> None:
             trace.set_tracer_provider(provider)
             kvstore.instrument(kv)
         loyalty = Loyalty(kv, users_url)
+        await loyalty.rewards.build_indexes()
         runner = web.AppRunner(loyalty.app)
         await runner.setup()
         await web.TCPSite(runner, "127.0.0.1", int(os.environ.get("PORT", "8010"))).start()

@@ -1,5 +1,6 @@
 """Customers earn one point per euro, and redeem their points over HTTP."""
 
+from datetime import UTC, datetime
 from typing import Annotated
 
 import msgspec
@@ -16,16 +17,24 @@ class Redemption(msgspec.Struct, forbid_unknown_fields=True):
     points: Annotated[int, msgspec.Meta(gt=0)]
 
 
+class Reward(msgspec.Struct):
+    user_id: int
+    points: int
+    at: datetime
+
+
 class Loyalty:
     def __init__(self, kv: kvstore.Client, users_url: str) -> None:
         self.kv = kv
         self.sessions = Sessions(kv, "loyalty", users_url)
         self.balances = kv.collection(("loyalty", "balances"), int)  # by user id
         self.erased = kv.collection(("loyalty", "erased"), bool)  # by user id
-        self.rewarded = kv.collection(("loyalty", "rewarded"), int)  # points by order id
+        indexes = {"history": kvstore.Index("user_id", "at")}
+        self.rewards = kv.collection(("loyalty", "rewards"), Reward, indexes=indexes)  # by order id
         self.redemptions = kv.collection(("loyalty", "redemptions"), int)  # by user id and idempotency key
         self.app = web.Application(middlewares=[trace_and_report_outages])
         self.app.router.add_get("/points", self.show_balance)
+        self.app.router.add_get("/rewards", self.list_rewards)
         self.app.router.add_post("/redemptions", self.redeem)
         self.app.router.add_get("/readyz", self.check_ready)
 
@@ -33,24 +42,36 @@ class Loyalty:
         await self.sessions.on_event(txn, event)
         balances = self.balances.within(txn)
         erased = self.erased.within(txn)
-        rewarded = self.rewarded.within(txn)
+        rewards = self.rewards.within(txn)
         match event["type"], event["data"]:
             case "order.confirmed", {"currency": "EUR", "is_guest": False, "order_id": order_id, "user_id": user_id}:
-                if not await rewarded.get(order_id) and not await erased.get(user_id):  # orders can be reconfirmed
+                if not await rewards.get(order_id) and not await erased.get(user_id):  # orders can be reconfirmed
                     points = event["data"]["total"] // 100
-                    rewarded.put(order_id, points)
+                    rewards.put(order_id, Reward(user_id, points, datetime.now(UTC)))
                     balances.add(user_id, points)
             case "order.cancelled" | "order.expired", {"order_id": order_id, "user_id": user_id}:
-                if (points := await rewarded.get(order_id)) and not await erased.get(user_id):
-                    rewarded.delete(order_id)
-                    balances.add(user_id, -points)
+                if (reward := await rewards.get(order_id)) and not await erased.get(user_id):
+                    rewards.delete(order_id)
+                    balances.add(user_id, -reward.points)
             case "account.erased", {"user_id": user_id}:
                 balances.delete(user_id)
+                for item in await rewards.by("history").range(prefix=user_id):
+                    rewards.delete(item.key)
                 erased.put(user_id, True)  # events for their orders may still arrive
 
     async def show_balance(self, request: web.Request) -> web.Response:
         user_id = await self.sessions.authenticate(request)
         return web.json_response({"points": await self.balances.get(user_id, default=0)})
+
+    async def list_rewards(self, request: web.Request) -> web.Response:
+        user_id = await self.sessions.authenticate(request)
+        cursor = request.query.get("cursor")
+        try:
+            page = await self.rewards.by("history").page(prefix=user_id, reverse=True, limit=50, cursor=cursor)
+        except ValueError as error:
+            raise web.HTTPBadRequest(text=str(error)) from error
+        rewards = [{"order_id": item.key, "points": item.value.points} for item in page.records]
+        return web.json_response({"rewards": rewards, "cursor": page.cursor})
 
     async def redeem(self, request: web.Request) -> web.Response:
         user_id = await self.sessions.authenticate(request)

@@ -87,6 +87,16 @@ async def test_late_order_does_not_recreate_erased_balance(loyalty: Loyalty) -> 
     assert await loyalty.balances.get(7) is None
 
 
+async def test_rewards_are_listed_newest_first_until_erasure(loyalty: Loyalty, http: Http) -> None:
+    for order_id, user_id in ((2, 7), (3, 8), (1, 7)):
+        await deliver(loyalty, "order.confirmed", ORDER | {"order_id": order_id, "user_id": user_id})
+    rewards = [{"order_id": 1, "points": 25}, {"order_id": 2, "points": 25}]
+    assert await (await http.get("/rewards")).json() == {"rewards": rewards, "cursor": None}
+    assert (await http.get("/rewards?cursor=junk")).status == 400
+    await deliver(loyalty, "account.erased", {"user_id": 7})
+    assert [item.key async for item in loyalty.rewards.scan()] == [3]
+
+
 async def test_redemptions_are_idempotent_and_never_overdraw(loyalty: Loyalty, http: Http) -> None:
     await loyalty.balances.put(7, 25)
     assert await asyncio.gather(*(redeem(http, "a", 10) for _ in range(3))) == [201] * 3

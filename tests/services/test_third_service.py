@@ -74,7 +74,7 @@ async def test_two_instances_keep_balances_and_traces_through_kills(
                 await until(partial(redeem, customer, str(number)), PATIENCE_S, "a redemption")
 
         async def has_rewarded(count: int) -> bool:
-            return (await kv.range(prefix=("loyalty", "rewarded"), count_only=True)).count >= count
+            return (await kv.range(prefix=("loyalty", "rewards"), count_only=True)).count >= count
 
         async with asyncio.TaskGroup() as tasks:
             for quantity, customer in customers.items():
