@@ -29,7 +29,7 @@ from kvstore.client.coordination.lease import Lease
 from kvstore.client.coordination.lock import Election, Lock
 from kvstore.client.coordination.watch import Watch
 from kvstore.client.queue.attempts import Again, Park
-from kvstore.client.queue.typed import DeadLetter, JobCounts, TypedJob, TypedQueue
+from kvstore.client.queue.typed import DeadLetter, JobCounts, JobStatus, TypedJob, TypedQueue, WorkCounts
 from kvstore.client.sync import (
     DualClient,
     SyncClient,
@@ -129,6 +129,7 @@ __all__ = [
     "Item",
     "ItemKey",
     "JobCounts",
+    "JobStatus",
     "Key",
     "KeyPart",
     "KvError",
@@ -177,6 +178,7 @@ __all__ = [
     "Unique",
     "Value",
     "Watch",
+    "WorkCounts",
     "absent",
     "connect",
     "connect_sync",

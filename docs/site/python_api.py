@@ -31,7 +31,7 @@ _CLIENT: Final = {
         present unchanged lease_for prefix_end key_after""",
     "Optimistic transactions": "Transaction SyncTransaction",
     "Watches, leases and locks": "Watch Fingerprint Event Lease Lock Election SyncWatch SyncElection",
-    "Queues": "TypedQueue SyncTypedQueue TypedJob DeadLetter JobCounts Again Park",
+    "Queues": "TypedQueue SyncTypedQueue TypedJob JobStatus DeadLetter JobCounts WorkCounts Again Park",
     "Results": "AddResult AppendResult DeleteResult Page PutResult RangeResult Record TxnResult",
     "Errors": """KvError Refused Conflict ConditionFailed OutOfRange NotANumber RecordExists RecordMismatch
         NotUnique LeaseNotFound AccessDenied QuotaExceeded RevisionCompacted Unavailable LockHeld OutcomeUnknown

@@ -63,7 +63,7 @@ def console(
       kvstore console
       kvstore console --listen 0.0.0.0:7400 --certificate console.pem --allow-host ops.example
 
-    The console is a read-only view of nodes, alarms, events, records, sizes and slow requests. Each visitor signs in
+    The console shows nodes, alarms, events, records, sizes and slow requests, and drops indexes. Each visitor signs in
     with an access key and gets that key's permissions. An access key in --endpoints or --dev is ignored.
     """
     from kvstore.console.app import serve_console  # slow to import, and `kvstore --help` does not need it

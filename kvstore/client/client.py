@@ -464,9 +464,12 @@ class Client(Traceable):
         self._submitter.unique_indexes.declare(layout.indexes.values())
         return Collection(self, layout)
 
-    async def indexes(self, *, timeout: float | None = None) -> tuple[model.IndexStatus, ...]:
-        """Return the store's indexes, for the collections that this client may read."""
-        response = await self._submitter.read(model.ListIndexes(), codec.ReadLevel.LINEARIZABLE, 0, timeout, Route.ANY)
+    async def indexes(
+        self, *, level: Level = "linearizable", timeout: float | None = None
+    ) -> tuple[model.IndexStatus, ...]:
+        """Return the store's indexes, for the collections that this client may read. See `get` for `level`."""
+        read_level, route = _parse_level(level)
+        response = await self._submitter.read(model.ListIndexes(), read_level, 0, timeout, route)
         return expect(response, model.IndexList).indexes
 
     async def drop_index(self, collection: ItemKey, name: str, *, timeout: float | None = None) -> bool:
@@ -1178,7 +1181,7 @@ class Client(Traceable):
         timeout: float | None = None,
     ) -> tuple[PrefixSize, ...]:
         """Return the 100 largest groups of records under a prefix, largest first. A final item, named by `prefix`
-        itself, covers the remaining records.
+        itself, covers the remaining records. Indexes are not included.
 
             for group in await kv.sizes():
                 print(group.prefix, group.records, group.size_bytes)

@@ -13,13 +13,12 @@ from typing import Any, Final, NamedTuple
 from aiohttp import web
 
 from kvstore.client.checks.arguments import Level
-from kvstore.client.client import Client, _parse_level
-from kvstore.client.submitter import expect
+from kvstore.client.client import Client
 from kvstore.console.monitor import ClusterView, NodeView
 from kvstore.console.sessions import Session
 from kvstore.protocol.errors import KvError, Refused
 from kvstore.protocol.keys import KEY_BYTES_MAX, parse_key
-from kvstore.protocol.model import IndexList, IndexStatus, ListIndexes, NodeReport, Record, key_after, prefix_end
+from kvstore.protocol.model import IndexStatus, NodeReport, Record, key_after, prefix_end
 
 PAGE_RECORDS: Final = 50  # two screens
 ROWS_MAX: Final = 200  # events or slow requests, across all nodes
@@ -147,18 +146,14 @@ async def _sizes_page(visit: Visit) -> Context:
     }
 
 
-async def _list_indexes(visit: Visit) -> tuple[IndexStatus, ...]:
-    level, route = _parse_level(visit.level)
-    return expect(await visit.client._submitter.read(ListIndexes(), level, 0, None, route), IndexList).indexes
-
-
 async def _indexes_page(visit: Visit) -> Context:
-    return {"indexes": await _list_indexes(visit)}
+    return {"indexes": await visit.client.indexes(level=visit.level)}
 
 
 async def _get_index(visit: Visit) -> IndexStatus | None:
     wanted = (visit.key("collection"), visit.query.get("name"))
-    return next((index for index in await _list_indexes(visit) if (index.prefix, index.name) == wanted), None)
+    indexes = await visit.client.indexes(level=visit.level)
+    return next((index for index in indexes if (index.prefix, index.name) == wanted), None)
 
 
 async def _confirm_drop_page(visit: Visit) -> Context:

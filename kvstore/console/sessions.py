@@ -26,7 +26,7 @@ from kvstore.client.transport.cluster_pin import create_pin
 from kvstore.client.transport.tls import create_client_tls
 from kvstore.client.transport.url import Cluster, Credentials
 from kvstore.console.monitor import Monitor
-from kvstore.protocol.errors import KvError, Refused, Unavailable
+from kvstore.protocol.errors import AccessDenied, KvError, Refused, Unavailable
 from kvstore.protocol.limits import is_node_name
 from kvstore.protocol.model import IndexList, SetIndex
 from kvstore.protocol.secret import check_secret, hash_secret
@@ -48,8 +48,9 @@ _log = logging.getLogger("kvstore.console")
 class Session:
     """A visitor's session. `name` is the access key's name (empty for a guest); `requests` counts those in flight."""
 
-    def __init__(self, name: str, client: Client) -> None:
+    def __init__(self, name: str, client: Client, *, is_read_only: bool) -> None:
         self.name = name
+        self._is_read_only = is_read_only
         self.client = client
         self.monitor = Monitor(client)
         self.requests = 0
@@ -63,6 +64,10 @@ class Session:
 
     async def start_drop(self, prefix: bytes, name: str) -> None:
         """Do the first step of dropping an index, and continue in the background. Raises `KvError`."""
+        if self._is_read_only:
+            raise AccessDenied(
+                "a shared certificate is only for reading: sign in with a key, or use `kvstore index drop`"
+            )
         request = SetIndex(prefix, name, None)
         remaining = expect(await self.client._submitter.write(request, None), IndexList).indexes
         if remaining and request not in self._drop_tasks:
@@ -96,6 +101,7 @@ class Sessions:
         self._cluster_pin = create_pin(cluster.cluster_file)  # shared, so that no sign-in reaches an unrelated cluster
         self._tls = create_client_tls(replace(cluster, certificate="", key=""))
         self._guest_tls = create_client_tls(cluster) if share_certificate else self._tls
+        self._shares_certificate = share_certificate
         self._loopback_only = not (cluster.ca or insecure)
         self._sessions: dict[bytes, Session] = {}  # keyed by token hash, oldest first
         self._attempts: TTLCache[str, int] = TTLCache(_ADDRESSES_MAX, ATTEMPTS_TTL_S)
@@ -132,7 +138,7 @@ class Sessions:
             self._pending_sign_ins -= 1
         self._attempts[network] = max(0, self._attempts.get(network, 0) - 1)
         token = secrets.token_urlsafe(_TOKEN_BYTES)
-        self._sessions[hash_secret(token)] = Session(name, client)
+        self._sessions[hash_secret(token)] = Session(name, client, is_read_only=self._shares_certificate and not name)
         return token
 
     def use(self, token: str) -> Session | None:

@@ -7,13 +7,14 @@ from kvstore import unstable
 
 STABLE_NAMES = """
     AccessDenied Add AddResult Again Append AppendResult Change Client Collection CollectionWatch Compare
-    ConditionFailed Conflict DeadLetter Delete DeleteResult Election Event Fingerprint InternalError Item ItemKey
-    JobCounts Key KeyPart KvError Lease LeaseNotFound Level Lock LockHeld NotANumber Operation OutOfRange OutcomeUnknown
-    Page Park Position Put PutResult QuotaExceeded Range RangeResult Record RecordExists RecordMismatch Refused Relation
-    RevisionCompacted SortBy StartupError SyncClient SyncCollection SyncCollectionWatch SyncElection SyncTransaction
-    SyncTypedQueue SyncWatch Target Transaction Txn TxnResult TypedJob TypedQueue Unavailable Value Watch absent connect
-    connect_sync instrument key_after key_bytes key_parts lease_for open_embedded open_embedded_sync parse_key
-    prefix_end present show_key unchanged
+    ConditionFailed Conflict DeadLetter Delete DeleteResult Election Event Fingerprint Index IndexState IndexStatus
+    InternalError Item ItemKey JobCounts JobStatus Key KeyPart KvError Lease LeaseNotFound Level Lock LockHeld Lookup
+    NotANumber NotUnique Operation OutOfRange OutcomeUnknown Page Park Position Put PutResult QuotaExceeded Range
+    RangeResult Record RecordExists RecordMismatch Refused Relation RevisionCompacted SortBy StartupError SyncClient
+    SyncCollection SyncCollectionWatch SyncElection SyncLookup SyncTransaction SyncTypedQueue SyncWatch Target
+    Transaction Txn TxnResult TypedJob TypedQueue Unavailable Unique Value Watch WorkCounts absent connect connect_sync
+    instrument key_after key_bytes key_parts lease_for open_embedded open_embedded_sync parse_key prefix_end present
+    show_key unchanged
 """
 
 

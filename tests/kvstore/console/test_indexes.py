@@ -6,12 +6,17 @@ from pathlib import Path
 
 import pytest
 
+import kvstore
+from kvstore.client.transport.url import parse_cluster
+from kvstore.console.app import serve_console
 from kvstore.console.display import link
+from kvstore.console.sessions import Sessions
 from kvstore.protocol.model import SetIndex
 from kvstore.state.indexes import steps
 from tests.kvstore.client.indexes.ledger import INDEXES, Transfer, day
 from tests.kvstore.console.visitor import ADMIN, console, one_node, open_visitor
 from tests.kvstore.server.single_node import ADMIN_KEY
+from tests.support.fakes.pki import Pki
 
 
 async def test_only_a_confirmed_post_with_write_access_drops(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -51,3 +56,20 @@ async def test_only_a_confirmed_post_with_write_access_drops(tmp_path: Path, mon
             assert visitor.texts("h1") == ["Indexes"]
         await visitor.wait_for("There are no indexes", "/indexes")
         assert (await ops.range(count_only=True)).count == 10
+
+
+async def test_shared_certificate_drops_nothing(tmp_path: Path, pki: Pki) -> None:
+    files = pki.files("shop")
+    async with one_node(tmp_path, certificates=pki.files("n1")) as cluster:
+        arguments = {"ca": files.ca, "certificate": files.certificate}
+        sessions = Sessions(parse_cluster(cluster.address, **arguments), share_certificate=True)
+        async with (
+            kvstore.connect(cluster.address, **arguments) as kv,
+            serve_console(sessions, "127.0.0.1:0") as url,
+            open_visitor(url) as visitor,
+        ):
+            await kv.collection("transfers", Transfer, indexes=INDEXES).build_indexes()
+            await visitor.sign_in("")
+            drop = link("/drop-index", collection=kvstore.key_bytes(("transfers",)), name="ref")
+            assert "only for reading" in (await visitor.open(drop, {})).text()
+            assert len(await kv.indexes()) == 2
