@@ -37,7 +37,7 @@ def run(options: argparse.Namespace, console: Console) -> int:
             rows = _round_trip("cluster", ["--endpoints", cluster.url], file, options.records, console)
         rows += _round_trip("embedded", ["--data-dir", f"{directory}/store"], file, options.records, console)
     title = f"{options.records:,} values of {options.value_bytes:,} bytes"
-    console.out(markdown.table((title, "seconds", "peak memory, MB"), rows), highlight=False)
+    console.out(markdown.table((title, "seconds", "CPU seconds", "peak memory, MB"), rows), highlight=False)
     return 0
 
 
@@ -49,18 +49,18 @@ def _write_file(file: Path, records: int, value_bytes: int) -> None:
             output.write(f'{{"key":"(\\"bulk\\", {number})","value":{{"text":"{text}"}}}}\n')
 
 
-def _round_trip(name: str, target: list[str], file: Path, records: int, console: Console) -> list[tuple[str, str, str]]:
+def _round_trip(name: str, target: list[str], file: Path, records: int, console: Console) -> list[tuple[str, ...]]:
     """Import `file` and export it again, and return a table row for each step."""
     exported = file.with_name("exported.jsonl")
-    rows = []
+    rows: list[tuple[str, ...]] = []
     for arguments in (["import", str(file)], ["export", "", str(exported), "--force"]):
         step = f"{arguments[0]}, {name}"
-        console.out(step, highlight=False)
-        command = [_TIME, "--format", "%e %M", sys.executable, "-m", "kvstore.cli.main", *arguments, *target]
+        command = [_TIME, "--format", "%e %U %S %M", sys.executable, "-m", "kvstore.cli.main", *arguments, *target]
         environment = os.environ | {"KVSTORE_CLUSTER_FILE": "none"}
         result = subprocess.run(command, env=environment, capture_output=True, text=True, check=False)
         if result.returncode or f" {records:,} " not in result.stdout + result.stderr:
             raise BenchError(f"{step} failed: {result.stdout}{result.stderr[-1000:]}")
-        seconds, peak_kib = result.stderr.split()[-2:]
-        rows.append((step, f"{float(seconds):.1f}", f"{int(peak_kib) * 1024 / 1e6:.0f}"))
+        elapsed_s, user_s, system_s, peak_kib = map(float, result.stderr.split()[-4:])
+        rows.append((step, f"{elapsed_s:.1f}", f"{user_s + system_s:.1f}", f"{peak_kib * 1024 / 1e6:.0f}"))
+        console.out(": ".join(rows[-1][:2]), "s", highlight=False)
     return rows

@@ -67,8 +67,8 @@ def export(prefix: str, file: str, force: bool, data_dir: str | None, connection
             "destination or with a narrower prefix, or raise the nodes' --history-age and --history-size"
         ) from None
     echo(f"exported {count:,} records at revision {revision}", err=True)
-    if not count and prefix.isidentifier():
-        echo(f"""For a collection, write the prefix as '("{prefix}",)'.""", err=True)
+    if not count and prefix:
+        echo(f"""No key starts with {prefix}. The prefix of a collection is a tuple: '("users",)'.""", err=True)
 
 
 @contextmanager

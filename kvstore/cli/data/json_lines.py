@@ -149,7 +149,9 @@ def _decode_line(number: int, line: bytes) -> Entry | Header | Trailer | None:
         fields = _decode_fields(line.decode())
     except ValueError as error:
         reasons = (reason for starts, reason in _WRONG_FILES.items() if line.startswith(starts))
-        raise ValueError(next(reasons, f"each line must be one JSON object in UTF-8 ({error})")) from None
+        raise ValueError(
+            next(reasons, f"each line must be one JSON object in UTF-8, as from `jq -c` ({error})")
+        ) from None
     if "kvstore_export" in fields:
         return msgspec.json.decode(line, type=Header)
     if "end_of_export" in fields:
