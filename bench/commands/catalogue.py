@@ -39,7 +39,7 @@ from services.shared.auth.tokens import Role
 from services.shared.store.ids import IdGenerator, now_ms
 from services.users.service import create_staff
 
-_PUTS_PER_TXN = 1000  # a transaction is limited to 1,024 operations
+_PUTS_PER_TXN = 1000  # earlier releases, which are measured too, allow 1,024 operations
 _TIMEOUT_S = 600.0  # ten times as long as exporting 100,000 products
 _CLIENT_IP = "198.18.0.1"  # reserved for benchmarks (RFC 2544)
 _Log = Callable[[str], None]

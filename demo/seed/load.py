@@ -66,8 +66,8 @@ _TEXTS: Final = {
     TextName.IMPRINT: "Example Shop GmbH, Musterstraße 1, 10115 Berlin. This company does not exist.",
 }
 
-# A transaction allows 1,024 operations and compares. A product with nine variants needs at most 80, and an account with
-# three addresses about 30.
+# Keeps a transaction to about 1,000 operations and compares. A product with nine variants needs at most 80, and an
+# account with three addresses about 30.
 _BATCH_SIZE: Final = 12
 _CONCURRENCY: Final = 4  # batches in flight, to keep the store busy while the next is prepared
 _ATTEMPTS_MAX: Final = 8  # an attempt fails only on a write conflict

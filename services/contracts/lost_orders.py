@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import cached_property
 from typing import Final
 
 from msgspec import Struct
@@ -39,7 +40,7 @@ class LostChanges(Struct, frozen=True):
     events: list[EventBody] = []
 
 
-class LostOrderBody(Struct, frozen=True):
+class LostOrderBody(Struct, frozen=True, dict=True):
     """An order as it was at the end of the lost period.
 
     - `has_survived`: the shop still has the order, in an earlier state.
@@ -57,7 +58,11 @@ class LostOrderBody(Struct, frozen=True):
     documents: list[LostDocumentBody]
 
     def name_of(self, sku: str) -> str:
-        return next((line.name for line in self.order.lines if line.sku == sku), sku)
+        return self._names.get(sku, sku)
+
+    @cached_property
+    def _names(self) -> dict[str, str]:
+        return {line.sku: line.name for line in self.order.lines}
 
     @property
     def units_in_shop(self) -> dict[str, int]:

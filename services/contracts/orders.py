@@ -23,10 +23,13 @@ from services.contracts.withdrawals import WithdrawalSource, WithdrawalState
 from services.shared.api.paging import Page
 from services.shared.store.ids import ID_MAX, Timestamp
 
-# The maximum number of lines in an order, cart or command. It is enough for 99 % of a wholesaler's orders. A
-# transaction is limited to 1,024 operations: each line takes three, and the rest of an update takes fewer than 50.
-LINES_MAX: Final = 250
-LINES_BYTES_MAX: Final = LINES_MAX * 1280  # the lines in a request body; one JSON-escaped character can take 12 bytes
+# The maximum number of lines in an order, cart or command. A wholesaler's longest order in a year had 1,110. Fewer fit
+# in a transaction if SKUs and names are long (`orders/checkout/order_size.py`).
+LINES_MAX: Final = 1500
+# This many lines fit with any SKUs and names, and in the 1,024 operations of a store that is being upgraded. It is also
+# the limit for guests, because their carts are kept in cookies, and anyone can make the shop price one.
+SHORT_ORDER_LINES_MAX: Final = 250
+LINES_BYTES_MAX: Final = 384 * 1024  # all lines of an order in a request body, even with JSON escapes in their SKUs
 SOLD_OUT: Final = "sold_out"  # the `cancel_reason` of an unreserved order that sold out before it was paid
 NOTE_CHARS_MAX: Final = 500  # a customer's note: one paragraph on the packing slip
 SLIPS_MAX: Final = 50  # packing slips per request: a morning's work for one packer

@@ -124,7 +124,7 @@ PROBLEMS: dict[str, ProblemKind] = {
     "cart_changed": ProblemKind(409, "The cart has changed"),
     "cart_empty": ProblemKind(409, "The cart is empty"),
     "too_many_carts": ProblemKind(409, "You have too many carts"),
-    "too_many_lines": ProblemKind(409, "The cart has too many products"),
+    "too_many_lines": ProblemKind(409, "The cart or order has too many products"),
     "order_state": ProblemKind(409, "The order's state does not allow this"),
     "not_in_order": ProblemKind(422, "The order does not contain this product or quantity"),
     "total_changed": ProblemKind(409, "The total has changed"),

@@ -20,6 +20,7 @@ UNITS = {"": 1, "KiB": 2**10, "MiB": 2**20, "GiB": 2**30, "megapixels": 10**6}
 # The limits of each row, in the order in which it gives them.
 LIMITS = {
     "an order or a cart": [orders.LINES_MAX, products.QUANTITY_MAX],
+    "a guest's order or cart": [orders.SHORT_ORDER_LINES_MAX],
     "an order's parcels and returns": [
         fulfilment_rules.SHIPMENTS_MAX,
         fulfilment_rules.RETURNS_MAX,
@@ -28,7 +29,7 @@ LIMITS = {
     "an order's money": [
         payment_rules.PAYMENTS_MAX,
         refund_rules.GRANTS_MAX,
-        refund_rules._GRANTED_LINES_MAX,
+        refund_rules._GRANTED_BYTES_MAX,
         refund_rules.REFUNDS_MAX,
     ],
     "an order's notes": [notes.NOTES_MAX, get_args(LongText)[1].max_length, orders.NOTE_CHARS_MAX],

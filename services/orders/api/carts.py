@@ -12,7 +12,7 @@ import kvstore
 from services.contracts.carts import CartBody, CartItemBody, QuoteBody
 from services.contracts.catalogue.products import QUANTITY_MAX, Sku
 from services.contracts.order_inputs import LineItemInput
-from services.contracts.orders import LINES_BYTES_MAX, LINES_MAX, LineItem, merge_lines
+from services.contracts.orders import LINES_BYTES_MAX, LINES_MAX, SHORT_ORDER_LINES_MAX, LineItem, merge_lines
 from services.orders.api.prices_and_coupons import Country
 from services.orders.catalogue.catalogue import Catalogue
 from services.orders.checkout.cart_bodies import Choices, Quotes, cart_body, cart_summary
@@ -38,7 +38,7 @@ class QuoteInput(RequestBody, frozen=True):
     """The items to price. SKUs are case-sensitive, and quantities of the same SKU are summed. `country` defaults to the
     shop's home country."""
 
-    lines: Annotated[tuple[LineItemInput, ...], Meta(min_length=1, max_length=LINES_MAX)]
+    lines: Annotated[tuple[LineItemInput, ...], Meta(min_length=1, max_length=SHORT_ORDER_LINES_MAX)]
     country: Country | None = None
     coupon: Code | None = None
     shipping_method: MethodId | None = None

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Annotated, Final
+from typing import Annotated, ClassVar, Final
 
 from aiohttp import web
 from msgspec import Meta
@@ -12,7 +12,7 @@ import kvstore
 from services.contracts.invoices import LostDocumentBody
 from services.contracts.lost_orders import DoneBody, LostOrderBody, LostPeriodBody
 from services.contracts.order_inputs import LineItemInput
-from services.contracts.orders import LINES_MAX, LineItem
+from services.contracts.orders import LINES_BYTES_MAX, LINES_MAX, LineItem
 from services.orders.invoices.export import export_lost, export_lost_workbook
 from services.orders.invoices.lost_documents import read_lost_documents
 from services.orders.lost_period.contacts import find_by_contact
@@ -40,6 +40,8 @@ _NO_COPY: Final = "There is no copy of this order from a lost period"
 
 class DoneInput(RequestBody, frozen=True):
     """The units to take out of stock, because they have left with an order that the shop no longer has."""
+
+    bytes_max: ClassVar[int] = LINES_BYTES_MAX
 
     deduct: Annotated[tuple[LineItemInput, ...], Meta(max_length=LINES_MAX)] = ()
 

@@ -186,8 +186,11 @@ class OrderEndpoints:
         {201: OrderBody},
         access=Access.SIGNED_IN,
         idempotent=True,
-        problems=(*_PLACEMENT_PROBLEMS, "not_found", "cart_ordered", "cart_changed", "cart_empty", "malformed_request"),
-    )
+        problems=(
+            *_PLACEMENT_PROBLEMS, "not_found", "cart_ordered", "cart_changed", "cart_empty", "malformed_request",
+            "too_many_lines", "upgrade_unfinished",
+        ),
+    )  # fmt: skip
     async def place_order(self, call: Call, body: OrderInput, query: WaitQuery) -> Response:
         """Place an order
 

@@ -134,7 +134,7 @@ class Catalogue:
         return (await self.canonical_skus([sku]))[0]
 
     async def canonical_skus(self, skus: Sequence[str]) -> list[str]:
-        """Return the `canonical_sku` for each of up to 1,000 SKUs, in at most one round trip."""
+        """Return the `canonical_sku` for each SKU, in at most one round trip per 1,000."""
         uncached = [sku for sku in skus if sku not in self._item_cache]
         prefixes = map(item_prefix, uncached)
         reads = [kvstore.Range(prefix, kvstore.prefix_end(prefix), limit=2, keys_only=True) for prefix in prefixes]

@@ -48,10 +48,11 @@ async def write_off_discarded(
             detail = f"The variant {sku} was removed after this order was placed: refund it instead"
             raise field_problem("/lines", "unknown_product", detail, problem="insufficient_stock")
         adjustments.append(Adjustment(_IDS.next(), sku, -deltas[sku], DISCARD_REASON, 0, now_ms()))
-    for adjustment in adjustments:  # a transaction may write each counter only once
-        operations.remove(adds[on_hand_key(adjustment.sku)])
-        if restock := adds.get(total_key(adjustment.sku)):
-            operations.remove(restock)
+    # A transaction may write each counter only once.
+    replaced = {build_key(adjustment.sku) for adjustment in adjustments for build_key in (on_hand_key, total_key)}
+    operations[:] = [write for write in operations if not (isinstance(write, kvstore.Add) and write.key in replaced)]
+    for adjustment in adjustments:
+        restock = adds.get(total_key(adjustment.sku))
         operations.append(kvstore.Add(total_key(adjustment.sku), adjustment.delta + (restock.delta if restock else 0)))
     if adjustments:
         operations += adjustment_records(*adjustments)

@@ -41,14 +41,14 @@ from services.orders.records.products import (
     sale_start_key,
     total_key,
 )
-from services.orders.records.public_events import EVENT_LOG, product_event, stock_changed
+from services.orders.records.public_events import EVENT_LOG, STOCK_EVENTS_PER_RECORD, product_event, stock_changed
 from services.shared.problems import Problem
 from services.shared.store.audit_log import Change, diff_fields
 from services.shared.store.records import encode
 
 # Fits the longest Chinese description. With its items and audit entry, a product this large fills a transaction.
 PRODUCT_BYTES_MAX: Final = 400 * 1024
-# A transaction allows 1,024 operations and comparisons. 250 new variants take 500, and each adjustment takes four.
+# During an upgrade, a transaction allows 1,024 operations. 250 new variants take 500, and each adjustment takes four.
 _INLINE_ADJUSTMENTS_MAX: Final = 125
 EMPTY: Final[Mapping[str, int]] = MappingProxyType({})
 
@@ -216,8 +216,10 @@ def adjustment_operations(*adjustments: Adjustment, allow_negative: bool = False
 
 def adjustment_records(*adjustments: Adjustment) -> list[kvstore.Operation]:
     """Return the writes that record and publish adjustments, without those of the counters."""
+    changes = [stock_changed(adj.sku, adj.delta, adjustment_id=adj.id) for adj in adjustments]
+    starts = range(0, len(changes), STOCK_EVENTS_PER_RECORD)
     return [
-        EVENT_LOG.append(*(stock_changed(adj.sku, adj.delta, adjustment_id=adj.id) for adj in adjustments)),
+        *(EVENT_LOG.append(*changes[start : start + STOCK_EVENTS_PER_RECORD]) for start in starts),
         *(kvstore.Put(adjustment_key(adj.sku, adj.id), encode(adj)) for adj in adjustments),
     ]
 

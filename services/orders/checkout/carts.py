@@ -21,7 +21,7 @@ To place an order from a cart, call `read_cart`. In the order's transaction, com
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import Final
 
 import msgspec
@@ -30,9 +30,10 @@ from msgspec import Struct
 import kvstore
 from kvstore import unstable
 from services.contracts.carts import CartState
-from services.contracts.orders import LINES_MAX, LineItem
+from services.contracts.orders import LINES_MAX, SHORT_ORDER_LINES_MAX, LineItem
 from services.contracts.states import ABORTED_ORDER_STATES
 from services.orders.catalogue.catalogue import product_not_found
+from services.orders.checkout.order_size import LINES_BUDGET_BYTES, accepts_long_orders, line_bytes
 from services.orders.limited_releases.eligibility import check_started
 from services.orders.records.orders import decode_order, order_key
 from services.orders.records.products import Item, decode_item, item_key
@@ -50,6 +51,10 @@ class CartLine(LineItem, frozen=True):
     """One product in a cart. `name` is the name that the customer saw, and is empty in guest carts."""
 
     name: str = ""
+
+    @property
+    def size_bytes(self) -> int:
+        return line_bytes(self.sku, self.name, self.quantity)
 
 
 class Cart(Struct, frozen=True, tag_field="v", tag=1):
@@ -212,21 +217,28 @@ class Carts:
         """Set quantities by SKU. A quantity of 0 removes the line.
 
         `check` receives the cart's revision and may raise to reject the update. Raises `Problem`: `not_found`,
-        `cart_ordered`, `too_many_carts`, and those of `_build_line`. With `skip_refused`, lines that `_build_line`
-        rejects are skipped instead.
+        `cart_ordered`, `too_many_carts`, and those of `_build_line` and `_check_size`. With `skip_refused`, lines that
+        those two reject are skipped instead.
         """
         skus = [sku for sku, quantity in quantities.items() if quantity]
 
-        def change(cart: Cart, products: Mapping[str, Item]) -> Cart:
+        async def change(cart: Cart, products: Mapping[str, Item]) -> Cart:
             lines = {line.sku: line for line in cart.lines if quantities.get(line.sku) != 0}
             currency = cart.currency if lines else ""
+            size_bytes = sum(line.size_bytes for line in lines.values())
+            is_long = len(lines.keys() | skus) > SHORT_ORDER_LINES_MAX
+            lines_max = LINES_MAX if is_long and await accepts_long_orders(self._store) else SHORT_ORDER_LINES_MAX
             for sku in skus:
                 try:
-                    lines[sku] = _build_line(sku, quantities[sku], products.get(sku), lines, currency)
+                    line = _build_line(sku, quantities[sku], products.get(sku), lines, currency)
+                    growth_bytes = line.size_bytes - (lines[sku].size_bytes if sku in lines else 0)
+                    _check_size(sku, len(lines) + (sku not in lines), size_bytes + growth_bytes, lines_max)
                 except Problem:
                     if not skip_refused:
                         raise
                 else:
+                    lines[sku] = line
+                    size_bytes += growth_bytes
                     currency = products[sku].currency
             if tuple(lines.values()) == cart.lines and currency == cart.currency:
                 return cart
@@ -237,7 +249,7 @@ class Carts:
     async def delete_line(self, user_id: int, cart_id: int, sku: str, check: Callable[[int], None]) -> StoredCart:
         """Remove a product from the cart. Raises `Problem`: `not_found`, `cart_ordered`, `too_many_carts`."""
 
-        def change(cart: Cart, _: Mapping[str, Item]) -> Cart:
+        async def change(cart: Cart, _: Mapping[str, Item]) -> Cart:
             lines = tuple(line for line in cart.lines if line.sku != sku)
             if len(lines) == len(cart.lines):
                 raise Problem("not_found", f"{sku[:100]} is not in this cart")
@@ -262,7 +274,7 @@ class Carts:
         user_id: int,
         cart_id: int,
         check: Callable[[int], None],
-        change: Callable[[Cart, Mapping[str, Item]], Cart],
+        change: Callable[[Cart, Mapping[str, Item]], Awaitable[Cart]],
         skus: Sequence[str] = (),
     ) -> StoredCart:
         """Update the cart in a transaction.
@@ -278,7 +290,7 @@ class Carts:
             stored, items = await asyncio.gather(read_cart(txn, user_id, cart_id), read_items())
             check(stored.revision)
             check_active(stored.cart)
-            cart = change(stored.cart, {item.sku: item for item in items})
+            cart = await change(stored.cart, {item.sku: item for item in items})
             if stored.was_ordered:
                 active_carts = await txn.range(prefix=active_carts_prefix(user_id), keys_only=True)
                 if active_carts.count >= CARTS_MAX:
@@ -313,6 +325,14 @@ def _build_line(sku: str, quantity: int, product: Item | None, lines: dict[str, 
     if other_line_count and product.currency != currency:
         detail = f"The cart is in {currency}, but {sku} is sold in {product.currency}: use a separate cart"
         raise Problem("mixed_currencies", detail)
-    if other_line_count >= LINES_MAX:
-        raise Problem("too_many_lines", f"A cart can contain at most {LINES_MAX} products: add {sku} to another cart")
     return CartLine(sku, quantity, product.name)
+
+
+def _check_size(sku: str, line_count: int, size_bytes: int, lines_max: int) -> None:
+    """Raise `Problem` `too_many_lines` if a cart of this size, which includes `sku`, could not be ordered."""
+    if line_count > lines_max:
+        until = "" if lines_max == LINES_MAX else " until the upgrade of the shop and its store is finished"
+        detail = f"A cart can contain at most {lines_max} products{until}"
+        raise Problem("too_many_lines", f"{detail}: add {sku} to another cart")
+    if line_count > SHORT_ORDER_LINES_MAX and size_bytes > LINES_BUDGET_BYTES:
+        raise Problem("too_many_lines", f"With SKUs and names of this length, the cart is full: add {sku} to another")

@@ -49,13 +49,14 @@ from services.contracts.currencies import format_amount
 from services.contracts.email_addresses import EMAIL_BYTES_MAX, EMAIL_SCHEMA, clean_email
 from services.contracts.metadata import Metadata, merge_metadata
 from services.contracts.order_inputs import LineItemInput, PaymentInput
-from services.contracts.orders import LINES_MAX, NOTE_CHARS_MAX, HoldReason, is_guest
+from services.contracts.orders import LINES_MAX, NOTE_CHARS_MAX, SHORT_ORDER_LINES_MAX, HoldReason, is_guest
 from services.contracts.states import ORDER, OrderEvent
 from services.orders.catalogue.catalogue import Catalogue, StoredItem
 from services.orders.catalogue.limits import Limits
 from services.orders.checkout.carts import CartLine, StoredCart, cart_operations, check_active, mark_ordered, read_cart
 from services.orders.checkout.customer_limit import CustomerLimits
 from services.orders.checkout.guest_carts import GuestCart
+from services.orders.checkout.order_size import check_order_size
 from services.orders.checkout.unpaid_budget import reservation_for, reservation_limits
 from services.orders.fulfilment.blocked_customers import block_keys
 from services.orders.limited_releases.eligibility import (
@@ -156,7 +157,7 @@ class OrderInput(RequestBody, frozen=True):
     reservation. Send it unless you have warned the customer (see `can_be_reserved` in a quote).
     """
 
-    bytes_max: ClassVar[int] = LINES_MAX * 2048  # a line with the longest SKU and name is 1,640 bytes of UTF-8
+    bytes_max: ClassVar[int] = SHORT_ORDER_LINES_MAX * 2048  # the longest SKU and name take 1,640 bytes of UTF-8
     schema_extra: ClassVar[dict[str, Any]] = {
         "oneOf": [{"required": ["lines"]}, {"required": ["cart_id"]}],
         "dependentRequired": {"cart_version": ["cart_id"]}
@@ -187,6 +188,10 @@ class GuestOrderInput(OrderInput, frozen=True):
         "required": ["lines", "ship_to", "contact"],
         "not": {"anyOf": [{"required": ["cart_id"]}, {"required": ["cart_version"]}]},
     }
+
+    lines: Annotated[tuple[OrderLineInput, ...], Meta(min_length=1, max_length=SHORT_ORDER_LINES_MAX)] | UnsetType = (
+        UNSET
+    )
 
     def require_contact(self) -> ContactInput:
         """Return the contact. Raises `Problem` `invalid_body` if `lines` or `contact` is missing."""
@@ -289,7 +294,8 @@ class OrderPlacement:
         `unknown_product`, `product_unavailable`, `product_changed`, `too_many_pieces`, `unpaid_limit`,
         `insufficient_stock`, `mixed_currencies`, `total_too_large`, `total_changed`, `idempotency_key_reused`,
         `contended`, `invalid_token`, `unusable_value`, `too_many_releases`, `not_reservable`,
-        `coupon_needs_online_payment`, and those of `Pricing.terms`, `Terms.price` and `LimitedReleases.use_place`."""
+        `coupon_needs_online_payment`, and those of `Pricing.terms`, `Terms.price`, `check_order_size` and
+        `LimitedReleases.use_place`."""
         try:
             request = await self._validate(body, buyer, caller, command.key)
         except Problem as problem:
@@ -332,6 +338,7 @@ class OrderPlacement:
         self, request: _Request, loaded: _Loaded, *, after_conflict: bool, may_reserve: bool
     ) -> Attempt:
         order, payment = self._price(request, loaded)
+        await check_order_size(self._store, order)
         checked = await self._check(
             request, loaded, order, payment, after_conflict=after_conflict, may_reserve=may_reserve
         )
@@ -677,12 +684,9 @@ def _total_changed(order: Order, field: str) -> Problem:
 
 def _line_problem(code: str, detail: str, skus: set[str], requested: RequestedLines, field: str = "sku") -> Problem:
     """Return a problem that points to the lines of `skus`. `{}` in `detail` is replaced by the SKU."""
-    return Problem(
-        code,
-        detail.format(min(skus)),
-        errors=tuple(
-            FieldError(requested.pointer(position, field), code, detail.format(line.sku))
-            for position, line in enumerate(requested.lines)
-            if line.sku in skus
-        ),
+    errors = tuple(
+        FieldError(requested.pointer(position, field), code, detail.format(line.sku))
+        for position, line in enumerate(requested.lines)
+        if line.sku in skus
     )
+    return Problem(code, detail.format(min(skus)), errors=errors[:SHORT_ORDER_LINES_MAX])  # it is stored for a day

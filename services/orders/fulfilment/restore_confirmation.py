@@ -48,7 +48,7 @@ CONFIRMATION_KEY: Final = b"orders/restore-confirmation"
 # Unpaid orders come first, so that an order paid during the scan is not missed.
 _INDEXES: Final = state_index_prefixes((OrderState.PENDING_PAYMENT, OrderState.CONFIRMED))
 _PAGE_SIZE: Final = 100  # a larger transaction would conflict with other changes more often
-_WRITE_BYTES_MAX: Final = 512 * 1024  # even with one more order of the largest size, a transaction stays below 1 MiB
+_WRITE_BYTES_MAX: Final = 512 * 1024  # leaves room in the transaction for one more order of the largest size
 _POLL_INTERVAL_S: Final = 5.0  # an admin may be waiting, but there is almost never anything to do
 _CONFIRMED: Final = "order.confirmed"
 _ANSWERING_EVENTS: Final = ("shipment.shipped", _CONFIRMED)

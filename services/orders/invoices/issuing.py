@@ -59,10 +59,10 @@ FAILED_JOB: Final = "failed-documents"  # the subject is an order id, or 0 for u
 DOCUMENT_FAILED: Final = Attention.DOCUMENT_FAILED.value  # the job's retry reason
 FORGET_BUYER: Final = "forget-buyer"  # the subject is an order id
 
-# Each document takes three of a transaction's 1,024 operations. The largest orders are about 270 KB, so a batch uses at
-# most 27 MB of memory.
+# Each document takes three operations, of which a transaction has 1,024 during an upgrade. The largest orders are about
+# 750 KB, so a batch uses at most 75 MB of memory.
 BATCH_SIZE: Final = 100
-_BATCH_TARGET_BYTES: Final = 256 * 1024  # a batch ends once it exceeds this, which keeps it below 1 MiB
+_BATCH_TARGET_BYTES: Final = 256 * 1024  # a batch ends once it exceeds this, so the largest invoice still fits
 _BATCHES_MAX: Final = 50  # per job attempt; a new job handles the rest
 _DAY_MS: Final = 24 * 3_600_000
 _PAUSED_RETRY_DELAY_MS: Final = 10_000

@@ -207,6 +207,9 @@ class OrderStore:
             compare, operations = await self._transaction(draft)
 
             def to_problem(error: kvstore.Refused) -> Problem:
+                if error.code in ("request_too_large", "value_too_large"):  # see `checkout/order_size.py`
+                    advice = "send fewer at a time, and mark shipments as delivered before you receive their return"
+                    return Problem("order_state", f"Too many lines for one update: {advice}")
                 problem = _shortage_problem(error, operations, draft)
                 if snapshot.order.is_waiting_unreserved and problem.code == "insufficient_stock":
                     raise _LostStockRace

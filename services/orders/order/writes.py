@@ -27,6 +27,7 @@ from msgspec import Struct, ValidationError, convert
 from msgspec.structs import replace
 
 import kvstore
+from services.contracts.invoices import DocumentKind
 from services.contracts.states import OrderState
 from services.orders.records.full_order import FullOrder
 from services.orders.records.invoices import PENDING_DOCUMENTS, issue_job, required_documents
@@ -53,8 +54,8 @@ from services.orders.records.public_events import (
     EVENT_LOG,
     email_entries,
     order_event,
-    order_stock_entry,
-    placement_entry,
+    order_stock_entries,
+    placement_entries,
     shop_notice_entries,
 )
 from services.orders.records.stock import stock_writes, units_in_flight
@@ -142,12 +143,12 @@ def _outbox_writes(draft: Draft, stock: dict[str, list[int]]) -> list[kvstore.Op
     order = draft.order
     notices = new_customer_notices(draft.before, draft) if order.is_mailed else ()
     emails = [due_email(order, notice, _staff_message(draft)) for notice in notices]
-    entries = _order_events(draft, has_emails=bool(emails)) + email_entries(emails)
-    if stock:
-        entries.append(order_stock_entry(order.id, stock))
+    stock_entries = order_stock_entries(order.id, stock)
+    entries = _order_events(draft, has_emails=bool(emails)) + email_entries(emails) + stock_entries[:1]
     if not entries:
         return []
-    return [EVENT_LOG.append(*entries, *shop_notice_entries(order.id, new_shop_notices(draft.before, draft)))]
+    entries += shop_notice_entries(order.id, new_shop_notices(draft.before, draft))
+    return [EVENT_LOG.append(*entries), *map(EVENT_LOG.append, stock_entries[1:])]
 
 
 def _staff_message(draft: Draft) -> str | None:
@@ -160,16 +161,15 @@ def _staff_message(draft: Draft) -> str | None:
 def _document_requests(draft: Draft) -> list[kvstore.Append]:
     """Return the writes that queue the required invoices and credit notes. A job numbers them later."""
     lines = draft.order.lines
-    extra: dict[str, Any] = {"at_ms": draft.now_ms}
-    if any(line.cancelled for line in lines):
-        extra["cancelled"] = tuple(line.cancelled for line in lines)
-        extra["uncharged"] = tuple(line.uncharged for line in lines)
-    return [
-        kvstore.Append(PENDING_DOCUMENTS, encode(replace(document_request, place=position, **extra)))
-        for position, document_request in enumerate(
-            required_documents(draft.before, draft), draft.before.order.documents + 1
-        )
-    ]
+    requests = []
+    for position, cause in enumerate(required_documents(draft.before, draft), draft.before.order.documents + 1):
+        request = replace(cause, place=position, at_ms=draft.now_ms)
+        # Only these list the goods. A reissue also has two documents per grant, which could not all carry the lines.
+        if cause.kind in (DocumentKind.INVOICE, DocumentKind.CANCELLATION) and any(line.cancelled for line in lines):
+            cancelled = tuple(line.cancelled for line in lines)
+            request = replace(request, cancelled=cancelled, uncharged=tuple(line.uncharged for line in lines))
+        requests.append(kvstore.Append(PENDING_DOCUMENTS, encode(request)))
+    return requests
 
 
 def _double_refund_delta(draft: Draft) -> int:
@@ -260,13 +260,13 @@ def new_order_writes(
     notices = new_shop_notices(None, snapshot) if snapshot else list(order.attention_codes)
     customer_notices = new_customer_notices(None, snapshot) if snapshot and order.is_mailed else ()
     emails = [due_email(order, notice) for notice in customer_notices]
+    placement, *stock_entries = placement_entries(order)
     writes: list[kvstore.Operation] = [
         kvstore.Put(order_key(order.id), stored),
         kvstore.Put(user_order_key(order.user_id, order.id, order.created_ms), b""),
         kvstore.Put(order_state_key(order.state, order.id), encode(in_flight) if in_flight else b""),
-        EVENT_LOG.append(
-            placement_entry(order), *(shop_notice_entries(order.id, notices) if notices else ()), *email_entries(emails)
-        ),
+        EVENT_LOG.append(placement, *shop_notice_entries(order.id, notices), *email_entries(emails)),
+        *map(EVENT_LOG.append, stock_entries),
     ]
     if payment is not None:
         writes.append(kvstore.Put(part_key("payment", order.id, 1), encode(payment)))

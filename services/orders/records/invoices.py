@@ -93,7 +93,8 @@ class Cause(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
     """A movement of money that requires a document.
 
     - `place`: the 1-based position among the order's documents.
-    - `cancelled`, `uncharged`: a snapshot of these fields for each line, or empty if no units are cancelled.
+    - `cancelled`, `uncharged`: a snapshot of these fields for each line. Empty if no units are cancelled, or if the
+      document lists no goods.
     - `refund`, `by_rate`: the grant's number and its split by tax rate.
     - `edition`: see `Order.edition`.
     """

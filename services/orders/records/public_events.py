@@ -24,6 +24,8 @@ from services.shared.store.owners import Service
 _ORDER_STOCK: Final = "stock"  # internal type, expanded on read
 _SHOP_NOTICES: Final = "shop-news"  # internal type, hidden from event readers
 _CUSTOMER_EMAILS: Final = "customer-news"  # likewise
+# An event's id has three digits for its position in a log record, so a long order's stock events take several records.
+STOCK_EVENTS_PER_RECORD: Final = 250
 
 
 class DueEmail(Struct, frozen=True, array_like=True, omit_defaults=True):
@@ -49,8 +51,11 @@ class Notifications(NamedTuple):
     emails: list[DueEmail]
 
 
-def placement_entry(order: Order) -> RawEvent:
-    """Return one compact log entry for all of a new order's events. `_expand` unpacks it on read."""
+def placement_entries(order: Order) -> list[RawEvent]:
+    """Return a new order's events as compact entries, each for a log record of its own. `_expand` unpacks them.
+
+    There is only one, unless the order is long.
+    """
     lines = {line.sku: line.quantity for line in order.lines}
     form = "paying" if order.with_payment else "of"
     data: dict[str, Any] = {form: (order.id, order.user_id, order.total, order.currency, lines)}
@@ -58,7 +63,14 @@ def placement_entry(order: Order) -> RawEvent:
         data["uncounted"] = uncounted
     if order.metadata:
         data["metadata"] = order.metadata
-    return events.ORDER_PLACED, "", data
+    if len(lines) <= STOCK_EVENTS_PER_RECORD:
+        return [(events.ORDER_PLACED, "", data)]
+    stock = {line.sku: _placement_deltas(line.quantity, order.total) for line in order.lines if line.is_counted}
+    return [(events.ORDER_PLACED, "", data | {"stock_follows": True}), *order_stock_entries(order.id, stock)]
+
+
+def _placement_deltas(quantity: int, total: int) -> list[int]:
+    return [-quantity, quantity, 0] if total else [-quantity, 0, quantity]
 
 
 def order_event(type_: str, order: Order, part: Part | None = None, **extra: Any) -> RawEvent:
@@ -83,9 +95,13 @@ def stock_changed(sku: str, on_hand: int, reserved: int = 0, allocated: int = 0,
     return events.STOCK_CHANGED, events.stock(sku), data
 
 
-def order_stock_entry(order_id: int, changes: dict[str, list[int]]) -> RawEvent:
-    """Return one compact log entry for several `stock_changed` events. `changes` maps each SKU to its three deltas."""
-    return _ORDER_STOCK, "", {"of": (order_id, changes)}
+def order_stock_entries(order_id: int, changes: dict[str, list[int]]) -> list[RawEvent]:
+    """Return compact `stock_changed` entries, one per log record. `changes` maps each SKU to its three deltas."""
+    items = list(changes.items())
+    batches = (
+        items[start : start + STOCK_EVENTS_PER_RECORD] for start in range(0, len(items), STOCK_EVENTS_PER_RECORD)
+    )
+    return [(_ORDER_STOCK, "", {"of": (order_id, dict(batch))}) for batch in batches]
 
 
 def shop_notice_entries(order_id: int, names: list[str]) -> list[RawEvent]:
@@ -159,8 +175,8 @@ def _expand(stored: RawEvent) -> Iterator[RawEvent]:
         yield events.ORDER_CONFIRMED, subject, {**ids, "total": 0, "currency": currency, "is_guest": is_guest(user_id)}
     uncounted = set(data.get("uncounted", ()))
     for sku, quantity in quantities.items():
-        if sku not in uncounted:
-            yield stock_changed(sku, -quantity, *((quantity, 0) if total else (0, quantity)), order_id=order_id)
+        if sku not in uncounted and "stock_follows" not in data:
+            yield stock_changed(sku, *_placement_deltas(quantity, total), order_id=order_id)
     if "paying" in data:
         yield (
             "payment.authorising",

@@ -16,8 +16,8 @@ import kvstore
 from services.orders.records.orders import Order, Reservation
 
 COUNTS: Final = b"orders/unpaid/count/"
-# Each order line uses four of a transaction's 1,024 operations, including its counter. The rest of the order uses fewer
-# than 50.
+# The limit during the upgrade from 3.6.0, when a transaction has 1,024 operations. Each order line uses four, including
+# its counter, and the rest of the order uses fewer than 50.
 LONG_RESERVATION_LINES_MAX: Final = 240
 
 

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+from typing import Final
+
 import msgspec
 from msgspec.structs import replace
 
-from services.contracts.orders import LineItem
+from services.contracts.orders import SHORT_ORDER_LINES_MAX, LineItem
 from services.contracts.prices import prorate_units
 from services.contracts.states import CAPTURED_STATES, OrderEvent, OrderState, PaymentState
 from services.contracts.withdrawals import WithdrawalState
@@ -14,6 +16,9 @@ from services.orders.rules import obsolete_flags, payment_rules, refund_rules, r
 from services.orders.rules.draft import EXPIRY_JOB, PAYMENT_JOB, Draft, job_subject, settle
 from services.orders.rules.fulfilment_rules import require_new_label, resolve_lines
 from services.shared.problems import Problem
+
+# Closing a dispute may pay out every grant in one transaction, so a long order cannot have one for each line.
+_SEPARATE_GRANTS_MAX: Final = refund_rules.GRANTS_MAX + SHORT_ORDER_LINES_MAX
 
 
 def cancel(draft: Draft, reason: str, written_off: tuple[LineItem, ...] = ()) -> None:
@@ -94,7 +99,8 @@ def cancel_lines(
     """Cancel unshipped units of a confirmed order, and refund `refund_amount` (by default their price).
 
     Units not listed in `restocked` are written off. Once the order reaches its refund limit, lines can only be
-    cancelled in full. That remains allowed so that an unshippable line cannot get stuck.
+    cancelled in full. That remains allowed so that an unshippable line cannot get stuck. After
+    `_SEPARATE_GRANTS_MAX` grants, the remaining lines must be cancelled together.
 
     Raises `Problem`: `order_state`, `not_in_order`, `invalid_body`, `too_many_refunds`, `refund_amount_required`,
     `amount_too_large`.
@@ -136,7 +142,8 @@ def cancel_lines(
     draft.add_event("order.lines_cancelled", lines=[msgspec.to_builtins(item) for item in items], reason=reason)
     due = refund_rules.grant_totals(draft).due_since(totals)
     amount = refund_rules.resolve_refund_amount(draft, due, refund_amount, needs_decision=needs_decision)
-    if amount > totals.ungranted or (amount and any(line.open for line in changed_lines)):
+    must_be_closed = changed_lines if draft.order.grants < _SEPARATE_GRANTS_MAX else draft.order.lines
+    if amount > totals.ungranted or (amount and any(line.open for line in must_be_closed)):
         refund_rules.check_grant(draft, amount)
     refund_rules.grant_cancelled(draft, due, amount)
     payment_rules.void_if_nothing_owed(draft)

@@ -30,17 +30,13 @@ from services.orders.rules.refund_rules import (
     resolve_refund_amount,
 )
 from services.shared.problems import Problem, field_problem
-from services.shared.store.records import encode
 
-# An order is always read with all its parts. A shipment or return lists each line up to three times (under 200 KB in
-# the worst case), so these limits keep an order under 8 MB. No order that we know of needs more than twenty parcels.
+# An order is always read with all its parts. A shipment or return lists each line up to three times (under 400 KB in
+# the worst case), so these limits keep an order under 16 MB. No order that we know of needs more than twenty parcels.
 SHIPMENTS_MAX: Final = 20
 RETURNS_MAX: Final = 20
 # The limit on returns awaiting a decision. It allows for a customer who discovers further defects.
 OPEN_RETURNS_MAX: Final = 5
-# Total size of the shipments that receiving a return may mark as delivered (about 700 typical lines). Each is written
-# twice, and the largest return leaves only 90 KB free in its transaction.
-_DELIVERED_BYTES_MAX: Final = 32 * 1024
 
 
 def resolve_lines(
@@ -505,17 +501,11 @@ def _flag_withdrawn_exchanges(draft: Draft) -> None:
 
 def _infer_deliveries(draft: Draft, received: tuple[LineItem, ...]) -> None:
     """Mark enough parcels as delivered, oldest first, to account for the returned units."""
-    size_bytes = 0
-    for number, shipment in sorted(draft.shipments.items()):
+    for _, shipment in sorted(draft.shipments.items()):
         undelivered = {
             line.sku for line, count in _match_lines(draft, received) if line.returned + count > line.delivered
         }
         if shipment.state is ShipmentState.SHIPPED and any(item.sku in undelivered for item in shipment.goods):
-            size_bytes += len(encode(shipment))
-            if size_bytes > _DELIVERED_BYTES_MAX:
-                raise Problem(
-                    "order_state", f"Too many lines for one update: mark shipment {number} as delivered first"
-                )
             _record_delivery(draft, shipment)
 
 

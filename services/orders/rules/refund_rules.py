@@ -26,7 +26,6 @@ from msgspec.structs import replace
 from services.contracts import credit
 from services.contracts.currencies import format_amount
 from services.contracts.orders import (
-    LINES_MAX,
     SOLD_OUT,
     GrantOrigin,
     HoldReason,
@@ -44,13 +43,14 @@ from services.orders.rules.draft import REFUND_JOB, Draft, job_subject, reconcil
 from services.orders.rules.refund_parts import NO_PURPOSE, GrantTotals, Purpose
 from services.shared.problems import Problem, field_problem
 from services.shared.store.owners import Service
+from services.shared.store.records import encode
 from services.shared.work.jobs import queue_of
 
 # Bounded because an order is always read with all its parts. Grants for cancellations may exceed the limit.
 GRANTS_MAX: Final = 50
 REFUNDS_MAX: Final = 4 * GRANTS_MAX
-# Closing a dispute may rewrite every grant in one transaction, which has room for this many grant lines.
-_GRANTED_LINES_MAX: Final = 8 * LINES_MAX
+# Closing a dispute may rewrite every grant in one transaction, which has this much room for them.
+_GRANTED_BYTES_MAX: Final = 512 * 1024
 
 # A refund stays pending while the shop's balance at the provider is too low, which can last days for a new account.
 _OVERDUE_AFTER_MS: Final = 10 * 24 * 3_600_000
@@ -169,10 +169,9 @@ def check_grant(draft: Draft, amount: int) -> None:
     """Check that staff may grant `amount`. Raises `Problem`: `order_state`, `amount_too_large`, `too_many_refunds`."""
     order = draft.order
     remaining = grant_totals(draft).ungranted
-    if order.grants >= GRANTS_MAX or sum(len(grant.lines) for grant in draft.grants.values()) > _GRANTED_LINES_MAX:
-        raise Problem(
-            "too_many_refunds", f"An order is limited to {GRANTS_MAX} refunds and {_GRANTED_LINES_MAX} refund lines"
-        )
+    if order.grants >= GRANTS_MAX or len(encode(draft.grants)) > _GRANTED_BYTES_MAX:
+        detail = f"An order is limited to {GRANTS_MAX} refunds, and to fewer if they list thousands of lines in all"
+        raise Problem("too_many_refunds", detail)
     if not order.captured:
         raise Problem("order_state", "Nothing was captured for this order")
     if not 0 < amount <= remaining:

@@ -17,7 +17,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from services.contracts.orders import LINES_MAX, HoldReason, LineItem
+from services.contracts.orders import SHORT_ORDER_LINES_MAX, HoldReason, LineItem
 from services.contracts.states import OrderState, ReturnState
 from services.contracts.withdrawals import WithdrawalSource, WithdrawalState
 from services.orders.records.full_order import FullOrder
@@ -27,7 +27,7 @@ from services.orders.rules.bodies import awaits_pickup
 from services.orders.rules.draft import Draft
 from services.shared.problems import Problem, field_problem
 
-# Each withdrawal sends an email, and together they add up to 75 KB to the order record. Limits are per source, so an
+# Each withdrawal sends an email, and together they add up to 165 KB to the order record. Limits are per source, so an
 # attacker cannot exhaust the customer's quota. The customer's first full withdrawal is exempt.
 _LIMITS: Final = {WithdrawalSource.CUSTOMER: 5, WithdrawalSource.NUMBER_AND_EMAIL: 3, WithdrawalSource.NUMBER: 1}
 _WITHDRAWAL_PERIOD_MS: Final = 14 * 24 * 3600_000  # the legal minimum, counted from delivery of the last parcel
@@ -181,7 +181,7 @@ def _cancel_and_return(draft: Draft, withdrawal: Withdrawal) -> None:
         if return_.state is ReturnState.REQUESTED and not withdrawal.quantities
     ]
     line_count = len(unshipped) + len(to_return) + sum(len(return_.lines) for return_ in requested)
-    if line_count > LINES_MAX:  # must fit in one transaction
+    if line_count > max(SHORT_ORDER_LINES_MAX, len(order.lines)):  # must fit in one transaction
         raise Problem("order_state", "Too many lines for one update: cancel unshipped units and approve returns first")
     beyond_returns = {line.sku for line, count in withdrawn if count > line.open + line.returnable}
     replacements.cancel_deductions(draft, beyond_returns)

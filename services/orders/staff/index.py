@@ -91,7 +91,7 @@ _ENTRY_BYTES: Final = 16  # per-entry overhead in addition to the line
 # These keep a transaction below 1 MiB, even with the longest lines and largest blocks.
 _ORDERS_PER_STEP: Final = 200
 _BLOCKS_PER_STEP: Final = 6
-_SHIPMENTS_PER_READ: Final = 100  # up to 70 KB each
+_SHIPMENTS_PER_READ: Final = 100  # up to 400 KB each
 _STEPS_MAX: Final = 25  # per `catch_up`: about 5,000 new orders, or one second
 _INDEXING_INTERVAL_S: Final = 1.0
 _TIME_SLICE_S: Final = 0.005  # how long to search before yielding to other requests

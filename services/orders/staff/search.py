@@ -25,7 +25,7 @@ from msgspec import Meta, Struct
 
 import kvstore
 from services.contracts.catalogue.products import Sku
-from services.contracts.orders import LINES_MAX, ListedOrderBody, OrderBody, OrderListBody, WaitsFor
+from services.contracts.orders import ListedOrderBody, OrderBody, OrderListBody, WaitsFor
 from services.contracts.states import OrderState
 from services.orders.order.contacts import read_contacts
 from services.orders.records.damage import decode_intact
@@ -109,8 +109,8 @@ class StaffQuery(OrderQuery, frozen=True):
 CANDIDATES_MAX: Final = 500
 _READ_BATCH_SIZE: Final = 100  # a full page if every candidate matches
 # Caps the order lines in a page, at about 0.5 MB, or 3 MB with the longest names. Only large orders reach this.
-_LINES_SHOWN_MAX: Final = 10 * LINES_MAX
-_LINES_SCANNED_MAX: Final = 100 * LINES_MAX  # across all candidates; bounds the time spent on a page
+_LINES_SHOWN_MAX: Final = 2500
+_LINES_SCANNED_MAX: Final = 25_000  # across all candidates; bounds the time spent on a page
 
 _Condition = Literal["state", "user_id", "sku", "placed", "needs_attention", "attention_code", "waits_for"]
 

@@ -45,7 +45,7 @@ from services.shared.store.records import read_ranges
 from services.shared.time_zone import ZoneName, find_zone
 
 INTERVALS_MAX: Final = 200  # enough for a week by the hour; a plot cannot show many more
-# These bound the cost of a request. A typical order is under 1 KB, but the largest are 270 KB.
+# These bound the cost of a request. A typical order is under 1 KB, but the largest are 750 KB.
 ORDERS_MAX: Final = 20_000
 MOVEMENTS_MAX: Final = 2 * ORDERS_MAX
 BYTES_MAX: Final = 32 * 1024 * 1024

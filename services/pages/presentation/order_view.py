@@ -109,6 +109,10 @@ class OrderView(OrderPageBody, frozen=True, kw_only=True):
             scrapped.subtract({item.sku: item.quantity for item in return_.restocked})
         return (arrived | failed) - scrapped
 
+    def skus_of(self, lines: tuple[LineItem, ...]) -> set[str]:
+        """Return the SKUs as a set, which a template cannot build. Searching a list would be slow for a long order."""
+        return {line.sku for line in lines}
+
     def name_of(self, sku: str) -> str:
         return self.names.get(sku, sku)
 

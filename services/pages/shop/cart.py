@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import re
+from itertools import islice
 from typing import Final
 
 from services.contracts.addresses import COUNTRIES
 from services.contracts.carts import CartBody, CartState, LineProblem, QuoteBody, QuoteProblem
 from services.contracts.catalogue.products import QUANTITY_MAX, SKU_CHARS_MAX, SKU_PATTERN, SkuBody, quote_segment
-from services.contracts.orders import LINES_MAX, LineItem, OrderBody
+from services.contracts.orders import SHORT_ORDER_LINES_MAX, LineItem, OrderBody
 from services.contracts.price_tables import COUPON_CODE_PATTERN, METHOD_ID_PATTERN, CountriesBody
 from services.pages.presentation.order_view import order_path
 from services.pages.presentation.wording import N_, REFUSALS
@@ -252,7 +253,7 @@ async def _set_lines(
         raise Refusal("too_many_pieces")
     if visit.user is None:
         lines = {sku: count for sku, count in (visit.memory.guest_cart | quantities).items() if count}
-        if len(lines) > LINES_MAX or not cart_fits(lines):
+        if len(lines) > SHORT_ORDER_LINES_MAX or not cart_fits(lines):
             raise Refusal("too_many_lines", 409)
         visit.memory.guest_cart, visit.memory.cart_units = lines, sum(lines.values())
         return None
@@ -311,8 +312,9 @@ def _quantities_by_sku(cart: CartBody | QuoteBody | None) -> dict[str, int]:
 
 
 def _remember_cart(visit: Visit, cart: CartBody | None) -> None:
-    visit.memory.cart_copy = _quantities_by_sku(cart)
-    visit.memory.cart_units = sum(visit.memory.cart_copy.values())
+    quantities = _quantities_by_sku(cart)
+    visit.memory.cart_copy = dict(islice(quantities.items(), SHORT_ORDER_LINES_MAX))  # a guest cart holds no more
+    visit.memory.cart_units = sum(quantities.values())
 
 
 PAGES: Final = [Page("/cart", show_cart, actions={"update": update}, stage=Stage.CART)]

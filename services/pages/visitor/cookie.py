@@ -33,7 +33,7 @@ from cryptography.fernet import Fernet, InvalidToken, MultiFernet
 from msgspec import Struct, field
 
 from services.contracts.catalogue.products import QUANTITY_MAX, SKU_BYTES_MAX, SKU_CHARS_MAX, SKU_PATTERN, quote_segment
-from services.contracts.orders import LINES_MAX
+from services.contracts.orders import SHORT_ORDER_LINES_MAX
 from services.pages.visitor.checkout_pass import CheckoutPass
 from services.shared.auth.tokens import Role
 from services.shared.private_files import Reloadable, current_value
@@ -141,7 +141,7 @@ class Cookies:
             cookies.get(_cart_cookie_name(index, is_secure), "")[:SIDE_COOKIE_BYTES]
             for index in range(_CART_COOKIES_MAX)
         )
-        lines = "|".join(filter(None, values)).split("|", LINES_MAX)[:LINES_MAX]
+        lines = "|".join(filter(None, values)).split("|", SHORT_ORDER_LINES_MAX)[:SHORT_ORDER_LINES_MAX]
         for match in filter(None, map(_CART_LINE.fullmatch, lines)):
             if re.fullmatch(SKU_PATTERN, sku := unquote(match[1])) and len(sku) <= SKU_CHARS_MAX:
                 cart = memory.guest_cart if match[2] == ":" else memory.cart_copy

@@ -48,11 +48,11 @@ RETRY_PERIOD_S: Final = 3 * 24 * 3600  # a long weekend
 _RETRY_DELAY_MAX_S: Final = 3600
 CONCURRENCY: Final = 8  # requests per receiver
 # New events per round, plus about as many held ones. At four writes per event, a round stays within the transaction
-# limit of 1,024 operations.
+# limit during an upgrade, which is 1,024 operations.
 _EVENTS_MAX: Final = 100
 _SUBJECTS_MAX: Final = 50
-# A byte limit is needed too, because a large order's event is 24 KB. A round writes each event at most once, and
-# transactions are limited to 1.5 MiB.
+# A byte limit is needed too, because a large order's event can exceed 100 KB. A round writes each event at most once,
+# and transactions are limited to 1.5 MiB.
 _BYTES_MAX: Final = 512 * 1024
 _SCANNED_MAX: Final = 1000  # events per round for configured subscribers; higher, because they need no per-event writes
 ROUND_DURATION_S: Final = 5.0  # no new request starts after this long, which limits redelivery after a crash

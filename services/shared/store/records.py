@@ -18,6 +18,7 @@ T = TypeVar("T")
 
 encode: Final = msgspec.json.Encoder().encode
 STALENESS_MAX_S: Final = 1.0  # small next to the five-second page cache, and avoids most quorum reads under load
+_RANGES_PER_REQUEST: Final = 1024  # as many as a store accepts while it is being upgraded
 
 
 async def read_ranges(
@@ -25,11 +26,14 @@ async def read_ranges(
 ) -> list[tuple[kvstore.Record, ...]]:
     """Return the records in each range.
 
-    The reads share a revision only if they fit in one response (1 MiB). Raises `KvError`, including `Refused`
-    `result_too_large` if a single range does not fit.
+    The reads share a revision only if they fit in one request and its response (1 MiB). Raises `KvError`, including
+    `Refused` `result_too_large` if a single range does not fit.
     """
     if not ranges:
         return []
+    if len(ranges) > _RANGES_PER_REQUEST:
+        first = await read_ranges(store, ranges[:_RANGES_PER_REQUEST], timeout_s)
+        return first + await read_ranges(store, ranges[_RANGES_PER_REQUEST:], timeout_s)
     try:
         results = (await store.txn(success=ranges, timeout=timeout_s)).results
     except kvstore.Refused as error:

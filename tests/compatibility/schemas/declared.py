@@ -72,6 +72,7 @@ HARMLESS: Final[dict[str, str]] = {
     "pages.visitor.cookie.Memory.file_answers": "3.6.0 drops it, which only loses a preselection",
     "contracts.orders.HoldReason.may_have_shipped": "3.6.0 keeps unknown codes, and a backup may predate the gate",
     "contracts.limited_releases.PlaceBody.pay_within_s": "3.6.0 always sends it",
+    "orders.api.admission._OrderedLines.lines": "it reads a request, and longer orders wait for the gate",
     "key.*/nothing": "it is only ever deleted",
     "key.orders/settled-payment/": "3.6.0 never reads it, and may list the payment again",
     **{

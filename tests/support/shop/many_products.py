@@ -1,4 +1,4 @@
-"""The maximum number of products in an order, with maximum-length names and SKUs."""
+"""Many products: by default, as many as an order can have with maximum-length names and SKUs."""
 
 from __future__ import annotations
 
@@ -6,12 +6,13 @@ import asyncio
 
 import kvstore
 from services.contracts.catalogue.products import ITEM_NAME_CHARS_MAX, SKU_BYTES_MAX
-from services.contracts.orders import LINES_MAX
+from services.contracts.orders import SHORT_ORDER_LINES_MAX
 from services.orders.catalogue.catalogue import Catalogue
 from services.orders.catalogue.inputs import ProductInput, VariantInput
 
-SKUS = [f"Sku{number:05}" + "😀" * (SKU_BYTES_MAX // 4 - 2) for number in range(LINES_MAX)]
-COOKIE_SKUS = [f"Sku{number:03}".ljust(64, "x") for number in range(LINES_MAX)]  # enough to fill a guest's cookies
+SKUS = [f"Sku{number:05}" + "😀" * (SKU_BYTES_MAX // 4 - 2) for number in range(SHORT_ORDER_LINES_MAX)]
+# Enough to fill a guest's cookies.
+COOKIE_SKUS = [f"Sku{number:03}".ljust(64, "x") for number in range(SHORT_ORDER_LINES_MAX)]
 LONGEST_NAME = "😀" * 200  # for carriers and similar fields
 LONGEST_ITEM_NAME = "😀" * ITEM_NAME_CHARS_MAX
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterator
 
 from services.admin.audit.findings import Difference
@@ -43,6 +44,9 @@ def withdrawal_replaced(case: OrderRecords) -> Iterator[Difference]:
     is_flagged = bool(set(order.attention_codes) - {"email_rejected", "refund_overdue"})  # unrelated to what is owed
     if not replaced or is_flagged or sum(grant.amount for grant in grants) >= order.captured:
         return
+    granted_by_sku: Counter[str] = Counter()
+    for grant in grants:
+        granted_by_sku.update({part.sku: part.amount for part in grant.lines})
     receipts = [event for event in case.events if event.type == "order.withdrawal_received"]
     for withdrawal, receipt in zip(order.withdrawals, receipts, strict=False):
         if withdrawal.state != "applied":
@@ -52,7 +56,7 @@ def withdrawal_replaced(case: OrderRecords) -> Iterator[Difference]:
         for line, count in zip(order.lines, counts, strict=False):
             if count < line.quantity or not (replaced[line.sku] and line.deducted):
                 continue
-            granted = sum(part.amount for grant in grants for part in grant.lines if part.sku == line.sku)
+            granted = granted_by_sku[line.sku]
             due = line.total * (line.returned + line.cancelled) // (line.quantity or 1) - line.uncharged
             if (
                 line.returned

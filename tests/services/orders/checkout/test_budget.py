@@ -329,6 +329,7 @@ async def test_full_budget_reserves_all_stock_unless_the_order_has_too_many_line
     paid_shop: PaidShop, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("services.orders.records.unpaid_counts.LONG_RESERVATION_LINES_MAX", 1)
+    monkeypatch.setattr("services.orders.checkout.order_size._LARGE_TRANSACTIONS_VERSION", 1000)  # an old node remains
     await set_budget(paid_shop, stock_percent=100)
     goods = await stock_products(paid_shop, products=2, units=20)
     assert (await place_order(paid_shop, goods, TRANSFER))["is_unreserved"]

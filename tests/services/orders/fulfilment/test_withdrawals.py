@@ -148,7 +148,9 @@ def test_a_late_withdrawal_is_recorded_and_left_to_staff() -> None:
     sale.audit()
 
 
-@pytest.mark.parametrize(("rules", "limit"), [(fulfilment_rules, "RETURNS_MAX"), (withdrawal_rules, "LINES_MAX")])
+@pytest.mark.parametrize(
+    ("rules", "limit"), [(fulfilment_rules, "RETURNS_MAX"), (withdrawal_rules, "SHORT_ORDER_LINES_MAX")]
+)
 def test_withdrawal_that_exceeds_a_limit_holds_the_order(
     rules: object, limit: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -1,4 +1,4 @@
-"""Take the largest possible order through its life cycle, to show that no step exceeds the store's limits."""
+"""Take an order with the longest SKUs and names through its life cycle. No step may exceed the store's limits."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from msgspec.structs import replace
 import kvstore
 from services.admin.audit.run import audit
 from services.contracts.catalogue.products import QUANTITY_MAX
-from services.contracts.orders import LINES_MAX, LineItem
+from services.contracts.orders import SHORT_ORDER_LINES_MAX, LineItem
 from services.orders.catalogue.catalogue import Catalogue
 from services.orders.catalogue.inputs import VariantInput, to_input
 from services.orders.order.order_store import OrderStore
@@ -19,11 +19,9 @@ from services.orders.rules import fulfilment_rules as rules
 from services.orders.rules.draft import Draft
 from services.orders.rules.fulfilment_rules import RETURNS_MAX, SHIPMENTS_MAX
 from services.orders.staff import search
-from services.shared.problems import Problem
 from tests.services.orders.erasure import run_erasure
 from tests.support.shop.many_products import LONGEST_ITEM_NAME, LONGEST_NAME, SKUS, lines_for_all_skus, stock_all
 from tests.support.shop.paid_shop import ADDRESS, PaidShop
-from tests.support.shop.shop import problem
 
 pytestmark = pytest.mark.slow
 
@@ -64,10 +62,6 @@ async def test_largest_order_completes_with_maximum_shipments_and_returns(
         staff = paid_shop.staff
         buyer = paid_shop.buyer
         client = paid_shop.shop.orders
-        too_large = await paid_shop.post(
-            buyer, "/v1/orders", {"lines": [*lines_for_all_skus(1), {"sku": "cup", "quantity": 1}]}
-        )
-        assert f"send at most {LINES_MAX}" in (await problem(too_large, 422, "invalid_body"))["detail"]
 
         # The cart spells the SKUs in lower case. Ordering it needs an internal retry, because a price changes first.
         cart = await paid_shop.post_ok(buyer, "/v1/carts")
@@ -96,7 +90,7 @@ async def test_largest_order_completes_with_maximum_shipments_and_returns(
         await paid_shop.pay(order)
         for placed in (order, cart_order):
             await paid_shop.wait_for_order(placed, state="confirmed")
-        monkeypatch.setattr(search, "_LINES_SHOWN_MAX", LINES_MAX)  # each of these orders fills a page
+        monkeypatch.setattr(search, "_LINES_SHOWN_MAX", SHORT_ORDER_LINES_MAX)  # each of these orders fills a page
         first = await paid_shop.get("/v1/orders")
         second = await paid_shop.get(f"/v1/orders?starting_after={first['next_cursor']}")
         assert [[row["id"] for row in page["data"]] for page in (first, second)] == [[cart_order["id"]], [order["id"]]]
@@ -114,14 +108,6 @@ async def test_largest_order_completes_with_maximum_shipments_and_returns(
         await paid_shop.post_ok(
             staff, f"{part_path}/lose", {"lines": lines_for_all_skus(10_000), "reason": LONGEST_REASON}
         )
-        full_order = await OrderStore(store).read(order["id"])
-        assert full_order is not None
-        draft = Draft(full_order, 0)  # receiving a return and delivering this parcel do not fit in one transaction
-        rules.approve_return(
-            draft, rules.request_return(draft, _all_lines(30_000), LONGEST_REASON).number, LONGEST_REASON
-        )
-        with pytest.raises(Problem, match=f"mark shipment {SHIPMENTS_MAX} as delivered first"):
-            rules.receive_return(draft, RETURNS_MAX, None, (), None, LONGEST_REASON)
         await paid_shop.post_ok(
             staff, f"{part_path}/take-back", {"restocked": lines_for_all_skus(20_000), "reason": LONGEST_REASON}
         )

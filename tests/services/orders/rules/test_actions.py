@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import Any
 
 import kvstore
-from services.contracts.orders import LINES_MAX
+from services.contracts.orders import SHORT_ORDER_LINES_MAX
 from tests.support.shop.paid_shop import PaidShop
 from tests.support.shop.shop import Person, Shop, problem
 
@@ -69,7 +69,7 @@ async def test_anonymous_quote_does_not_reveal_archived_products(shop: Shop) -> 
     problems = ["product_unavailable", "insufficient_stock", "mixed_currencies", "product_unavailable"]
     assert ([line["problem"] for line in invalid_quote["lines"]], invalid_quote["can_be_ordered"]) == (problems, False)
     assert invalid_quote["lines"][0] == invalid_quote["lines"][3] | {"sku": "new", "name": "new"}
-    longest_lines = [f"{number:064}:1000000" for number in range(LINES_MAX + 1)]
-    assert len((await quote(",".join(longest_lines[:-1])))["lines"]) == LINES_MAX
+    longest_lines = [f"{number:064}:1000000" for number in range(SHORT_ORDER_LINES_MAX + 1)]
+    assert len((await quote(",".join(longest_lines[:-1])))["lines"]) == SHORT_ORDER_LINES_MAX
     for lines in ("", "cup:0", "cup:-1", "cup:1000001", "..:1", ",".join(longest_lines)):
         await problem(await post_quote(lines), 422, "invalid_body")

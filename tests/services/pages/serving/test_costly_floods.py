@@ -24,14 +24,17 @@ from bench.crowd.shop import PROXIES, ShopBehindProxy
 from bench.rig.patience import until
 from bench.rig.shop import ServiceProcess
 from bench.sale import measure as sale
-from services.contracts.orders import LINES_MAX
+from services.contracts.orders import SHORT_ORDER_LINES_MAX
 from tests.services.pages.browsing import ADDRESS, Visitor
 from tests.services.pages.serving.front_door import Door, cookie_header
 from tests.support.shop.shop import PASSWORD
 
 pytestmark = pytest.mark.slow
 CONNECTIONS = 250  # the proxies allow one address 256
-LARGE_ORDER = {"lines": [{"sku": f"part-{number}", "quantity": 1} for number in range(LINES_MAX)], "ship_to": ADDRESS}
+LARGE_ORDER = {
+    "lines": [{"sku": f"part-{number}", "quantity": 1} for number in range(SHORT_ORDER_LINES_MAX)],
+    "ship_to": ADDRESS,
+}
 _attackers = (f"127.66.1.{number}" for number in itertools.count(1))  # each test starts within its rate limits
 
 
@@ -59,7 +62,7 @@ class ShopDoor(Door):
 
     async def invented_cart_request(self) -> bytes:
         session = cookie_header(await (await self.guest(self.attacker)).add_to_cart("lamp"))
-        cart = "|".join(f"fake-{number}:1" for number in range(LINES_MAX))
+        cart = "|".join(f"fake-{number}:1" for number in range(SHORT_ORDER_LINES_MAX))
         return self.raw_request("GET /cart", f"{session}; shop-cart-1={cart}")
 
     def large_json_request(self) -> bytes:
@@ -97,7 +100,7 @@ def shop(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactor
         sale.running(shop, sale.Run(has_documents=True), (), tmp_path_factory.mktemp("shop")),
     ):
         asyncio.run(shop.add_product("lamp", 10_000))
-        for number in range(LINES_MAX):
+        for number in range(SHORT_ORDER_LINES_MAX):
             asyncio.run(shop.add_product(f"part-{number}", 100))
         yield shop
         shop.check()
