@@ -229,7 +229,7 @@ class Catalogue:
             result = await self._store.txn(
                 compare, [*operations, read], staff.revocation_reads if staff is not None else ()
             )
-        except kvstore.Refused as error:
+        except (kvstore.Refused, kvstore.Unavailable) as error:
             raise translate_write_error(write, error) from None
         if not result.succeeded:
             if staff is not None:
@@ -381,12 +381,14 @@ def _discarded_skus(data: ProductInput, old: Product | None, reused_skus: Iterab
     return sorted(existing_skus.intersection(data.discard_stock))
 
 
-def translate_write_error(write: ProductWrite, error: kvstore.Refused) -> Exception:
+def translate_write_error(write: ProductWrite, error: kvstore.Refused | kvstore.Unavailable) -> Exception:
     """Return the `Problem` for a rejected write, or `error` itself if the write did not cause it."""
+    if error.code in ("request_too_large", "too_many_operations", "upgrade_pending"):
+        return Problem("product_too_large", "Too many variant and image changes: save them in two steps")
+    if isinstance(error, kvstore.Unavailable):
+        return error
     if error.code == "out_of_range" and isinstance(add := write.operations[error.operation[0]], kvstore.Add):
         return _out_of_range_error(unescape_sku(add.key.split(b"/")[-2]), add.delta)
-    if error.code in ("request_too_large", "too_many_operations"):
-        return Problem("product_too_large", "Too many variant and image changes: save them in two steps")
     return error
 
 

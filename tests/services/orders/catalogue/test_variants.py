@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from pathlib import Path
 from typing import Any
+from unittest.mock import AsyncMock
 
 import msgspec
 import pytest
@@ -157,7 +158,7 @@ async def test_skus_and_handles_are_unique_across_products(store: kvstore.Client
         assert (await audit(store)).violations == []
 
 
-async def test_largest_product_can_be_saved(store: kvstore.Client) -> None:
+async def test_largest_product_can_be_saved(store: kvstore.Client, monkeypatch: pytest.MonkeyPatch) -> None:
     catalogue = Catalogue(store)
     skus = SKUS[:VARIANTS_MAX]
     with pytest.raises(Problem, match=f"{SKU_BYTES_MAX} bytes"):
@@ -174,12 +175,12 @@ async def test_largest_product_can_be_saved(store: kvstore.Client) -> None:
     for count in (IMAGES_MAX // 2, IMAGES_MAX):
         part = msgspec.structs.replace(largest, pictures=(largest.pictures or ())[:count])
         stored = await catalogue.commit(await catalogue.prepare(part, stored, ACTOR, files=files), ACTOR)
-    with pytest.raises(Problem, match="two steps"):
-        await catalogue.save(msgspec.structs.replace(largest, pictures=()), stored, ACTOR)
-    for count in (IMAGES_MAX // 2, 0):
-        stored = await catalogue.save(
-            msgspec.structs.replace(largest, pictures=(largest.pictures or ())[:count]), stored, ACTOR
-        )
+    removal = await catalogue.prepare(msgspec.structs.replace(largest, pictures=()), stored, ACTOR)
+    with monkeypatch.context() as patch:  # it has more operations than a store accepts during its upgrade
+        patch.setattr(kvstore.Client, "txn", AsyncMock(side_effect=kvstore.Unavailable("old", code="upgrade_pending")))
+        with pytest.raises(Problem, match="two steps"):
+            await catalogue.commit(removal, ACTOR)
+    await catalogue.commit(removal, ACTOR)
     assert (await store.range(prefix=PICTURES)).records == ()
     assert await check_indexes(store) == 2
 

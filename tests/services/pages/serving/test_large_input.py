@@ -6,6 +6,7 @@ import pytest
 from aiohttp import web
 from yarl import URL
 
+from services.contracts.orders import LINES_MAX
 from services.pages.visitor import deduplication
 from tests.services.pages.conftest import Pages
 from tests.support.shop.many_products import COOKIE_SKUS, SKUS
@@ -56,9 +57,10 @@ async def test_full_carts_do_not_exhaust_double_click_protection(pages: Pages, m
     assert guest.text(".count") == "1"
 
 
-async def test_form_for_the_largest_cart_is_accepted(pages: Pages) -> None:
+@pytest.mark.parametrize("skus", [SKUS, [f"SKU-{number}" for number in range(2 * LINES_MAX)]], ids=["bytes", "fields"])
+async def test_form_for_the_largest_order_is_accepted(pages: Pages, skus: list[str]) -> None:
     customer = await (await pages.customer()).add_to_cart("cup")
-    units = {f"pieces:{sku}": "1000000" for sku in SKUS}
+    units = {f"pieces:{sku}": "1000000" for sku in skus}
     await customer.request("POST", customer.url, data=customer.fields("update", {"pieces:cup": 2}) | units)
     assert (customer.status, customer.text(".count")) == (200, "2")
 

@@ -58,7 +58,7 @@ async def test_too_much_text_names_the_limit(pages: Pages) -> None:
     assert "The limit is 64 KiB" in (await guest.submit("sign-in", {"email": "x" * 70_000}, 413)).text()
     staff = await (await pages.staff()).open("/staff/categories")
     assert "The limit is 64 KiB" in (await staff.submit("add", {"name": "x" * 70_000}, 413)).text()  # the API's
-    assert "The limit is 251 KiB" in (await staff.submit("add", {"name": "x" * 300_000}, 413)).text()
+    assert "The limit is 832 KiB" in (await staff.submit("add", {"name": "x" * 900_000}, 413)).text()
     values = "\n".join(f"{number}{'字' * 250}" for number in range(250))
     product = {"option-0": "Size", "values-0": values, "description": "字" * 80_000}
     assert await upload(await staff.open("/staff/new-product"), [1], name="Vase", price="1", **product) == 422

@@ -120,10 +120,10 @@ async def test_full_guest_cart_fits_in_cookies_and_merges_into_account(
     assert "Some items are no longer available" in (await other.open("/cart")).html
 
     await guest.sign_in("ada@example.com")
-    assert "Some items are no longer available" in guest.html
+    assert guest.text(".count") == "250,000,001"  # an account's cart can be longer than a guest's
     assert not any(":" in cookie.value for cookie in jar)  # only the copy of the account's cart is left
-    await (await guest.open("/cart")).submit("update", {f"pieces:{sku}": 2 for sku in COOKIE_SKUS[:-1]})
-    assert guest.text(".count") == str(1 + 2 * len(COOKIE_SKUS[:-1]))
+    await (await guest.open("/cart")).submit("update", {f"pieces:{sku}": 2 for sku in COOKIE_SKUS})
+    assert guest.text(".count") == str(1 + 2 * len(COOKIE_SKUS))
     await guest.open("/cart", **{"Sec-Fetch-Site": "same-origin"})
     assert guest.headers is not None
     assert int(guest.headers["Content-Length"]) < 30_000  # compressed
