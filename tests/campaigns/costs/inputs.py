@@ -306,9 +306,10 @@ def _indexed_write(genome: _Genome) -> Any:
     nested = b'{"x":[%b[]]}' % (b"[]," * 300_000)
     wide = b'{%b"x":1}' % b"".join(b'"%d":1,' % number for number in range(90_000))
     count, value = genome.pick((1, nested), (1, wide), (int(16_000 * genome.scale), b'{"n":1.5}'), (0, b""))
+    lease = genome.pick(0, -1000)
     if not count:
         return Delete(INDEXED, end=model.prefix_end(INDEXED))
-    return Txn(success=tuple(Put(INDEXED + b"%d" % number, value, genome.pick(0, -1000)) for number in range(count)))
+    return Txn(success=tuple(Put(INDEXED + b"%d" % number, value, lease) for number in range(count)))
 
 
 def _read_index(genome: _Genome) -> model.ReadIndex:
