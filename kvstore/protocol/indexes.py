@@ -52,7 +52,7 @@ _DATE = re.compile(rb'"(\d{4})-(\d\d)-(\d\d)"')
 _CLOCK = rb'"(\d{4})-(\d\d)-(\d\d)[Tt ](\d\d):(\d\d):(\d\d)(?:\.(\d{1,6}))?'
 _NAIVE_TIME = re.compile(_CLOCK + rb'()()()"')
 _AWARE_TIME = re.compile(_CLOCK + rb'(?:[Zz]|([+-])([01]\d|2[0-3]):?([0-5]\d))"')
-_ALL_BUT_BRACKETS = re.compile(rb'"(?:[^"\\]++|\\.)*+"?|[^\[\]{}"]+', re.DOTALL)
+_ALL_BUT_BRACKETS = bytes(set(range(256)) - set(b"[]{}"))
 _DEPTH_STEPS = bytes.maketrans(b"[{]}", b"\x01\x01\xff\xff")  # as signed bytes
 _INVERTED_DIGITS = bytes.maketrans(b"0123456789", b"9876543210")
 _MICROSECOND = timedelta(microseconds=1)
@@ -117,14 +117,21 @@ def source_range(start: bytes, end: bytes | None) -> tuple[bytes, bytes | None]:
 def parse(key: bytes, value: bytes) -> Fields:
     """Return the fields of a JSON object. Raises `Refused(record_mismatch)`."""
     try:
-        if value.count(b"[") + value.count(b"{") > _DEPTH_MAX:
-            steps = array("b", _ALL_BUT_BRACKETS.sub(b"", value).translate(_DEPTH_STEPS))
-            if max(accumulate(steps), default=0) > _DEPTH_MAX:
-                raise ValueError
+        if is_nested_deeper(value, _DEPTH_MAX):
+            raise ValueError
         return _decode_object(value)
     except (ValueError, msgspec.DecodeError):
         message = f"the record {key!r} is indexed, so it must be a JSON object, nested at most {_DEPTH_MAX} deep"
         raise Refused(message, code="record_mismatch") from None
+
+
+def is_nested_deeper(document: bytes, depth_max: int) -> bool:
+    """Return whether the JSON's arrays and objects are nested more than `depth_max` deep, without recursion."""
+    if document.count(b"[") + document.count(b"{") <= depth_max:
+        return False
+    outside_strings = document.replace(b"\\\\", b"").replace(b'\\"', b"").split(b'"')[::2]
+    steps = b"".join(outside_strings).translate(_DEPTH_STEPS, _ALL_BUT_BRACKETS)
+    return max(accumulate(array("b", steps)), default=0) > depth_max
 
 
 def encode_field(field: IndexField, text: bytes) -> bytes:

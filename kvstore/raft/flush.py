@@ -14,7 +14,7 @@ import math
 from collections.abc import Callable
 from functools import partial
 
-from kvstore.raft.log.wal import MEMORY_BYTES_MAX, Wal
+from kvstore.raft.log.wal import MEMORY_BYTES_MAX, SEGMENT_BYTES, Wal
 from kvstore.raft.membership.saved import SavedMembers
 from kvstore.raft.model.config import RaftConfig
 from kvstore.raft.model.fsm import Checkpoint, StateMachine
@@ -55,6 +55,7 @@ class StateFlusher:
         "_env",
         "_has_more_to_drop",
         "_initial_fraction",
+        "_keeps_tail",
         "_lowest_needed",
         "_on_error",
         "_saved_members",
@@ -78,6 +79,7 @@ class StateFlusher:
         self._env = env
         self._threshold_fraction = self._initial_fraction = first_flush_fraction(config)
         self._wal = wal
+        self._keeps_tail = bool(config.listen_address)  # only peers need it
         self._saved_members = saved_members
         self._lowest_needed = lowest_needed
         self._on_error = on_error
@@ -88,7 +90,7 @@ class StateFlusher:
         self.started_at = math.inf  # when the running flush started, in monotonic seconds
         # Set to flush before the threshold is reached. An idle node would take hours to compact an oversized log, such
         # as one that version 3.2.0 left.
-        self.is_requested = wal.cost_bytes > MEMORY_BYTES_MAX
+        self.is_requested = wal.cost_bytes > (MEMORY_BYTES_MAX if self._keeps_tail else SEGMENT_BYTES)
         self.after_flush: Callable[[], None] | None = None  # runs once, in the thread of the next flush
 
     def step(self, machine: StateMachine) -> None:
@@ -96,7 +98,7 @@ class StateFlusher:
         if self._compact_to:
             needed_index = self._lowest_needed(self._compact_to)
             if self._has_more_to_drop or needed_index == self._compact_to:
-                self._has_more_to_drop = self._wal.drop_before(needed_index, LOG_TAIL_BYTES)
+                self._drop_before(needed_index)
                 if needed_index == self._compact_to and not self._has_more_to_drop:
                     self._compact_to = 0
         if not self.running and (self.is_requested or machine.flush_due(self._threshold_fraction)):
@@ -109,6 +111,9 @@ class StateFlusher:
                 partial(self._flush, machine, applied, self.after_flush), self._on_flush_done
             )
             self.after_flush = None
+
+    def _drop_before(self, index: int) -> None:
+        self._has_more_to_drop = self._wal.drop_before(index, LOG_TAIL_BYTES if self._keeps_tail else 0)
 
     def _flush(self, machine: StateMachine, applied: Checkpoint, after_flush: Callable[[], None] | None) -> int:
         index = machine.flush()
@@ -125,7 +130,7 @@ class StateFlusher:
             self._on_error(error)
         else:
             needed_index = self._lowest_needed(index)
-            self._has_more_to_drop = self._wal.drop_before(needed_index, LOG_TAIL_BYTES)
+            self._drop_before(needed_index)
             self._wal.unload_before(index)
             self._compact_to = index if needed_index < index or self._has_more_to_drop else 0
 

@@ -20,7 +20,7 @@ from kvstore.client.bulk import BATCH_RECORDS_MAX, BulkLoad
 from kvstore.client.sync import SyncClient
 from kvstore.protocol.errors import KvError, OutcomeUnknown, RecordExists
 from kvstore.protocol.keys import show_key
-from kvstore.protocol.model import LEASE_TTL_MS_MAX, LEASE_TTL_MS_MIN, Put, absent
+from kvstore.protocol.model import LEASE_TTL_MS_MAX, LEASE_TTL_MS_MIN, Put, absent, append_position, has_append_suffix
 
 # The store's records may have 1 MiB each, whatever their size in the file.
 _COMPARED_RECORDS_MAX = 64
@@ -33,11 +33,18 @@ _PROGRESS_RECORDS = 100
 @click.argument("file", type=click.File("rb"))
 @click.option("--replace", is_flag=True, help="Replace records that already exist in the store.")
 @click.option("--skip-existing", is_flag=True, help="Keep records that already exist, and import the others.")
+@click.option("--no-appends", is_flag=True, help="Confirm that nothing will append to the logs in FILE.")
 @data_dir_option
 @output_option
 @connection_options
 def import_(
-    file: BinaryIO, replace: bool, skip_existing: bool, data_dir: str | None, output: str, connection: Connection
+    file: BinaryIO,
+    replace: bool,
+    skip_existing: bool,
+    no_appends: bool,
+    data_dir: str | None,
+    output: str,
+    connection: Connection,
 ) -> None:
     """Load records from a JSON Lines file, such as an export.
 
@@ -62,6 +69,8 @@ def import_(
             with store as kv:
                 if is_new:
                     echo(f"created a new store in {data_dir}", err=True)
+                if not no_appends:
+                    _check_positions(kv, staging)
                 if not replace:
                     _skip_existing(kv, staging, may_differ=skip_existing)
                 imported = _write(kv, staging, replace=replace)
@@ -80,6 +89,7 @@ class _Staging:
         self._database.execute("PRAGMA journal_mode = OFF")
         self._database.execute("CREATE TABLE entries (line INTEGER PRIMARY KEY, key UNIQUE, value, expires_ms)")
         self.count = 0
+        self.last_appended = (0, 0)  # the highest revision in a key that `append` created, and its line
         self.skipped = Counter[str]()
 
     def close(self) -> None:
@@ -97,6 +107,8 @@ class _Staging:
                     (first,) = self._database.execute("SELECT line FROM entries WHERE key = ?", [entry.key]).fetchone()
                     raise bad_line(entry.line, f"the key {show_key(entry.key)} is also on line {first}") from None
                 self.count += 1
+                if has_append_suffix(entry.key):
+                    self.last_appended = max(self.last_appended, (append_position(entry.key).revision, entry.line))
                 if self.count % _PROGRESS_RECORDS == 0:
                     report(self.count, 0)
 
@@ -122,6 +134,17 @@ class _Staging:
 
 def _remaining_ms(entry: Entry) -> int | None:
     return None if entry.expires_ms is None else entry.expires_ms - time.time_ns() // 1_000_000
+
+
+def _check_positions(kv: SyncClient, staging: _Staging) -> None:
+    """Raise `Refused` if the store's next appends would sort before an imported one, or collide with it."""
+    revision, line = staging.last_appended
+    if revision and revision > kv.status().revision:
+        raise bad_line(
+            line,
+            "`append` created this key at a revision that this store has not reached, so new appends would sort before "
+            "it. Move the records with `kvstore backup`, or pass --no-appends if nothing will append there",
+        )
 
 
 def _skip_existing(kv: SyncClient, staging: _Staging, *, may_differ: bool) -> None:

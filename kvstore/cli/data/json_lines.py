@@ -11,9 +11,7 @@ from __future__ import annotations
 
 import base64
 import codecs
-import re
 from collections.abc import Iterator
-from itertools import accumulate
 from typing import BinaryIO, Literal, NamedTuple
 
 import msgspec
@@ -22,6 +20,7 @@ from msgspec import Raw, Struct
 from kvstore.backup.times import format_time, parse_time
 from kvstore.cli.shared.text import escape_controls, escape_json, to_text
 from kvstore.protocol.errors import Refused
+from kvstore.protocol.indexes import is_nested_deeper
 from kvstore.protocol.keys import parse_key, show_key
 from kvstore.protocol.limits import check_mutation
 from kvstore.protocol.model import VALUE_BYTES_MAX, Put, Record
@@ -30,7 +29,6 @@ from kvstore.protocol.model import VALUE_BYTES_MAX, Put, Record
 _LINE_BYTES_MAX = 7 * VALUE_BYTES_MAX
 # Deeper JSON is exported as a string, because parsers limit nesting. jq 1.6 stops at 128 objects.
 _DEPTH_MAX = 100
-_STRING_OR_BRACKET = re.compile(r'"(?:[^"\\]|\\.)*+"|([][{}])')
 _WRONG_FILES = {
     (b"kvstore backup ", b"age-encryption.org/"): "this is a backup: use `kvstore restore`",
     (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE): "the file is UTF-16: save it as UTF-8",
@@ -91,11 +89,7 @@ def _can_embed(text: str) -> bool:
         _decode_raw(text)
     except (msgspec.DecodeError, RecursionError):
         return False
-    if text.count("[") + text.count("{") > _DEPTH_MAX:
-        steps = (1 if bracket in "[{" else -1 for bracket in _STRING_OR_BRACKET.findall(text) if bracket)
-        if max(accumulate(steps), default=0) > _DEPTH_MAX:
-            return False
-    return escape_controls(text) == text
+    return not is_nested_deeper(text.encode(), _DEPTH_MAX) and escape_controls(text) == text
 
 
 def read_entries(file: BinaryIO) -> Iterator[Entry]:

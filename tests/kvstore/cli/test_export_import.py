@@ -286,3 +286,12 @@ async def test_narrow_access_key(kv: Client, shell: Shell, monkeypatch: pytest.M
     error = await shell("import", "-", code=4)
     assert "imported 2 of 4 records." in error
     assert "[access_denied] line 5 (key: other/1)" in error
+
+
+def test_appended_keys_need_confirmation_in_a_younger_store(tmp_path: Path, capsys: Capture) -> None:
+    file = save(tmp_path / "log.jsonl", {"key": '("log", Position(50, 0))', "value": "1"})
+    arguments = ["import", file, "--data-dir", str(tmp_path / "store")]
+    assert run(arguments) != 0
+    assert "line 1: `append` created this key" in capsys.readouterr().err
+    assert run([*arguments, "--no-appends"]) == 0
+    assert "1 imported" in capsys.readouterr().out

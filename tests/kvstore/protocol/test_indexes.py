@@ -61,6 +61,7 @@ def test_accepted_documents(document):
         *[b'{"x":0,"y":"%b"}' % text for text in (b"\\x41", b"\\u12", b"\\ud800", b"\\udc00", b"\\ud800\\u0041")],
         b'{"x":0,"y":%b%b}' % (b"[" * 64, b"]" * 64),
         b'{"x":0,"y":%b' % (b"[" * 100_000),
+        b'{"x":0,"z":"\\\\","y":%b%b}' % (b"[" * 64, b"]" * 64),
     ],
     ids=lambda document: repr(document[:30]),
 )
