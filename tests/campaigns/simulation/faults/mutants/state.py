@@ -115,7 +115,7 @@ def compact_log_to_applied_index(patches: Patches) -> None:
     patches.rewrite(
         StateFlusher,
         "_on_flush_done",
-        ("self._wal.drop_before(needed_index, LOG_TAIL_BYTES)", "self._wal.drop_before(index, 0)"),
+        ("self._drop_before(needed_index)", "self._wal.drop_before(index, 0)"),
     )
 
 
