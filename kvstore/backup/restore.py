@@ -69,6 +69,8 @@ class StateBuilder:
         self._batch = storage.batch()
         self._batch_count = self._batch_bytes = 0
         self._max_owner = NODE
+        self.has_indexes = False
+        """Set by `finish`."""
         self._records_bytes = 0  # must be exact, because the replicas' checksums cover it
 
     def add_records(self, records: tuple[Record, ...]) -> None:
@@ -153,10 +155,10 @@ class StateBuilder:
         self._write_batch()
         records = Records(self._storage, position, [epoch], Retention())
         position = self._extension.load(position, records)
-        has_indexes = Catalog(records.get(CATALOG)).is_maintained_at(revision)
+        self.has_indexes = Catalog(records.get(CATALOG)).is_maintained_at(revision)
         self._batch.put(M_POSITION, layout.encode(position))
         self._batch.put(M_MEMBERS, members)
-        self._batch.put(M_FORMAT, b"%d" % (versions.INDEXES_VERSION if has_indexes else versions.OLDEST))
+        self._batch.put(M_FORMAT, b"%d" % (versions.INDEXES_VERSION if self.has_indexes else versions.OLDEST))
         self._write_batch()
         self._storage.flush()
 

@@ -475,16 +475,15 @@ class Client(Traceable):
     async def drop_index(self, collection: ItemKey, name: str, *, timeout: float | None = None) -> bool:
         """Remove an index of a collection from the store, and return whether it existed.
 
-        Another client that still declares the index builds it again when it needs it. `timeout` applies to each step.
+        A client that has declared the index, even this one, builds it again when it needs it. `timeout` applies to
+        each step.
         """
         prefix = Layout(collection, Any).prefix
         existed = any((index.prefix, index.name) == (prefix, name) for index in await self.indexes(timeout=timeout))
         await index_building.run_steps(self._submitter, model.SetIndex(prefix, name, None), timeout)
-        self._submitter.unique_indexes.declared.pop((prefix, name), None)
         return existed
 
     async def _build_index(self, index: StoredIndex, timeout: float | None) -> None:
-        self._submitter.unique_indexes.declare([index])  # `drop_index` may have removed it
         await index_building.build(self._submitter, index, timeout)
 
     async def _index_pages(

@@ -9,8 +9,10 @@ import ast
 import asyncio
 import logging
 import re
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
 from typing import Protocol, cast
+
+from msgspec.structs import replace
 
 from kvstore.client.blocks import outside_blocks
 from kvstore.client.transport.pool import Route
@@ -22,6 +24,7 @@ from kvstore.protocol.keys import show_key
 from kvstore.protocol.model import (
     IndexList,
     IndexState,
+    IndexStatus,
     ListIndexes,
     Mutation,
     Operation,
@@ -51,12 +54,12 @@ class UniqueIndexes:
     """The unique indexes that a client's collections declare. Threads may declare more at any time."""
 
     def __init__(self) -> None:
-        self.declared: dict[tuple[bytes, str], StoredIndex] = {}
+        self.declared: dict[bytes, StoredIndex] = {}
 
     def declare(self, indexes: Iterable[StoredIndex]) -> None:
         for index in indexes:
             if index.spec.is_unique:
-                self.declared[index.prefix, index.name] = index
+                self.declared[index.entries] = index
 
     def required_by(self, request: Mutation) -> list[StoredIndex]:
         """Return the indexes that `request` could violate, unless `write_guarded` has made it."""
@@ -127,21 +130,24 @@ async def build(sender: Sender, index: StoredIndex, timeout: float | None) -> No
             raise
 
 
+async def steps(sender: Sender, request: SetIndex, timeout: float | None) -> AsyncIterator[IndexStatus]:
+    """Repeat `request` until the index is complete or gone, and yield its status after each earlier step."""
+    while statuses := cast(IndexList, await sender.write(request, timeout)).indexes:
+        if statuses[0].state is IndexState.READY:
+            return
+        yield statuses[0]
+        request = replace(request, is_continued=True)
+
+
 async def run_steps(sender: Sender, request: SetIndex, timeout: float | None) -> None:
-    """Repeat `request` until the index is complete or gone, and log the progress if that takes long."""
+    """Do all `steps`, and log the progress if that takes long."""
     now = asyncio.get_running_loop().time
     log_at = now() + _LOG_INTERVAL_S
-    while True:
-        statuses = cast(IndexList, await sender.write(request, timeout)).indexes
-        if not statuses and request.spec is None:
-            return
-        for status in statuses:
-            if status.state is IndexState.READY:
-                return
-            if now() >= log_at:
-                log_at = now() + _LOG_INTERVAL_S
-                subject = f"the index '{status.name}' of {show_key(status.prefix)}"
-                _log.warning("%s %s: %s records so far", status.state.name.lower(), subject, f"{status.done:,}")
+    async for status in steps(sender, request, timeout):
+        if now() >= log_at:
+            log_at = now() + _LOG_INTERVAL_S
+            subject = f"the index '{status.name}' of {show_key(status.prefix)}"
+            _log.warning("%s %s: %s records so far", status.state.name.lower(), subject, f"{status.done:,}")
 
 
 def explain_index_error(request: object, error: Refused) -> None:

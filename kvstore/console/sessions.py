@@ -75,7 +75,9 @@ class Session:
 
     async def _finish_drop(self, request: SetIndex) -> None:
         try:
-            await run_steps(self.client._submitter, request, None)
+            await run_steps(
+                self.client._submitter, SetIndex(request.prefix, request.name, None, is_continued=True), None
+            )
         except KvError as error:
             _log.warning("dropping the index '%s' stopped with %s: drop it again to resume", request.name, error.code)
         finally:

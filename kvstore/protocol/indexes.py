@@ -35,7 +35,7 @@ ENTRIES = ROOT + b"e"
 NULL = b"\x01"  # sorts before all values
 # Every write is compared with the prefix of each index, at up to 10 us in all.
 INDEXES_MAX = 256
-# Each index adds about 10 us to a write of its collection.
+# Each index adds about 30 us to a write of its collection.
 PER_RECORD_MAX = 8
 FIELDS_MAX = 8
 DEFINITION_BYTES_MAX = 1024  # the catalog must fit in one record

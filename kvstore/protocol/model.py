@@ -713,11 +713,15 @@ class IndexSpec(Struct, array_like=True, forbid_unknown_fields=True, frozen=True
 
 
 class SetIndex(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False, tag=64):
-    """Do one step of building an index of the records under `prefix`, or of dropping it if `spec` is None."""
+    """Do one step of building an index of the records under `prefix`, or of dropping it if `spec` is None.
+
+    A drop that `is_continued` ends if another client has finished it, even if that builds the index again.
+    """
 
     prefix: bytes
     name: str
     spec: IndexSpec | None
+    is_continued: bool = False
 
 
 class ReadIndex(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False, tag=65):
@@ -1174,7 +1178,7 @@ class IndexStatus(Struct, array_like=True, forbid_unknown_fields=True, frozen=Tr
 
 
 class IndexList(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False, tag=64):
-    """The response to ListIndexes, and to SetIndex, for which it contains that index unless it is gone."""
+    """The response to ListIndexes, and to SetIndex, for which it contains that index unless a drop is complete."""
 
     revision: int
     indexes: tuple[IndexStatus, ...]

@@ -98,9 +98,9 @@ def restore(
                     restored = _load_replay(builder, file, configuration, progress)
                 else:
                     restored = _load_backup(builder, backup.read_backup(file, trusted), configuration, progress)
-            founding_id = restored_bootstrap_hash(
-                bootstrap_hash([member.name for member in members], token), restored.backup_sha256
-            )
+            # 3.6.0 restores the same backup to a state that ignores its indexes, so such members must not join these.
+            contents = restored.backup_sha256 + (b"indexes" if builder.has_indexes else b"")
+            founding_id = restored_bootstrap_hash(bootstrap_hash([member.name for member in members], token), contents)
             directory.claim(Meta.of(name, NOT_BOOTSTRAPPED + founding_id, restored.ancestors, first_members=members))
             _create_log(files, data_dir, f"{rng.getrandbits(64):016x}", first_index(restored.revision))
         except BaseException as error:

@@ -18,7 +18,7 @@ from kvstore.cli.shared.stores import data_dir_option, is_store, open_store
 from kvstore.cli.shared.text import echo, print_result, progress
 from kvstore.client.bulk import BATCH_RECORDS_MAX, BulkLoad
 from kvstore.client.sync import SyncClient
-from kvstore.protocol.errors import KvError, OutcomeUnknown, RecordExists
+from kvstore.protocol.errors import KvError, OutcomeUnknown, RecordExists, Refused
 from kvstore.protocol.keys import show_key
 from kvstore.protocol.model import LEASE_TTL_MS_MAX, LEASE_TTL_MS_MIN, Put, absent, append_position, has_append_suffix
 
@@ -188,7 +188,8 @@ def _write(kv: SyncClient, staging: _Staging, *, replace: bool) -> int:
         summary = f"imported {load.written:,} of {staging.count:,} records"
         if load.uncertain:
             summary += f", and either all or none of the next {load.uncertain:,}"
-        echo(f"{summary}. Running the same command again resumes the import.", err=True)
+        condition = ", once the cause is removed" if isinstance(error, Refused) and not error.is_transient else ""
+        echo(f"{summary}. Running the same command again resumes the import{condition}.", err=True)
         if not isinstance(error, KvError):
             raise
         if error.operation:

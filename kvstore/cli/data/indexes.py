@@ -10,8 +10,8 @@ from kvstore import Client, IndexState, IndexStatus, KvError, OutcomeUnknown, Re
 from kvstore.cli.data.records import EXIT_NOT_FOUND
 from kvstore.cli.shared.options import Connection, connection_options, output_option
 from kvstore.cli.shared.text import echo, print_json, print_result, print_table, progress, to_key
-from kvstore.client.submitter import expect
-from kvstore.protocol.model import IndexList, SetIndex
+from kvstore.client.index_building import steps
+from kvstore.protocol.model import SetIndex
 
 
 @click.group(name="index")
@@ -80,13 +80,14 @@ def drop(collection: str, name: str, yes: bool, output: str, connection: Connect
 
 async def _run_steps(client: Client, request: SetIndex) -> None:
     """Raise `OutcomeUnknown` for a failure after the first step, because other errors imply that nothing changed."""
-    remaining: tuple[IndexStatus, ...] = ()
+    has_started = False
     try:
         with progress("Removing entries") as report:
-            while remaining := expect(await client._submitter.write(request, None), IndexList).indexes:
-                report(remaining[0].done, 0)
+            async for status in steps(client._submitter, request, None):
+                has_started = True
+                report(status.done, 0)
     except KvError as error:
-        if not remaining:
+        if not has_started:
             raise
         raise OutcomeUnknown(
             "the index is no longer maintained, but some of its entries may remain. Run the command again to remove "

@@ -11,6 +11,7 @@ from typing import Generic, Protocol, TypeVar, overload
 
 from kvstore.client.checks.arguments import Level, Pairs, encode_keys, resolve_lease
 from kvstore.client.checks.async_with import AsyncOnlyContext
+from kvstore.client.collections.index_reads import submitter_of
 from kvstore.client.collections.layout import Item, ItemKey, Layout
 from kvstore.client.collections.lookups import IndexClient, Lookup, TransactionLookup
 from kvstore.client.collections.pages import PAGE_RECORDS, Page
@@ -388,6 +389,8 @@ class TransactionCollection(Generic[T]):
     def __init__(self, txn: Transaction, layout: Layout[T]) -> None:
         self._txn = txn
         self._layout = layout
+        if layout.indexes:  # the transaction may belong to another client
+            submitter_of(txn).unique_indexes.declare(layout.indexes.values())
 
     def by(self, index: str) -> TransactionLookup[T]:
         """Return the collection in the order of a declared index, as the transaction sees it."""

@@ -37,6 +37,7 @@ _MODEL_KINDS = {
 }
 _TRANSPARENT_SCHEMAS = {"definitions", "model", "default", "nullable"}
 _VALUE_KINDS = {str: FieldKind.TEXT, int: FieldKind.NUMBER, bool: FieldKind.BOOLEAN}
+_HOOKS = ("__post_init__", "__attrs_post_init__", "__pydantic_validator__")
 _TEXT_CONVERSIONS = ("to_lower", "to_upper", "strip_whitespace")
 
 
@@ -49,8 +50,8 @@ class Index:
     `datetime` must have a time zone, unless its type says that it has none.
 
     The index sees the stored JSON. A type with a validator or `__post_init__` that could change the field is therefore
-    rejected, unless `as_stored` confirms that every writer stores the final value. A value that you look up passes the
-    field's own Pydantic validators, but not those of the whole model.
+    rejected, unless `as_stored` confirms that every writer stores the final value. A value for `get` or `prefix`
+    passes the field's own validators in a Pydantic model, without the other fields. Bounds are compared as they are.
     """
 
     _is_unique = False
@@ -122,7 +123,7 @@ def _describe_field(value_type: Any, name: str) -> _Field:
     _check_exists(value_type, name, fields)
     field = fields[name]
     kinds: set[FieldKind | None] = set()
-    may_change = any(hasattr(value_type, hook) for hook in ("__post_init__", "__attrs_post_init__"))
+    may_change = any(hasattr(value_type, hook) for hook in _HOOKS)
     for member in _members(field.type):
         if isinstance(member, inspect.DateTimeType):
             kinds.add(FieldKind.NAIVE_TIME if member.tz is False else FieldKind.AWARE_TIME)
@@ -180,7 +181,7 @@ def _describe_model_field(model: Any, name: str) -> _Field:
     elif schema["type"] == "str":
         may_change |= any(schema.get(option) or config.get(f"str_{option}") for option in _TEXT_CONVERSIONS)
     validate = None
-    if may_change and field_schema is not None and "with-info" not in repr(field_schema):  # these need a whole record
+    if may_change and field_schema is not None:
         standalone = {"type": "definitions", "schema": field_schema, "definitions": list(definitions.values())}
         validate = sys.modules["pydantic_core"].SchemaValidator(standalone, core_config).validate_python
     return _Field(stored_name, kinds, info.default if has_default else msgspec.NODEFAULT, may_change, validate)

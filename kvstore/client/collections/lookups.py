@@ -48,11 +48,11 @@ class BaseLookup(Generic[T]):
         base = encode_values(self._index, values)
         low, high = page_bounds(base, cursor, reverse)
         if start is not None:
-            low = max(low, encode_values(self._index, whole_bound(values, start)))
+            low = max(low, encode_values(self._index, whole_bound(values, start), is_bound=True))
         elif end is not None:  # as in SQL, None is not less than any value
             low = max(low, prefix_end(base + NULL))
         if end is not None:
-            high = min(high, encode_values(self._index, whole_bound(values, end)))
+            high = min(high, encode_values(self._index, whole_bound(values, end), is_bound=True))
         return ReadIndex(low, max(low, high), page_records, 0, reverse)
 
 

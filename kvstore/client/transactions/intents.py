@@ -130,7 +130,7 @@ class RetryState:
         """
         self.release_intent()
         if not self._attempts_left:
-            if not isinstance(error, Conflict):
+            if not isinstance(error, Conflict) or self._failed_commit is None:
                 raise error
             raise await self._conflict_error(
                 attempt, f"all {self._attempts_made} attempts conflicted with other writers"

@@ -13,7 +13,8 @@ from collections.abc import Awaitable, Callable, Container, Iterable, Iterator
 from itertools import chain
 from typing import NamedTuple, cast
 
-from kvstore.protocol.indexes import ENTRIES
+from kvstore.protocol.errors import Refused
+from kvstore.protocol.indexes import ENTRIES, source_range
 from kvstore.protocol.model import (
     SCANNED_BYTES_MAX,
     SCANNED_MAX,
@@ -26,6 +27,7 @@ from kvstore.protocol.model import (
     Put,
     Range,
     RangeResult,
+    ReadIndex,
     Record,
     Relation,
     SortBy,
@@ -92,7 +94,7 @@ class _Span(NamedTuple):
         return _Span(start, end) if in_range(start, start, end) else None
 
 
-ReadAt = Callable[[Range], Awaitable[RangeResult]]
+ReadAt = Callable[[Range | ReadIndex], Awaitable[RangeResult]]
 
 
 class PlainReads:
@@ -152,7 +154,7 @@ class PlainReads:
         for seen in dict.fromkeys(self._all):
             if (seen.mod_revision or seen.revision) <= revision <= seen.revision:
                 continue
-            if seen.start.startswith(ENTRIES):  # only a condition can check a range of an index
+            if seen.start.startswith(ENTRIES):  # a condition can check a range of an index of any size
                 return False
             spans = [_Span(seen.start, seen.end)]
             if await _mod_revisions(read_at, spans, revision) != await _mod_revisions(read_at, spans, seen.revision):
@@ -181,7 +183,7 @@ class PlainReads:
         steps = {
             revision: overlaps
             for revision, writes in sorted(self._own_writes.items())
-            if revision > seen.revision and (overlaps := [part for write in writes if (part := write.overlap(span))])
+            if revision > seen.revision and (overlaps := _overlaps(span, writes))
         }
         if not steps:
             return seen
@@ -198,6 +200,13 @@ class PlainReads:
         if expected != await _mod_revisions(read_at, [span], last):
             return seen
         return Seen(seen.start, seen.end, last, len(expected), expected.get(seen.start, 0))
+
+
+def _overlaps(span: _Span, writes: list[_Span]) -> list[_Span]:
+    """Return the parts of `span` that `writes` may have changed. Any write to its collection may change an index."""
+    source = _Span(*source_range(*span))
+    parts = [part for write in writes if (part := write.overlap(source))]
+    return [span] if parts and source != span else parts
 
 
 def _changed_spans(request: Txn, result: TxnResult) -> Iterator[_Span]:
@@ -219,7 +228,13 @@ async def _mod_revisions(read_at: ReadAt, spans: list[_Span], revision: int) -> 
     for start, end in spans:
         more = revision > 0  # the store was empty at 0, which a request would take for the latest revision
         while more:
-            page = await read_at(Range(start, end, 0, revision, keys_only=True))
+            if start.startswith(ENTRIES) and end:
+                page = await read_at(ReadIndex(start, end, 0, revision))
+                if page.more:
+                    message = f"this transaction read over 1 MiB of an index that it changed, and {PLAIN_READ_ADVICE}"
+                    raise Refused(message, code="result_too_large")
+            else:
+                page = await read_at(Range(start, end, 0, revision, keys_only=True))
             mod_revisions |= {record.key: record.mod_revision for record in page.records}
             more = page.more
             if more:

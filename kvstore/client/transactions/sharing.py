@@ -24,6 +24,7 @@ from collections.abc import Set
 from msgspec import Struct
 
 from kvstore.client.blocks import Runner, current_runner, histories
+from kvstore.protocol.indexes import source_range
 from kvstore.protocol.model import in_range
 
 _SETTLED = 0  # the time of a read that a write has followed. Every clock includes it
@@ -36,7 +37,7 @@ class _History(Struct, gc=False):
 
 class _RangeRead(Struct, gc=False):
     start: bytes
-    end: bytes
+    end: bytes | None
     caller: int
     time: int
 
@@ -102,7 +103,10 @@ class Sharing:
             histories.set(_open_histories() if len(histories.get()) > 1 else {})
 
     def note_read(self, start: bytes, end: bytes | None) -> None:
-        """Record that the running code reads a key or a range."""
+        """Record that the running code reads a key or a range.
+
+        A range of an index depends on its whole collection, but does not count as reading any record again.
+        """
         history = self._history()
         caller = history.caller
         self._time += 1
@@ -111,7 +115,7 @@ class Sharing:
         if end is None:
             self._readers.setdefault(start, {})[caller] = self._time
         else:
-            self._range_reads.append(_RangeRead(start, end, caller, self._time))
+            self._range_reads.append(_RangeRead(*source_range(start, end), caller, self._time))
         if self._stale or self._overwritten:
             self._refresh(caller, start, end)
 

@@ -45,6 +45,7 @@ from kvstore.client.checks.arguments import (
     resolve_range,
 )
 from kvstore.client.checks.async_with import AsyncOnlyContext
+from kvstore.client.transactions.buffered_entries import BufferedEntries
 from kvstore.client.transactions.plain_reads import PLAIN_READ_ADVICE, PlainReads, Seen
 from kvstore.client.transactions.sharing import Sharing
 from kvstore.protocol.counter import apply_add, combine, rejected_sum
@@ -122,6 +123,7 @@ class Transaction(AsyncOnlyContext):
         "_appends",
         "_blind_spots",
         "_block",
+        "_buffered_entries",
         "_client",
         "_commit",
         "_conditions",
@@ -129,7 +131,6 @@ class Transaction(AsyncOnlyContext):
         "_enclosing",
         "_find_changed",
         "_first_read_at",
-        "_index_entries",
         "_kept_locks",
         "_lock",
         "_lock_conditions",
@@ -175,7 +176,7 @@ class Transaction(AsyncOnlyContext):
         self._point_reads: dict[bytes, Record | None] = {}  # validated key by key
         self._range_records: dict[bytes, Record] = {}  # validated through their ranges
         self._ranges: dict[Seen, None] = {}
-        self._index_entries: dict[tuple[bytes, Put], bytes] = {}  # saves parsing the buffered puts for each lookup
+        self._buffered_entries: dict[bytes, BufferedEntries] = {}  # for each index that was read
         self._plain_reads = PlainReads()
         self._blind_spots: set[tuple[bytes, bytes | None]] = set()  # plain reads that missed a buffered write
         self._first_read_at: float | None = None
@@ -477,6 +478,8 @@ class Transaction(AsyncOnlyContext):
         with self._lock:
             self._admit(key, operation, self._writes.get(key))
             self._writes[key] = operation
+            for entries in self._buffered_entries.values():
+                entries.note_write(key)
 
     def _admit(self, key: bytes, operation: Operation, replaced: Operation | None) -> None:
         """Account for a write of `key`. Raises if it exceeds a limit, or may rest on a stale read."""
@@ -487,7 +490,7 @@ class Transaction(AsyncOnlyContext):
         size_bytes = self._size_bytes + payload_bytes(operation) - (payload_bytes(replaced) if replaced else 0)
         if size_bytes > REQUEST_BYTES_MAX:
             raise request_too_large(size_bytes)
-        if self._blind_spots and any(in_range(key, start, end) for start, end in self._blind_spots):
+        if self._blind_spots and any(in_range(key, *source_range(*span)) for span in self._blind_spots):
             self._fail(
                 f"this transaction writes {show_key(key)} after a plain read that could not see its earlier writes, so "
                 'nothing will be written: read with `txn` or `.within(txn)`, or pass level="local" to ignore them'
@@ -515,8 +518,8 @@ class Transaction(AsyncOnlyContext):
         self._plain_reads.keep(records)
         with self._lock:
             self._sharing.note_read(seen.start, seen.end)
-            if self._has_written_in(*(source := source_range(seen.start, seen.end))):
-                self._blind_spots.add(source)
+            if self._has_written_in(*source_range(seen.start, seen.end)):
+                self._blind_spots.add((seen.start, seen.end))
 
     def _has_written_in(self, start: bytes, end: bytes | None) -> bool:
         if end is None:
@@ -526,7 +529,7 @@ class Transaction(AsyncOnlyContext):
     def _note_read(self, start: bytes, end: bytes | None) -> None:
         with self._lock:
             self._sharing.note_read(start, end)
-            self._blind_spots.discard(source_range(start, end))
+            self._blind_spots.discard((start, end))
 
     def _note_first_read(self) -> None:
         if self._first_read_at is None:

@@ -16,13 +16,16 @@ from kvstore.state.index_catalog import Catalog
 from kvstore.state.indexes import upkeep
 from kvstore.state.mvcc import Overlay, Pending
 
-# One step delays other writes by about 10 ms.
+# One step delays other writes by about 20 ms.
 STEP_RECORDS = 512
 _STEP_BYTES = 1024 * 1024
 
 
 def set_index(view: Overlay, request: SetIndex) -> IndexList:
-    """Do one step, and return the index unless it is gone. Raises `Refused`, `Unavailable` or `TooMuchWork`."""
+    """Do one step, and return the index, unless a drop is complete.
+
+    Raises `Refused`, `Unavailable` or `TooMuchWork`.
+    """
     view.budget.next_request()
     view.budget.begin()
     statuses = dict(view.indexes.statuses)
@@ -37,18 +40,23 @@ def set_index(view: Overlay, request: SetIndex) -> IndexList:
     writes: Pending = {}
     before: Pending = {}
     step = _build_step if status.state is IndexState.BUILDING else _drop_step
-    if (status := step(view, replace(status, changed_at=view.revision + 1), writes, before)) is None:
+    stepped = step(view, replace(status, changed_at=view.revision + 1), writes, before)
+    if stepped is None:
         del statuses[key]
     else:
-        statuses[key] = status
+        statuses[key] = stepped
     _save(view, statuses.values(), writes, before)
-    return IndexList(view.revision, () if status is None else (status,))
+    if stepped is None and request.spec is None:
+        return IndexList(view.revision, ())
+    return IndexList(view.revision, (stepped or status,))
 
 
 def _next_status(view: Overlay, request: SetIndex, status: IndexStatus | None) -> IndexStatus | None:
     """Return the status to continue from. An index that is being dropped must be gone before it is built again."""
     if request.spec is None:
-        return status if status is None or status.state is IndexState.DROPPING else _dropping(status)
+        if status is None or status.state is IndexState.DROPPING:
+            return status
+        return None if request.is_continued else _dropping(status)
     if status is None:
         _check_count(view.indexes, request.prefix)
         return IndexStatus(request.prefix, request.name, request.spec, IndexState.BUILDING)
@@ -67,8 +75,9 @@ def _dropping(status: IndexStatus) -> IndexStatus:
 
 def _check_count(catalog: Catalog, prefix: bytes) -> None:
     others = [status.prefix for status in catalog.statuses.values()]
-    overlapping = [other for other in others if other.startswith(prefix) or prefix.startswith(other)]
-    if len(others) >= indexes.INDEXES_MAX or len(overlapping) >= indexes.PER_RECORD_MAX:
+    nested = {prefix, *(other for other in others if other.startswith(prefix))}
+    per_record = max(sum(map(inner.startswith, others)) for inner in nested)
+    if len(others) >= indexes.INDEXES_MAX or per_record >= indexes.PER_RECORD_MAX:
         raise Refused(
             f"a collection may have {indexes.PER_RECORD_MAX} indexes, and a store {indexes.INDEXES_MAX}: drop one",
             code="too_many_indexes",

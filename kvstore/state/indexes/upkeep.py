@@ -21,8 +21,8 @@ from kvstore.work import paced
 
 Charge = Callable[[int], None]
 
-# The cost of computing, looking up and storing an entry.
-_ENTRY_COST_US = 15
+# The cost of computing and looking up an entry, and of storing it with its history.
+_ENTRY_COST_US = 35
 _PARSED_BYTES_PER_US = 32
 
 
@@ -32,11 +32,13 @@ def derive(view: Overlay, writes: Pending, before: Pending, charge: Charge) -> N
     added: list[tuple[StoredIndex, bytes, bytes]] = []
     attached: dict[bytes, int] = {}  # the number of records that move to each lease
     for key in [key for key in writes if key.startswith(catalog.prefixes)]:
-        if key.startswith(indexes.ROOT):
-            raise Refused(f"the key {key!r} is reserved for indexes: write the indexed record instead")
-        covering = catalog.covering(key)
         old = before[key]
         new = writes[key]
+        if key.startswith(indexes.ROOT):
+            if new is None and old is not None and old[RECORD_LEASE] != NO_LEASE:
+                continue  # a client wrote it before version 16, and its lease must be able to end
+            raise Refused(f"the key {key!r} is reserved for indexes: write the indexed record instead")
+        covering = catalog.covering(key)
         old_entries = {} if old is None else _stored_entries(covering, key, old, charge)
         if new is not None:
             fields = parse(key, new, len(covering), charge)

@@ -8,6 +8,8 @@ import kvstore
 from bench.rig.patience import PATIENCE_S
 from kvstore import IndexState, NotUnique
 from kvstore.protocol import versions
+from kvstore.server.identity import read_meta
+from kvstore.system.env import SystemFiles
 from tests.kvstore.backup.sites import restore_file
 from tests.kvstore.client.indexes.ledger import INDEXES, Transfer, scanned
 
@@ -61,8 +63,11 @@ async def test_indexes_that_an_older_release_restored_are_rebuilt(site, tmp_path
     with monkeypatch.context() as older_release:
         older_release.setattr(versions, "VERSION", 15)
         older_release.setattr("kvstore.state.index_catalog.Catalog.is_maintained_at", lambda *_: False)
-        async with open_store(restore_file(tmp_path / "first", tmp_path / "a")) as kv:
+        older_id = read_meta(SystemFiles(), str(restore_file(tmp_path / "first", tmp_path / "a"))).cluster_id
+        async with open_store(tmp_path / "a") as kv:
             await add(kv, 2)
             await kv.backup(tmp_path / "second")
+    newer_id = read_meta(SystemFiles(), str(restore_file(tmp_path / "first", tmp_path / "c"))).cluster_id
+    assert newer_id != older_id, "members that were restored by different releases must not form a cluster"
     for directory in (tmp_path / "a", restore_file(tmp_path / "second", tmp_path / "b")):
         await check(directory, IndexState.DROPPING, [1, 2])

@@ -79,6 +79,13 @@ def test_full_shared_lease_expires_in_steps(node):
     assert not node.machine.state.leases.by_id
 
 
+def test_reserved_key_from_an_older_version_expires():
+    node = StateNode()
+    node.apply(GrantLease(1000, 7), Put(ENTRIES, b"", 7), row(1, 7), RaiseVersion(versions.VERSION))
+    assert node.execute(ExpireLeases(), at_ms=5000).count == 1
+    assert node.keys() == []
+
+
 def test_entry_does_one_step_for_all_waiting_clients(node, monkeypatch):
     monkeypatch.setattr(steps, "STEP_RECORDS", 2)
     node.apply(*map(row, range(5)))

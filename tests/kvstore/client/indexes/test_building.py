@@ -11,6 +11,7 @@ import kvstore
 from kvstore import Index, IndexState, NotUnique, Refused, Unavailable
 from kvstore.client import index_building
 from kvstore.protocol.indexes import CATALOG, ROOT
+from kvstore.protocol.model import SetIndex
 from kvstore.state.indexes import steps
 from tests.kvstore.client.indexes.ledger import INDEXES, Transfer, day, scanned
 
@@ -68,7 +69,7 @@ async def test_first_use_is_interrupted_and_the_build_resumes(kv, monkeypatch, c
 
     async def fail_after_one_step(request, *args, **kwargs):
         result = await write(request, *args, **kwargs)
-        if isinstance(request, kvstore.protocol.model.SetIndex):
+        if isinstance(request, SetIndex):
             raise kvstore.OutcomeUnknown("no response")
         return result
 
@@ -102,6 +103,13 @@ async def test_transaction_older_than_the_index_is_retried(kv):
         return len(await transfers.within(txn).by("statement").range())
 
     assert await kv.run_transaction(body) == 10
+    await kv.drop_index("transfers", "statement")
+    with pytest.raises(kvstore.Conflict, match="built after"):
+        await kv.run_transaction(body, attempts=1)
+    await kv.drop_index("transfers", "statement")
+    jobs = kv.queue("jobs", int)
+    await jobs.put(1)
+    assert (await jobs.work_due(lambda txn, job: body(txn))).finished == 1
 
 
 async def test_first_transaction_of_an_empty_store(kv):
@@ -119,7 +127,7 @@ async def test_existing_duplicates_can_be_repaired(kv):
     transfers = kv.collection("transfers", Transfer, indexes=INDEXES)
     with pytest.raises(NotUnique, match=r"'ref' cannot be built.*50.*1.*does not declare"):
         await transfers.build_indexes()
-    await kv.drop_index("transfers", "ref")
+    kv._submitter.unique_indexes.declared.clear()  # like a program that declares no index
     await transfers.put(50, Transfer("eve", None, "psp-50"))
     await transfers.build_indexes()
     assert (await transfers.by("ref").get_item("psp-1")).key == 1
@@ -137,6 +145,36 @@ async def test_number_of_indexes_is_limited(kv):
     many = kv.collection("transfers", Transfer, indexes={f"i{n}": Index("at") for n in range(9)})
     with pytest.raises(Refused, match="too_many_indexes"):
         await many.build_indexes()
+
+
+async def test_sibling_collections_do_not_share_their_limit(kv):
+    for name in (*(("transfers", tenant) for tenant in range(8)), "transfers"):
+        await kv.collection(name, Transfer, indexes={"at": Index("at")}).build_indexes()
+    assert len(await kv.indexes()) == 9
+
+
+async def test_declaration_outlives_a_drop_and_a_reused_name(kv, transfers):
+    await kv.drop_index("transfers", "ref")
+    with pytest.raises(NotUnique):
+        await transfers.put(50, DUPLICATE)
+    kv.collection("transfers", Transfer, indexes={"ref": kvstore.Unique("at")})
+    with pytest.raises(Refused, match="index_changed"):
+        await transfers.put(50, Transfer("eve", None))
+
+
+async def test_transaction_of_another_client_enforces_the_declaration(kv):
+    transfers = kvstore.connect("127.0.0.1:1").collection("transfers", Transfer, indexes=INDEXES)  # never connects
+    await load(kv)
+    with pytest.raises(NotUnique):
+        await in_transaction(kv, transfers)
+
+
+async def test_drop_ends_when_another_client_builds_the_index_again(kv, transfers):
+    drop = index_building.steps(kv._submitter, SetIndex(kvstore.key_bytes(("transfers",)), "ref", None), None)
+    assert (await anext(drop)).state is IndexState.DROPPING
+    await transfers.build_indexes()
+    assert [status async for status in drop] == []
+    assert [index.state for index in await kv.indexes()] == [IndexState.READY] * 2
 
 
 async def test_whole_store_calls_neither_show_nor_break_indexes(kv, transfers):

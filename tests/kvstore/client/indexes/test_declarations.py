@@ -96,7 +96,7 @@ class ByField(pydantic.BaseModel):
 
     @pydantic.field_validator("x")
     @classmethod
-    def lower(cls, value):
+    def lower(cls, value, info):
         return value.lower()
 
 
@@ -150,6 +150,7 @@ def model_of(kind, default=...):
         ByConfig,
         ByHook,
         ByPostInit,
+        pydantic.dataclasses.dataclass(make_dataclass("Row", [("x", str)])),
         model_of(Annotated[str, pydantic.BeforeValidator(str.lower)] | None),
         model_of(Annotated[str, pydantic.StringConstraints(strip_whitespace=True)]),
         model_of(str, pydantic.Field("", validation_alias=pydantic.AliasChoices("x", "old"))),
@@ -172,7 +173,8 @@ async def test_lookup_passes_the_fields_own_validators(kv, kind):
     rows = kv.collection("rows", kind, indexes={"x": Unique("x", as_stored=True)})
     await rows.put(1, kind(x="Ada"))
     assert (await rows.by("x").get("ADA")).x == "ada"
-    assert await scanned(rows.by("x"), start="A", end="B") == [1]
+    assert await scanned(rows.by("x"), prefix="ADA") == [1]
+    assert await scanned(rows.by("x"), start="B", end="b") == [1]
     with pytest.raises(TypeError, match="is text"):
         await rows.by("x").get(7)
 
