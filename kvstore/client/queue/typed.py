@@ -416,16 +416,16 @@ class TypedQueue(Generic[T]):
         worker_keys = {record.key for record in workers.records}
         now_ms = queue.clock_ms()
         async for record in queue.scan(self._store, revision=workers.revision):
-            job = queue.read(record)
-            if job is None:
-                job = msgspec.structs.replace(queue.read_key(record), code=UNREADABLE)
-            elif not job.attempt:  # a requeued dead letter still has an old code
-                job = msgspec.structs.replace(job, code="")
+            if (job := queue.read(record)) is None:
+                job = queue.read_key(record)
+                code = UNREADABLE
+            else:
+                code = job.code if job.attempt else ""  # a requeued dead letter still has an old code
             has_worker = queue.owner_key(queue.partition_of(record)) in worker_keys
             state: Literal["delayed", "assigned", "unassigned"] = "assigned" if has_worker else "unassigned"
             if job.due_ms > now_ms:
                 state = "delayed"
-            yield JobStatus(job.subject, state, job.due_ms, job.attempt, job.code, job.detail)
+            yield JobStatus(job.subject, state, job.due_ms, job.attempt, code, job.detail)
 
     async def dead_letters(self) -> AsyncIterator[DeadLetter[T]]:
         """Yield the jobs that have failed permanently, sorted by id. They are kept until `retry` or `drop`."""
