@@ -128,10 +128,11 @@ check: lint
 	@$(BIN)/python -m tests.affected $(NEAR)
 
 # Use more workers than cores, because tests spend much of their time waiting for disks, elections and lease expiry.
+# Each worker costs about 8 s of CPU time to collect the tests, so add one only where the cores would be idle.
 # Never restart a worker killed by tests/support/time_limits.py, because it would hang on the same test again.
 SELECTED := $(if $(LONG_TESTS),-m '')
 SHARED := --dist loadfile --no-loadscope-reorder --max-worker-restart 0 $(SELECTED) $(PYTEST_OPTIONS)
-PYTEST := $(if $(LONG_TESTS),,PYTHONHASHSEED=0) $(BIN)/python -m pytest -n 4 $(SHARED)
+PYTEST = $(if $(LONG_TESTS),,PYTHONHASHSEED=0) $(BIN)/python -m pytest -n $(1) $(SHARED)
 IN_MEMORY := TMPDIR="$$($(BIN)/python -m tests.support.in_memory)"
 
 # In a fresh clone, compile the code once, instead of in every pytest worker.
@@ -144,18 +145,18 @@ $(VENV)/tests-compiled: $(VENV)/installed-to-test
 # tests/support/tiers.py assigns each test to one of the next two targets.
 test: _ruff $(VENV)/tests-compiled
 	@echo "pytest (4 workers): the quick tests"
-	@$(IN_MEMORY) $(PYTEST) --tier quick
+	@$(IN_MEMORY) $(call PYTEST,4) --tier quick
 	@echo "Not run: mypy, and the tests that take longer or need other programs. To run them: make test-integration"
 
 test-integration: $(VENV)/tests-compiled
 	@$(MAKE) --no-print-directory -j 2 _mypy _clusters
-	@echo "pytest (4 workers): the other integration tests"
-	@$(IN_MEMORY) $(PYTEST) --tier integration --ignore=tests/cluster --ignore=tests/campaigns/simulation
+	@echo "pytest (6 workers): the other integration tests"
+	@$(IN_MEMORY) $(call PYTEST,6) --tier integration --ignore=tests/cluster --ignore=tests/campaigns/simulation
 	@test -n "$(LONG_TESTS)" || echo "Not run: the tests marked slow. To include them: make verify NAME=test-long"
 
 _clusters:
 	@echo "pytest (4 workers): cluster and simulation tests, in parallel with mypy"
-	@$(PYTEST) --tier integration tests/cluster tests/campaigns/simulation
+	@$(call PYTEST,4) --tier integration tests/cluster tests/campaigns/simulation
 
 # Every process of this virtual environment is measured while the hook exists: see bench/rig/process_coverage.py.
 # The report is written even if tests fail. TESTS=tests/kvstore/raft selects tests.

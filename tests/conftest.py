@@ -65,6 +65,9 @@ pytest.register_assert_rewrite(
 _SLOWEST_FILES = (
     "test_shop_with_cut_off_machine.py",
     "test_in_chromium.py",
+    "test_concurrent_edits.py",
+    "test_order_conflicts.py",
+    "test_pickups_and_holds.py",
     "test_degraded_disks.py",
     "test_slice.py",
     "test_damage.py",
@@ -84,6 +87,10 @@ _SLOWEST_FILES = (
     "test_order_rules.py",
     "test_releases.py",
     "test_readme.py",
+    "test_client_cluster.py",
+    "test_libreoffice.py",
+    "test_stock_editing.py",
+    "test_lost_period.py",
 )
 
 

@@ -10,7 +10,7 @@ import tempfile
 from typing import Any
 
 _RAM_DISK = "/dev/shm"  # pytest creates a private subdirectory
-# Four workers keep several stores open, and failed tests leave their files behind. Containers often have only 64 MiB.
+# The workers keep several stores open, and failed tests leave their files behind. Containers often have only 64 MiB.
 _FREE_BYTES_MIN = 4 * 1024**3
 _SEGMENT_BYTES = 1024 * 1024
 # A full-size cache's table occupies several megabytes until the closed store is garbage collected.

@@ -32,7 +32,9 @@ def test_leader_with_stalled_disk_steps_down(voters: str, sync_s: float) -> None
 
 
 @pytest.mark.parametrize(("voters", "slow"), [("abc", "a"), ("abc", "ab"), ("abcde", "ab")])
-@pytest.mark.parametrize("sync_s", [0.1, 0.25, 0.4, 0.8])
+@pytest.mark.parametrize(
+    "sync_s", [0.1, pytest.param(0.25, marks=pytest.mark.slow), pytest.param(0.4, marks=pytest.mark.slow), 0.8]
+)
 @pytest.mark.parametrize(("interval_s", "is_sequential"), [(0.03, False), (0.01, True), (3.0, True)])
 def test_persistently_slow_leader_hands_over_once(
     voters: str, slow: str, sync_s: float, interval_s: float, is_sequential: bool
@@ -64,7 +66,7 @@ def test_alarm_clears_after_recovery_or_long_idle_period(recovers: bool) -> None
     assert not cluster.alarms()
 
 
-@pytest.mark.parametrize("voters", ["a", "abc", "abcde"])
+@pytest.mark.parametrize("voters", ["a", "abc", pytest.param("abcde", marks=pytest.mark.slow)])
 @pytest.mark.parametrize("cause", ["equal disks", "varying disks", "hiccups", "CPU starvation"])
 def test_other_causes_of_slow_syncs_trigger_no_transfer_or_alarm(voters: str, cause: str) -> None:
     cluster = SlowDiskCluster(voters)

@@ -27,7 +27,7 @@ from services.shared.overlay import OverlaidTemplates
 from services.users.service import create_staff
 from tests.services.conftest import cheap_hashes, store, target_cluster
 from tests.services.pages.browsing import ADDRESS, Visitor
-from tests.support.browser import find_chromium
+from tests.support.browser import CHROMIUM_ARGS, find_chromium
 from tests.support.shop.paid_shop import PaidShop
 from tests.support.shop.programs import client_for
 from tests.support.shop.shop import PASSWORD
@@ -116,6 +116,6 @@ async def pages(store: kvstore.Client, tmp_path: Path, monkeypatch: pytest.Monke
 async def browser() -> AsyncIterator[Browser]:
     async with (
         async_playwright() as playwright,
-        await playwright.chromium.launch(executable_path=find_chromium()) as chromium,
+        await playwright.chromium.launch(executable_path=find_chromium(), args=CHROMIUM_ARGS) as chromium,
     ):
         yield chromium
