@@ -77,12 +77,12 @@ async def _time_inserts(insert: Callable[[int, Transfer], Awaitable[object]], re
 
 
 async def _time_pages(transfers: kvstore.Collection[Transfer], records: int) -> float:
-    started_s = time.process_time()
+    started_s = time.thread_time()  # leaves out RocksDB's threads, which may still be compacting after the load
     for _ in range(PAGES):
         account = _transfer(random.randrange(records), records).account
         page = await transfers.by("statement").page(prefix=account, start=_START, reverse=True, limit=PAGE_RECORDS)
         assert [item.value.account for item in page.records] == [account] * PAGE_RECORDS
-    return (time.process_time() - started_s) / PAGES
+    return (time.thread_time() - started_s) / PAGES
 
 
 async def _measure(workload: str, directory: str, records: int) -> float:

@@ -231,6 +231,14 @@ class Records:
             self._rotate_cache()
         return size_bytes
 
+    def get_uncached(self, keys: list[bytes]) -> list[bytes | None]:
+        """Return the packed records with one batched read. Like a scan, this leaves the cache to point reads."""
+        records = self._get_many([CURRENT + key for key in keys])
+        for packed in records:
+            if packed is not None and packed[0] != FORMAT:
+                check_format(packed[0])
+        return records
+
     def get_cached(self, keys: Iterable[bytes]) -> Iterable[tuple[bytes, bytes]]:
         hits = list(filter(self._hot.__contains__, keys))
         return zip(hits, map(self._hot.__getitem__, hits), strict=True)
@@ -731,6 +739,11 @@ class Overlay:
             return base
         self.budget.count_written(len(changed))
         return _merge_changes(base, changed, reverse, self.budget)
+
+    def get_many(self, keys: list[bytes]) -> list[bytes | None]:
+        if len(keys) > 1 and self.revision == self._base.revision:
+            return self._base.get_uncached(keys)
+        return list(map(self.get, keys))
 
     def get_at(self, key: bytes, revision: int) -> bytes | None:
         if revision <= self._base_revision:

@@ -126,8 +126,9 @@ def read_index(view: Overlay, request: model.ReadIndex) -> bytes:
     if status is None or 0 < request.revision < status.changed_at:
         raise Refused("this index was not complete at the revision that was read: read again", code="index_missing")
     revision = 0 if request.revision == view.revision else request.revision
-    pairs = scan_index(view, request.start, request.end, request.reverse, revision)
-    page = fill_page(Range(request.start, request.end, request.limit), pairs, model.SCANNED_MAX, model.INT64_MAX)
+    limit = min(request.limit or _RECORDS_MAX, _RECORDS_MAX)
+    pairs = scan_index(view, request.start, request.end, request.reverse, revision, limit + 1)
+    page = fill_page(Range(request.start, request.end, limit), pairs, model.SCANNED_MAX, model.INT64_MAX)
     return _encode(RangeResult(view.revision, page.records, len(page.records), page.next is not None))
 
 

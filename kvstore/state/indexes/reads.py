@@ -5,15 +5,18 @@ A condition on such a range therefore covers those records too, so a transaction
 
 from __future__ import annotations
 
-from itertools import chain
+from itertools import chain, islice
 
 from kvstore.protocol.indexes import ROOT, ROOT_END, entries_of
-from kvstore.protocol.model import prefix_end
+from kvstore.protocol.model import RESULT_BYTES_MAX, prefix_end
 from kvstore.state.budget import Pairs
 from kvstore.state.mvcc import Overlay, Pending
 from kvstore.state.storage.layout import HEADER_BYTES
 
 _LOOKUP_COST_US = 8
+# A batched read costs half as much per record. Each batch's sizes limit the next, so that little is read beyond a page.
+_FIRST_BATCH_RECORDS = 2
+_BATCH_RECORDS_MAX = 64
 
 
 def scan_records(
@@ -28,13 +31,19 @@ def scan_records(
     return chain.from_iterable(scan_records(view, *span, reverse, pending, revision) for span in spans)
 
 
-def scan_index(view: Overlay, start: bytes, end: bytes, reverse: bool = False, revision: int = 0) -> Pairs:
-    """Yield the records whose entries are in `[start, end)`. The index of `start` must be ready."""
+def scan_index(
+    view: Overlay, start: bytes, end: bytes, reverse: bool = False, revision: int = 0, limit: int | None = None
+) -> Pairs:
+    """Yield up to `limit` records whose entries are in `[start, end)`. The index of `start` must be ready."""
     entries = entries_of(start)
     prefix = view.indexes.ready[entries].prefix
     end = min(end or ROOT_END, prefix_end(entries))
-    for _, entry in view.scan_at(start, end, revision, reverse) if revision else view.scan(start, end, reverse):
-        view.budget.work.spend(_LOOKUP_COST_US)
-        key = prefix + entry[HEADER_BYTES:]
-        if (packed := view.get_at(key, revision) if revision else view.get(key)) is not None:
-            yield key, packed
+    pairs = islice(view.scan_at(start, end, revision, reverse) if revision else view.scan(start, end, reverse), limit)
+    count = _FIRST_BATCH_RECORDS
+    while keys := [prefix + entry[HEADER_BYTES:] for _, entry in islice(pairs, count)]:
+        view.budget.work.spend(_LOOKUP_COST_US * len(keys))
+        records = [view.get_at(key, revision) for key in keys] if revision else view.get_many(keys)
+        found = [(key, packed) for key, packed in zip(keys, records, strict=True) if packed is not None]
+        yield from found
+        largest_bytes = max([len(packed) for _, packed in found], default=1)
+        count = min(1 + RESULT_BYTES_MAX // largest_bytes, _BATCH_RECORDS_MAX)
