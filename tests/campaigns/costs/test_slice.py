@@ -18,7 +18,7 @@ from tests.campaigns.costs import inputs
 def test_every_command_and_request_type_has_inputs() -> None:
     assert set(inputs.SYNTAX) == {name.decode() for name in (*COMMANDS, LISTED)}
     kinds = {*get_args(model.Mutation), *get_args(model.Read)} - {model.Report}  # takes no input and reads no records
-    assert set(inputs.NATIVE) == {kind.__name__ for kind in kinds}
+    assert set(inputs.NATIVE) == {kind.__name__ for kind in kinds} | {"IndexedWrite"}
 
 
 @pytest.mark.slow

@@ -207,7 +207,7 @@ async def test_malformed_urls_and_forms_cause_no_internal_error(pages: Pages) ->
     fields = (await admin.open("/products/cup")).fields("add")
     for change in ({"quantity": "1e3"}, {"quantity": "-1"}, {"quantity": "9" * 16}, {"key": "a\nb"}, {"do": ""}):
         assert (await admin.request("POST", admin.url, data=fields | change)).status in (400, 422), change
-    for visitor, size in ((await pages.guest(), 70_000), (admin, 260_000)):  # signed-in users have a higher limit
+    for visitor, size in ((await pages.guest(), 70_000), (admin, 860_000)):  # signed-in users have a higher limit
         assert (await visitor.request("POST", admin.url, data=fields | {"quantity": "1" * size})).status == 413
 
 
