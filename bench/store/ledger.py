@@ -96,6 +96,7 @@ async def _measure(workload: str, directory: str, records: int) -> float:
         if workload == "indexes":
             return await _time_inserts(transfers.put, records)
         if workload == "page":
+            await _time_pages(transfers, records)  # opens the files, and fills the caches
             return await _time_pages(transfers, records)
         started_s = time.process_time()
         await transfers.put_many((number, _transfer(number, records)) for number in range(records))

@@ -14,11 +14,10 @@ from typing import Protocol, cast
 
 from msgspec.structs import replace
 
-from kvstore.client.blocks import outside_blocks
 from kvstore.client.transport.pool import Route
 from kvstore.protocol import codec
 from kvstore.protocol.errors import AccessDenied, NotUnique, OutcomeUnknown, Refused, Unavailable
-from kvstore.protocol.indexes import ENTRIES, StoredIndex
+from kvstore.protocol.indexes import StoredIndex
 from kvstore.protocol.intents import written_keys
 from kvstore.protocol.keys import show_key
 from kvstore.protocol.model import (
@@ -33,7 +32,6 @@ from kvstore.protocol.model import (
     SetIndex,
     Txn,
     TxnResult,
-    present,
 )
 
 _LOG_INTERVAL_S = 5.0
@@ -62,15 +60,10 @@ class UniqueIndexes:
                 self.declared[index.entries] = index
 
     def required_by(self, request: Mutation) -> list[StoredIndex]:
-        """Return the indexes that `request` could violate, unless `write_guarded` has made it."""
-        if isinstance(request, Txn) and request.compare and _is_guard(request):
-            return []
-        keys = list(written_keys(request, with_deletes=False))
-        return [index for index in list(self.declared.values()) if any(key.startswith(index.prefix) for key in keys)]
-
-
-def _is_guard(request: Txn) -> bool:
-    return request.compare[0].end is None and request.compare[0].key.startswith(ENTRIES)
+        """Return the indexes that `request` could violate."""
+        declared = list(self.declared.values())
+        keys = written_keys(request, with_deletes=False)
+        return list({index: None for key in keys for index in declared if key.startswith(index.prefix)})
 
 
 async def write_guarded(
@@ -81,14 +74,13 @@ async def write_guarded(
     send: Callable[[Txn, float], Awaitable[object]],
 ) -> object:
     """Send `request` inside a transaction that requires `indexes`, and return the request's own result."""
-    guarded = Txn(tuple([present(index.entries) for index in indexes]), (cast(Operation, request),))
+    guarded = Txn(tuple([index.is_ready for index in indexes]), (cast(Operation, request),))
     now = asyncio.get_running_loop().time
     timeout = sender.timeout(timeout)
     deadline = now() + timeout
     while True:
         try:
-            with outside_blocks():  # `request` already tests the locks
-                result = cast(TxnResult, await send(guarded, timeout))
+            result = cast(TxnResult, await send(guarded, timeout))
         except Refused as error:
             error.operation = error.operation[1:]
             raise
@@ -117,7 +109,7 @@ async def build_until(sender: Sender, index: StoredIndex, deadline: float) -> fl
 
 async def build(sender: Sender, index: StoredIndex, timeout: float | None) -> None:
     """Return once the index is complete. If it is, this needs no permissions."""
-    is_ready = await sender.read(Txn((present(index.entries),)), codec.ReadLevel.LINEARIZABLE, 0, timeout, Route.ANY)
+    is_ready = await sender.read(Txn((index.is_ready,)), codec.ReadLevel.LINEARIZABLE, 0, timeout, Route.ANY)
     if not cast(TxnResult, is_ready).succeeded:
         try:
             await run_steps(sender, SetIndex(index.prefix, index.name, index.spec), timeout)

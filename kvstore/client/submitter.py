@@ -110,7 +110,10 @@ class Submitter:
             with outside_blocks():
                 return await write_fenced(request, fences, lambda fenced: self.write(fenced, timeout, on_submit))
         if self.unique_indexes.declared and (indexes := self.unique_indexes.required_by(request)):
-            return await write_guarded(self, request, indexes, timeout, partial(self.write, on_submit=on_submit))
+            return await write_guarded(self, request, indexes, timeout, partial(self._send_write, on_submit))
+        return await self._send_write(on_submit, request, timeout)
+
+    async def _send_write(self, on_submit: OnSubmit, request: model.Mutation, timeout: float | None) -> object:
         if self._client._tracing.around_request is not None:
             with self._client._tracing.around_request(request):
                 return await self.await_result(self.submit_write(request, timeout, on_submit), request)

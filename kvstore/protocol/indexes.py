@@ -8,8 +8,8 @@
 Both are ordinary records, which only the store writes. An entry of a unique index omits the record's key unless a field
 is null. Because of the hash, a client with another definition finds no index, instead of misreading one.
 
-The encoding and the error messages are replicated state (`versions.py`). Numbers and times are parsed here, because the
-standard parsers differ between Python versions. `tests/kvstore/protocol/test_indexes.py` pins what msgspec accepts.
+The encoding and the error messages are replicated state (`versions.py`). Numbers and times are matched here, because
+the standard parsers accept more in each Python version. `test_indexes.py` pins what msgspec accepts.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ import hashlib
 import re
 from array import array
 from collections.abc import Callable
-from datetime import date, datetime, timedelta
+from datetime import date, datetime
 from functools import partial
 from itertools import accumulate
 
@@ -26,7 +26,7 @@ import msgspec
 
 from kvstore.protocol.errors import Refused
 from kvstore.protocol.keys import encode_part
-from kvstore.protocol.model import FieldKind, IndexField, IndexSpec, prefix_end
+from kvstore.protocol.model import FieldKind, IndexField, IndexSpec, prefix_end, present
 
 ROOT = b"\xfd_index/"  # neither UTF-8 nor a tuple
 ROOT_END = prefix_end(ROOT)
@@ -49,13 +49,12 @@ _HASH_BYTES = 8
 _NUMBER = re.compile(rb'("?)(-?)(\d+)(?:\.(\d+))?(?:[eE]([+-]?\d{1,6}))?\1')
 _UUID = re.compile(rb'"(\w{8})-?(\w{4})-?(\w{4})-?(\w{4})-?(\w{12})"')
 _DATE = re.compile(rb'"(\d{4})-(\d\d)-(\d\d)"')
-_CLOCK = rb'"(\d{4})-(\d\d)-(\d\d)[Tt ](\d\d):(\d\d):(\d\d)(?:\.(\d{1,6}))?'
+_CLOCK = rb'"(\d{4}-\d\d-\d\d)[Tt ]((?:[01]\d|2[0-3]):[0-5]\d:[0-5]\d)(?:\.(\d{1,6}))?'
 _NAIVE_TIME = re.compile(_CLOCK + rb'()()()"')
 _AWARE_TIME = re.compile(_CLOCK + rb'(?:[Zz]|([+-])([01]\d|2[0-3]):?([0-5]\d))"')
 _ALL_BUT_BRACKETS = bytes(set(range(256)) - set(b"[]{}"))
 _DEPTH_STEPS = bytes.maketrans(b"[{]}", b"\x01\x01\xff\xff")  # as signed bytes
 _INVERTED_DIGITS = bytes.maketrans(b"0123456789", b"9876543210")
-_MICROSECOND = timedelta(microseconds=1)
 _decode_object = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
 _decode_text = msgspec.json.Decoder(str).decode
 
@@ -65,7 +64,7 @@ Fields = dict[str, msgspec.Raw]
 class StoredIndex:
     """One index over the records under `prefix`. Its entries start with `entries`."""
 
-    __slots__ = ("entries", "name", "prefix", "spec")
+    __slots__ = ("entries", "is_ready", "name", "prefix", "spec")
 
     def __init__(self, prefix: bytes, name: str, spec: IndexSpec) -> None:
         self.prefix = prefix
@@ -73,6 +72,8 @@ class StoredIndex:
         self.spec = spec
         identity = hashlib.blake2b(msgspec.msgpack.encode((name, spec)), digest_size=_HASH_BYTES).digest()
         self.entries = ENTRIES + len(prefix).to_bytes(_LENGTH_BYTES) + prefix + identity
+        self.is_ready = present(self.entries)
+        """A condition that holds while the index is complete. On older nodes, it never does."""
 
     def entry(self, key: bytes, fields: Fields) -> bytes:
         """Return the key of a record's entry. Raises `Refused(record_mismatch)`."""
@@ -180,13 +181,12 @@ def _encode_date(text: bytes) -> bytes:
 
 
 def _encode_time(pattern: re.Pattern[bytes], text: bytes) -> bytes:
-    *clock, fraction, sign, hours, minutes = _groups(pattern, text)
-    year, month, day, hour, minute, second = map(int, clock)
-    micros = (datetime(year, month, day, hour, minute, second) - datetime.min) // _MICROSECOND
-    micros += int(fraction.ljust(6, b"0"))
+    day, clock, fraction, sign, hours, minutes = _groups(pattern, text)
+    elapsed = datetime.fromisoformat(f"{day.decode()}T{clock.decode()}") - datetime.min
+    seconds = elapsed.days * 86_400 + elapsed.seconds
     if sign:
-        micros -= (int(sign + hours) * 60 + int(sign + minutes)) * 60_000_000
-    return b"\x02" + (2**62 + micros).to_bytes(8)
+        seconds -= (int(sign + hours) * 60 + int(sign + minutes)) * 60
+    return b"\x02" + (2**62 + seconds * 1_000_000 + int(fraction.ljust(6, b"0"))).to_bytes(8)
 
 
 _KINDS: dict[FieldKind, tuple[Callable[[bytes], bytes], str]] = {

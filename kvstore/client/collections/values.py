@@ -10,6 +10,7 @@ never imported.
 from __future__ import annotations
 
 import dataclasses
+import functools
 import math
 import reprlib
 import sys
@@ -159,6 +160,8 @@ def _find_difference(original: Any, decoded: Any, *, is_typed: bool) -> tuple[st
     parts: Iterable[tuple[object, Any, Any]]
     if value_type is str or value_type is int:  # fast path
         return None if original == decoded else ("", original, decoded)
+    if value_type is datetime and original == decoded:
+        return None
     if isinstance(original, (list, tuple)) and isinstance(decoded, (list, tuple)) and len(original) == len(decoded):
         is_named = hasattr(original, "_fields")
         is_tuple_lost = isinstance(original, tuple) and isinstance(decoded, list) and not is_typed
@@ -216,11 +219,17 @@ def _is_not_finite(value: object) -> bool:
 
 
 def _fields(value: Any) -> dict[str, object] | None:
-    if _is_model(type(value)):
+    value_type: Any = type(value)
+    if _is_model(value_type):
         # `getattr` would warn about a deprecated field, and fail on one that `model_construct` has left out.
-        return {name: vars(value).get(name) for name in type(value).model_fields} | {"model_extra": value.model_extra}
+        return {name: vars(value).get(name) for name in value_type.model_fields} | {"model_extra": value.model_extra}
     if isinstance(value, msgspec.Struct):
         return msgspec.structs.asdict(value)
     if dataclasses.is_dataclass(value):
-        return {field.name: getattr(value, field.name) for field in dataclasses.fields(value)}
+        return {name: getattr(value, name) for name in _dataclass_field_names(value_type)}
     return None
+
+
+@functools.lru_cache(maxsize=256)
+def _dataclass_field_names(value_type: Any) -> tuple[str, ...]:
+    return tuple(field.name for field in dataclasses.fields(value_type))

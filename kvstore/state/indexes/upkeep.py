@@ -14,6 +14,7 @@ from contextlib import suppress
 from kvstore.protocol import indexes, model
 from kvstore.protocol.errors import Refused
 from kvstore.protocol.indexes import StoredIndex
+from kvstore.state.budget import BYTES_PER_US
 from kvstore.state.leases import SHARED_IDS
 from kvstore.state.mvcc import Overlay, Pending
 from kvstore.state.storage.layout import FORMAT, HEADER_BYTES, NO_LEASE, RECORD_LEASE, pack_header
@@ -72,8 +73,8 @@ def _stored_entries(covering: list[StoredIndex], key: bytes, packed: bytes, char
 
 
 def parse(key: bytes, packed: bytes, index_count: int, charge: Charge) -> indexes.Fields:
-    charge(index_count * (_ENTRY_COST_US + min(len(packed), indexes.ENTRY_BYTES_MAX) // 256))
-    charge(len(packed) // _PARSED_BYTES_PER_US)
+    entry_cost_us = _ENTRY_COST_US + min(len(packed), indexes.ENTRY_BYTES_MAX) // BYTES_PER_US
+    charge(index_count * entry_cost_us + len(packed) // _PARSED_BYTES_PER_US)
     return indexes.parse(key, packed[HEADER_BYTES:])
 
 
