@@ -7,6 +7,7 @@ ledger.
 from __future__ import annotations
 
 import asyncio
+import operator
 import os
 import time
 import uuid
@@ -63,7 +64,17 @@ class CustomerSettings(Struct, frozen=True, kw_only=True):
     skus: tuple[str, ...]
     think_s: float
     patience_s: float
+    has_mixed_releases: bool = False
     shop_url: str = os.environ.get("SHOP_URL") or SHOP_URL  # the return URL for payments
+
+
+def agree_on_shared_fields(first: Any, second: Any) -> bool:
+    """Return whether two responses are equal, apart from fields that only one release has."""
+    if isinstance(first, dict) and isinstance(second, dict):
+        return all(agree_on_shared_fields(first[name], second[name]) for name in first.keys() & second.keys())
+    if isinstance(first, list) and isinstance(second, list):
+        return len(first) == len(second) and all(map(agree_on_shared_fields, first, second))
+    return bool(first == second)
 
 
 class CustomerLeft(Exception):
@@ -488,7 +499,8 @@ class Customer:
             for result in results
             if not isinstance(result, RetryTimeout)
         ]
-        if len(responses) == 2 and responses[0] != responses[1]:
+        is_same = agree_on_shared_fields if self._settings.has_mixed_releases else operator.eq
+        if len(responses) == 2 and not is_same(*responses):
             self._tally.error(f"answers_differ: duplicate POST {template} returned {responses[0]} and {responses[1]}")
         for result in results:
             if isinstance(result, BaseException):

@@ -39,6 +39,7 @@ class Options(Struct, frozen=True, kw_only=True):
     - `think_s`: mean delay between a customer's steps.
     - `patience_s`: how long a customer waits for a payment or delivery.
     - `retry_timeout_s`: how long a request is retried.
+    - `has_mixed_releases`: two releases serve requests, and one of them may respond with more fields.
     """
 
     users_urls: Sequence[str]
@@ -55,6 +56,7 @@ class Options(Struct, frozen=True, kw_only=True):
     think_s: float = 0.2
     patience_s: float = 15.0
     retry_timeout_s: float = 30.0
+    has_mixed_releases: bool = False
 
 
 class StaffCredentials(Struct, frozen=True):
@@ -157,7 +159,12 @@ class Simulation:
     async def _run_shopper(self, number: int) -> None:
         rng = Random(f"{self.options.seed} shopper {number}")
         account = self.accounts[number % len(self.accounts)]
-        settings = CustomerSettings(skus=self.skus, think_s=self.options.think_s, patience_s=self.options.patience_s)
+        settings = CustomerSettings(
+            skus=self.skus,
+            think_s=self.options.think_s,
+            patience_s=self.options.patience_s,
+            has_mixed_releases=self.options.has_mixed_releases,
+        )
         await asyncio.sleep(rng.uniform(0.0, self.options.think_s))
         while await self._wait_for_turn():
             self.visitors += 1

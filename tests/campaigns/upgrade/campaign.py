@@ -122,6 +122,7 @@ class ShopUpgrade(Campaign[Options]):
             hot_products=5,
             stock=10_000,
             packers=1,
+            has_mixed_releases=True,
         )
         return Simulation(options, _STAFF, session)
 
