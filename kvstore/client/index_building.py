@@ -1,6 +1,6 @@
 """Builds and drops indexes, and makes sure that a declared `Unique` is complete before its collection is written.
 
-Each such write is conditional on the index, so nothing is remembered that a drop or a restore could make untrue.
+Each such write is conditional on the index, because a cached result would be stale after a drop or a restore.
 """
 
 from __future__ import annotations
@@ -101,7 +101,7 @@ async def build_until(sender: Sender, index: StoredIndex, deadline: float) -> fl
         pass  # reported below: the caller's own request has had no effect
     raise Unavailable(
         f"the index '{index.name}' is not built yet, so nothing was done: call `build_indexes` when the program "
-        "starts. It continues from here, and waits for as long as that takes",
+        "starts, which resumes the build and waits until it is complete",
         code="index_not_ready",
         key=index.prefix,
     )
@@ -123,7 +123,7 @@ async def build(sender: Sender, index: StoredIndex, timeout: float | None) -> No
 
 
 async def steps(sender: Sender, request: SetIndex, timeout: float | None) -> AsyncIterator[IndexStatus]:
-    """Repeat `request` until the index is complete or gone, and yield its status after each earlier step."""
+    """Repeat `request` until the index is complete or gone. Yield its status after every step but the last."""
     while statuses := cast(IndexList, await sender.write(request, timeout)).indexes:
         if statuses[0].state is IndexState.READY:
             return
