@@ -24,6 +24,7 @@ from kvstore.protocol.model import (
     Put,
     Range,
     ReadIndex,
+    ReadPage,
     SetIndex,
     Txn,
     prefix_end,
@@ -101,7 +102,7 @@ def _accesses(request: object) -> Iterator[_Access]:
             yield _Access("read", *source_range(request.start, request.end))
         case SetIndex():
             yield from _accesses(Delete(request.prefix, end=prefix_end(request.prefix)))
-        case Range() | Digest() | CountSizes():
+        case Range() | ReadPage() | Digest() | CountSizes():
             yield _Access("read", request.start, request.end)
         case Put() | Add():
             yield _Access("write", request.key, None)

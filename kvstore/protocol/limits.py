@@ -112,6 +112,9 @@ def check_read(request: model.Read, size_bytes: int) -> None:
     if type(request) is Range and size_bytes <= model.REQUEST_BYTES_MAX:  # by far the most frequent read
         _check_operation(request, ())
         return
+    if isinstance(request, model.ReadPage):
+        check_read(request.as_range(), size_bytes)
+        return
     if isinstance(request, DescribeLease):
         _check_lease(request.lease, 1)
         return

@@ -741,6 +741,21 @@ class ListIndexes(Struct, array_like=True, forbid_unknown_fields=True, frozen=Tr
     """List the indexes of the collections that the client may read."""
 
 
+class ReadPage(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False, tag=67):
+    """Read a page of `[start, end)` like a `Range`, but count nothing past it: `count` is the number of its records."""
+
+    start: bytes
+    end: bytes
+    limit: int = 0
+    revision: int = 0
+    keys_only: bool = False
+    reverse: bool = False
+
+    def as_range(self) -> Range:
+        """Return the `Range` that reads the same records."""
+        return Range(self.start, self.end, self.limit, self.revision, self.keys_only, False, self.reverse)
+
+
 class WatchedKey(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False):
     """A Redis key that must not have changed since `revision`.
 
@@ -812,6 +827,7 @@ Read = Union[
     CountSizes,
     ReadIndex,
     ListIndexes,
+    ReadPage,
     RunCommands,
 ]
 """A read-only request. A `Txn` qualifies if all its operations are ranges, and `RunCommands` if no command writes."""

@@ -142,11 +142,11 @@ def _check_readable(view: Overlay, revision: int, newest: int) -> None:
         )
 
 
-def read_range(view: Overlay, request: Range, pending: Pending | None) -> RangeResult:
+def read_range(view: Overlay, request: Range, pending: Pending | None, *, counts_ahead: bool = True) -> RangeResult:
     """Read a range. Raises `Refused`.
 
     In a transaction, `pending` holds the earlier writes, and an oversized result is an error. For a standalone range,
-    `pending` is None, and an oversized result is truncated.
+    `pending` is None, and an oversized result is truncated. With `counts_ahead`, the count goes past the page.
     """
     revision = view.revision + 1 if pending else view.revision
     read_revision = request.revision
@@ -178,7 +178,7 @@ def read_range(view: Overlay, request: Range, pending: Pending | None) -> RangeR
         return _count_range(revision, view.budget, pairs, pending is None)
     if request.sort is not SortBy.KEY:
         return _sorted_range(revision, request, view.budget, pairs, pending is None)
-    return _read_page(revision, request, view.budget, pairs, pending is None)
+    return _read_page(revision, request, view.budget, pairs, pending is None, counts_ahead)
 
 
 def _count_range(revision: int, budget: Budget, pairs: Pairs, may_truncate: bool) -> RangeResult:
@@ -200,7 +200,9 @@ def _count_range(revision: int, budget: Budget, pairs: Pairs, may_truncate: bool
     return RangeResult(revision, (), count)
 
 
-def _read_page(revision: int, request: Range, budget: Budget, pairs: Pairs, may_truncate: bool) -> RangeResult:
+def _read_page(
+    revision: int, request: Range, budget: Budget, pairs: Pairs, may_truncate: bool, counts_ahead: bool
+) -> RangeResult:
     """Return the first page of `pairs`, charging the budget for the whole page in one step."""
     page = fill_page(request, pairs, *budget.remaining)
     budget.count_scanned(len(page.records), page.scanned_bytes)
@@ -210,8 +212,8 @@ def _read_page(revision: int, request: Range, budget: Budget, pairs: Pairs, may_
         key, packed = page.next
         budget.count_scanned(1, len(key) + len(packed))
         raise result_too_large()
-    count = len(page.records) + budget.count_ahead(chain((page.next,), pairs))
-    return RangeResult(revision, page.records, count, True)
+    ahead = budget.count_ahead(chain((page.next,), pairs)) if counts_ahead else 0
+    return RangeResult(revision, page.records, len(page.records) + ahead, True)
 
 
 class _Page(NamedTuple):

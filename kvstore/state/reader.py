@@ -64,6 +64,8 @@ class Reader:
                 request.limit or request.revision or request.keys_only or request.count_only
             ):
                 return ranges.read_point(state.position.revision, request.start, state.records.get(request.start))
+        elif type(request) is model.ReadPage:
+            return txn.execute(self._read_view(), request)
         elif type(request) is Txn and ranges.is_multi_get(request):
             if (result := ranges.read_multi_get(state.position.revision, request, state.records.get)) is not None:
                 return result

@@ -78,7 +78,7 @@ _VALUE, _EQUAL = Target.VALUE, Relation.EQUAL  # enum member lookup is slow in P
 _encode = codec.encode_result
 
 
-def execute(view: Overlay, request: Operation) -> bytes:
+def execute(view: Overlay, request: Operation | model.ReadPage) -> bytes:
     """Execute a request, apply its changes to `view`, and return the encoded result.
 
     Returns the `RETRY_LATER` sentinel if the request was skipped because the entry's budget is exhausted.
@@ -94,6 +94,8 @@ def execute(view: Overlay, request: Operation) -> bytes:
             return _execute_txn(view, request)  # type: ignore[arg-type]
         if kind is Range:
             return _encode(read_range(view, request, None))  # type: ignore[arg-type]
+        if isinstance(request, model.ReadPage):
+            return _encode(read_range(view, request.as_range(), None, counts_ahead=False))
         # Run any other standalone operation as a single-operation transaction.
         executor = _Executor(view)
         results: list[OperationResult] = []

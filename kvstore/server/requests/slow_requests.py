@@ -107,7 +107,9 @@ def _first_key(request: object) -> bytes:
             return _first_key(next(iter(success or failure or compare), None))
         case model.Put(key) | model.Add(key) | model.Compare(key) | model.Append(key) | model.RunCommands(key):
             return key
-        case model.Range(start) | model.Delete(start) | model.Digest(start) | model.CountSizes(start):
+        case model.Range(start) | model.ReadPage(start) | model.Delete(start):
+            return start
+        case model.Digest(start) | model.CountSizes(start):
             return start
         case model.ReadIndex(start) | model.SetIndex(start):
             return source_range(start, None)[0]

@@ -56,6 +56,7 @@ from kvstore.protocol.model import (
     Range,
     ReadChanges,
     ReadIndex,
+    ReadPage,
     Report,
     RevokeLease,
     RunCommands,
@@ -166,7 +167,7 @@ class Rights:
                 self.check_read(request.key, None)  # type: ignore[attr-defined]
         elif kind is Txn:
             self._check_txn(request, has_indexes)  # type: ignore[arg-type]
-        elif isinstance(request, (Range, Digest, CountSizes)):
+        elif isinstance(request, (Range, ReadPage, Digest, CountSizes)):
             self.check_read(request.start, request.end)
         elif isinstance(request, Add):
             self.check_write(request.key, None)

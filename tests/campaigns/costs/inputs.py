@@ -312,6 +312,12 @@ def _indexed_write(genome: _Genome) -> Any:
     return Txn(success=tuple(Put(INDEXED + b"%d" % number, value, lease) for number in range(count)))
 
 
+def _read_page(genome: _Genome) -> model.ReadPage:
+    request = _range(genome)()
+    end = model.key_after(request.start) if request.end is None else request.end
+    return model.ReadPage(request.start, end, request.limit, request.revision, request.keys_only, request.reverse)
+
+
 def _read_index(genome: _Genome) -> model.ReadIndex:
     entries = StoredIndex(INDEXED, "0", _index_spec("n")).entries
     return model.ReadIndex(entries, model.prefix_end(entries), genome.pick(0, 50), 0, genome.pick(False, True))
@@ -326,6 +332,7 @@ NATIVE: dict[str, Callable[[_Genome], Any]] = {
     "Put": lambda genome: _put(genome)(),
     "Delete": lambda genome: _delete(genome)(),
     "Range": lambda genome: _range(genome)(),
+    "ReadPage": _read_page,
     "Add": lambda genome: _add(genome)(),
     "Append": lambda genome: _append(genome)(),
     "Txn": _txn,
