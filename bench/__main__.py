@@ -14,6 +14,7 @@ from bench.commands import (
     core,
     crowd,
     failover,
+    features,
     imports,
     indexes,
     redis_gateway,
@@ -67,6 +68,7 @@ def main() -> int:
     core_parser.add_argument("--json", type=Path, help="also write all results to this file")
     redis_gateway.add_arguments(commands.add_parser("redis", help="compare the Redis gateway with a Redis server"))
     failover.add_arguments(commands.add_parser("failover", help="measure the pause in writes when the leader fails"))
+    features.add_arguments(commands.add_parser("features", help="time each feature against etcd, SQLite or PostgreSQL"))
     sale.add_arguments(commands.add_parser("sale", help="measure paid sales per second and their CPU cost"))
     visit.add_arguments(commands.add_parser("visit", help="measure storefront visits per second and their CPU cost"))
     crowd.add_arguments(commands.add_parser("crowd", help="overload the shop with visitors, through its proxy"))
@@ -91,6 +93,7 @@ def main() -> int:
     handlers = {
         "redis": redis_gateway.run,
         "failover": failover.run,
+        "features": features.run,
         "sale": sale.run,
         "visit": visit.run,
         "crowd": crowd.run,

@@ -66,14 +66,15 @@ _SERVER_ROWS = (
 )
 
 
+def load(file: Path, result_type: type[_T]) -> _T:
+    try:
+        return msgspec.json.decode(file.read_bytes(), type=result_type)
+    except (OSError, msgspec.DecodeError) as error:
+        raise BenchError(f"cannot read results from {file}: {error}") from None
+
+
 def read(directory: Path) -> Summary:
     """Read the results that the commands wrote with `--json`. Only `core.json` is required."""
-
-    def load(file: Path, result_type: type[_T]) -> _T:
-        try:
-            return msgspec.json.decode(file.read_bytes(), type=result_type)
-        except (OSError, msgspec.DecodeError) as error:
-            raise BenchError(f"cannot read results from {file}: {error}") from None
 
     def load_optional(name: str, result_type: type[_T]) -> _T | None:
         return load(directory / name, result_type) if (directory / name).exists() else None
@@ -111,9 +112,14 @@ def _check_comparable(summary: Summary, slow_disk: Report, failovers: FailoverRe
     for name, values in sources.items():
         if len(values) > 1:
             raise BenchError(f"the results come from different {name}: {sorted(values)}. Repeat the outdated runs")
-    if summary.store.commit.endswith(("-dirty", "unknown")):
+    check_repeatable(summary.store.commit, summary.store.etcd_version)
+
+
+def check_repeatable(commit: str, etcd_version: str) -> None:
+    """Raise BenchError unless results come from a commit and a current etcd."""
+    if commit.endswith(("-dirty", "unknown")):
         raise BenchError("nobody could repeat these results. Measure in a git clone without uncommitted changes")
-    if warning := etcd.version_warning(summary.store.etcd_version):
+    if warning := etcd.version_warning(etcd_version):
         raise BenchError(warning)
 
 
@@ -141,14 +147,14 @@ def overview(summary: Summary, rounds_min: int = 1) -> str:
     rows += [row for title, run in runs.items() for row in _shop_rows(title, run, rounds_min)]
     if version := summary.store.etcd_version:
         caption = f"{caption.rstrip()} {etcd.version_warning(version) or f'The peer is {version}.'}"
-    return f"{_wrap(caption)}\n\n{markdown.table(_HEADER, rows)}"
+    return f"{wrap(caption)}\n\n{markdown.table(_HEADER, rows)}"
 
 
 def _format_failover(result: FailoverReport) -> str:
     # Omit our own version number, which between releases still names the previous one.
     peers = dict.fromkeys(version for name, version in result.versions.items() if name not in failover.OURS)
     caption = f"Commit {result.commit}, against {', '.join(peers)}."
-    return f"{_wrap(caption)}\n\n{failover.format_outcomes(result.outcomes)}"
+    return f"{wrap(caption)}\n\n{failover.format_outcomes(result.outcomes)}"
 
 
 def _format_slow_disk(store: Report) -> str:
@@ -156,7 +162,7 @@ def _format_slow_disk(store: Report) -> str:
         f"With the delay, a sync took {store.machine.fdatasync_512_p50_ms:.1f} ms. "
         f"{report.noise_warning(merge_rounds(store.measurements))}"
     )
-    return f"{_wrap(caption)}\n\n{markdown.table(_HEADER, _store_rows(store, _SERVER_ROWS, ROUNDS_MIN))}"
+    return f"{wrap(caption)}\n\n{markdown.table(_HEADER, _store_rows(store, _SERVER_ROWS, ROUNDS_MIN))}"
 
 
 def _format_highlights(summary: Summary, failovers: FailoverReport) -> str:
@@ -189,7 +195,7 @@ def _format_highlights(summary: Summary, failovers: FailoverReport) -> str:
         ("sales without them", sales("sale-bare", sale.OURS), f"{replicated}: {sales('sale-bare', replicated)}"),
     ]
     machine = summary.store.machine
-    caption = _wrap(f"Three nodes with fsync share {machine.cores} cores ({machine.cpu}) with their clients.")
+    caption = wrap(f"Three nodes with fsync share {machine.cores} cores ({machine.cpu}) with their clients.")
     header = ("median", "kvstore", f"{failovers.versions['etcd']}, or PostgreSQL")
     return f"{caption}\n\n{markdown.table(header, rows)}"
 
@@ -273,5 +279,5 @@ def _cells(
     return name, format_rounds(ours), f"{theirs[0].system}: {format_rounds(theirs)}", verdict
 
 
-def _wrap(text: str) -> str:
+def wrap(text: str) -> str:
     return textwrap.fill(text, 120, break_long_words=False, break_on_hyphens=False)

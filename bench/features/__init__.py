@@ -1,0 +1,1 @@
+"""`python -m bench features`: the workloads, and an adapter for each system and interface."""
