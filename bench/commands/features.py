@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import os
 import re
 import sqlite3
 import sys
@@ -26,6 +27,7 @@ from bench.features import systems
 from bench.features.rows import ROWS, Peer, Row
 from bench.features.store import Group, Sizes
 from bench.peers import etcd
+from bench.rig.environment import ROOT
 
 
 class Timing(Struct, frozen=True):
@@ -96,6 +98,9 @@ def run(options: argparse.Namespace, console: Console) -> int:
 
 
 def _measure(rows: Sequence[Row], options: argparse.Namespace, console: Console) -> FeaturesReport:
+    # Our commands must run this tree's code, from cached bytecode as after an installation.
+    os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
+    os.environ |= {"PYTHONPATH": str(ROOT), "KVSTORE_CLUSTER_FILE": "none"}
     sizes = Sizes(
         key_bytes=options.key_bytes, value_bytes=options.value_bytes, scale=options.scale, window_s=options.window
     )
@@ -117,7 +122,7 @@ def _measure(rows: Sequence[Row], options: argparse.Namespace, console: Console)
         for (group, peer), group_rows in groups.items():
             started_at = time.monotonic()
             for is_ours in (False, True) if round_index % 2 else (True, False):
-                for name, seconds in systems.measure(group_rows, is_ours, sizes, options.scratch):
+                for name, seconds in systems.measure(group_rows, is_ours, sizes, options.scratch).items():
                     timing = result.timings[name]
                     (timing.ours_s if is_ours else timing.theirs_s).append(seconds)
             elapsed_s = time.monotonic() - started_at

@@ -118,7 +118,7 @@ class Client(Store):
 
 class BlockingClient(Client):
     mode = Blocking()
-    _connect = staticmethod(kvstore.connect_sync)
+    _connect: Callable[..., Any] = staticmethod(kvstore.connect_sync)
 
     async def _start(self) -> None:
         """Do nothing, because a blocking client is ready when it is created."""

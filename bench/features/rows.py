@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Coroutine, Iterator
+from collections.abc import Callable, Iterator
 from enum import StrEnum
 from functools import partial
 from typing import Any, NamedTuple
 
-from bench.features import workloads
+from bench.features import commands, workloads
 from bench.features.store import Group
 
 
@@ -30,7 +30,7 @@ class Row(NamedTuple):
     group: Group
     interface: Interface
     feature: str
-    workload: Callable[[Any], Coroutine[Any, Any, float]]  # takes the interface's adapter
+    workload: Callable[[Any], Any]  # a function of `commands`, or a coroutine function of `workloads`
 
     @property
     def name(self) -> str:
@@ -44,6 +44,8 @@ class Row(NamedTuple):
 
 
 _ASYNCIO = (Interface.ASYNCIO,)
+_COMMAND = (Interface.COMMAND,)
+_EMBEDDED_COMMAND = (Interface.EMBEDDED_COMMAND,)
 _CLIENTS = (Interface.ASYNCIO, Interface.BLOCKING)
 _EMBEDDED = (Interface.EMBEDDED_ASYNCIO, Interface.EMBEDDED_BLOCKING)
 _LIBRARIES = _CLIENTS + _EMBEDDED
@@ -53,7 +55,7 @@ _ONE_OF_EACH = (Interface.ASYNCIO, Interface.EMBEDDED_BLOCKING)
 
 def _rows() -> Iterator[Row]:
     """Yield the rows in running order: within a group, reads come before writes."""
-    features: dict[Group, list[tuple[str, tuple[Interface, ...], Callable[[Any], Coroutine[Any, Any, float]]]]] = {
+    features: dict[Group, list[tuple[str, tuple[Interface, ...], Callable[[Any], Any]]]] = {
         Group.SMALL: [
             ("get", _LIBRARIES, workloads.get),
             ("get_many of 1,000", _LIBRARIES, workloads.get_many),
@@ -66,6 +68,9 @@ def _rows() -> Iterator[Row]:
             ("free lock", _CLIENTS, workloads.free_lock),
             ("lock hand-over, 1 waiter", _CLIENTS, partial(workloads.hand_over, waiters=1)),
             ("lock hand-over, 50 waiters", _CLIENTS, partial(workloads.hand_over, waiters=50)),
+            ("--help", _COMMAND, commands.show_help),
+            ("get", _COMMAND, commands.get),
+            ("put", _COMMAND, commands.put),
         ],
         Group.QUEUE: [
             ("job latency", _ASYNCIO, workloads.job_latency),
@@ -83,6 +88,8 @@ def _rows() -> Iterator[Row]:
             ("delete_prefix of 20,000", _ONE_OF_EACH, workloads.delete_prefix),
             ("put_many of 20,000", _ONE_OF_EACH, workloads.put_many),
             ("transaction of 1,000 puts", _LIBRARIES, workloads.transaction),
+            ("import of 20,000", _EMBEDDED_COMMAND, commands.import_records),
+            ("export of 20,000", _EMBEDDED_COMMAND, commands.export_records),
         ],
         Group.MANY_RECORDS: [
             ("count of 200,000", _ONE_OF_EACH, workloads.count),
@@ -96,6 +103,12 @@ def _rows() -> Iterator[Row]:
             ("index lookup", _EMBEDDED, workloads.look_up),
             ("index page of 50", _EMBEDDED, workloads.index_page),
             ("insert with two indexes", _EMBEDDED, workloads.insert),
+        ],
+        Group.MEGABYTES: [
+            ("backup of 200 MB", _COMMAND, commands.back_up),
+            ("check a backup of 200 MB", _COMMAND, commands.check_backup),
+            ("restore of 200 MB", _COMMAND, commands.restore),
+            ("join with 200 MB", _COMMAND, commands.join),
         ],
     }
     for group, entries in features.items():

@@ -5,15 +5,18 @@ from __future__ import annotations
 import os
 import sys
 import tempfile
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import ExitStack
+from functools import partial
 from pathlib import Path
+from typing import NamedTuple
 
 import msgspec
 
 from bench.common.cluster import MeasuredCluster
 from bench.common.processes import run_tool
 from bench.common.results import BenchError
+from bench.features.commands import Commands, EtcdCommands, OurCommands, SqliteCommands
 from bench.features.peers import ETCD_OPERATIONS_MAX
 from bench.features.rows import Interface, Peer, Row
 from bench.features.store import Setup, Sizes
@@ -29,45 +32,60 @@ _OUR_LIBRARIES = {
     Interface.EMBEDDED_ASYNCIO: "open_embedded",
     Interface.EMBEDDED_BLOCKING: "open_embedded_sync",
 }
+_PEER_LIBRARIES = {
+    Peer.ETCD: {Interface.ASYNCIO: "aetcd", Interface.BLOCKING: "python-etcd3"},
+    Peer.SQLITE: {Interface.EMBEDDED_ASYNCIO: "sqlite3", Interface.EMBEDDED_BLOCKING: "sqlite3"},
+    Peer.POSTGRES: {Interface.ASYNCIO: "asyncpg"},
+}
 _ETCD_STYLES = {style.etcd_library: style for style in STYLES}
 
 
-def measure(rows: Sequence[Row], is_ours: bool, sizes: Sizes, scratch: Path | None) -> Iterator[tuple[str, float]]:
-    """Yield the name and seconds of each row. The rows have one group and one peer. Raises BenchError."""
+class _System(NamedTuple):
+    address: str
+    pids: list[int]
+    commands: Callable[[Setup, Path], Commands] | None
+    check: Callable[[], None] = lambda: None  # raises an error if a server has exited or the leader has changed
+
+
+def measure(rows: Sequence[Row], is_ours: bool, sizes: Sizes, scratch: Path | None) -> dict[str, float]:
+    """Return the seconds of each row, by name. The rows have one group and one peer. Raises BenchError."""
     group, peer = rows[0].group, rows[0].peer
+    seconds: dict[str, float] = {}
     with tempfile.TemporaryDirectory(prefix="kvstore-bench-", dir=scratch) as name, ExitStack() as stack:
         directory = Path(name)
-        address, pids = _start(peer, is_ours, directory, stack)
-        setup = Setup(address=address, pids=pids, group=group, sizes=sizes)
-        for interface in Interface:
+        system = _start(peer, is_ours, directory, stack)
+        setup = Setup(address=system.address, pids=system.pids, group=group, sizes=sizes)
+        for interface, library in (_OUR_LIBRARIES if is_ours else _PEER_LIBRARIES[peer]).items():
             if names := [row.name for row in rows if row.interface is interface]:
-                library = _OUR_LIBRARIES[interface] if is_ours else _peer_library(peer, interface)
-                yield from _call(library, setup, names).items()
+                seconds |= _call(library, setup, names)
+        if command_rows := [row for row in rows if row.interface not in _OUR_LIBRARIES]:
+            if peer is Peer.ETCD and not seconds:
+                _call("connect" if is_ours else "aetcd", setup, [])  # only loads the records
+            assert system.commands is not None
+            commands = system.commands(setup, directory)
+            seconds |= {row.name: row.workload(commands) for row in command_rows}
+        system.check()
+    return seconds
 
 
-def _start(peer: Peer, is_ours: bool, directory: Path, stack: ExitStack) -> tuple[str, list[int]]:
-    """Start the servers, if any, and return their address and process ids."""
+def _start(peer: Peer, is_ours: bool, directory: Path, stack: ExitStack) -> _System:
+    """Start the servers, if there are any, and register their end with `stack`."""
     if peer is Peer.SQLITE:
-        return str(directory / "store"), []
+        return _System(str(directory / "store"), [], partial(OurCommands, cluster=None) if is_ours else SqliteCommands)
     if is_ours:
         cluster = stack.enter_context(MeasuredCluster(directory))
         stack.callback(cluster.kill_all)  # faster than a clean stop
-        return cluster.url, [node.pid for node in cluster.nodes.values()]
+        pids = [node.pid for node in cluster.nodes.values()]
+        return _System(cluster.url, pids, partial(OurCommands, cluster=cluster), cluster.check)
     if peer is Peer.POSTGRES:
         postgres = PostgresServer()
         stack.callback(postgres.stop)
         postgres.start(directory)
-        return str(directory), []
+        return _System(str(directory), [], None, postgres.check)
     etcd = Etcd(LoadSettings(keys=0, warmup_s=0, window_s=0))
     stack.callback(etcd.stop)
     etcd.start(directory, f"--max-txn-ops={ETCD_OPERATIONS_MAX}")
-    return etcd.leader, list(etcd.pids.values())
-
-
-def _peer_library(peer: Peer, interface: Interface) -> str:
-    if peer is Peer.ETCD:
-        return "python-etcd3" if interface is Interface.BLOCKING else "aetcd"
-    return "sqlite3" if peer is Peer.SQLITE else "asyncpg"
+    return _System(etcd.leader, list(etcd.pids.values()), partial(EtcdCommands, etcd=etcd), partial(etcd.check, 0, 0))
 
 
 def _call(library: str, setup: Setup, names: Sequence[str]) -> dict[str, float]:
@@ -77,6 +95,6 @@ def _call(library: str, setup: Setup, names: Sequence[str]) -> dict[str, float]:
         if not style.etcd_python.exists():
             raise BenchError(f"{library} is not installed. Run `make bench-deps`")
         paths += style.etcd_python.parents[1].glob("lib/python*/site-packages")
-    environment = os.environ | {"PYTHONPATH": os.pathsep.join(map(str, paths)), "KVSTORE_CLUSTER_FILE": "none"}
+    environment = os.environ | {"PYTHONPATH": os.pathsep.join(map(str, paths))}
     command = [sys.executable, "-m", "bench.features.caller", library, msgspec.json.encode(setup).decode(), *names]
     return msgspec.json.decode(run_tool(command, environment=environment, timeout_s=_TIMEOUT_S), type=dict[str, float])

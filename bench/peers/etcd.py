@@ -9,10 +9,14 @@ import asyncio
 import os
 import re
 import sys
+import time
 from collections.abc import Iterable
-from functools import cache
+from contextlib import closing, suppress
+from functools import cache, partial
+from http.client import HTTPConnection
 from itertools import islice
 from pathlib import Path
+from typing import Any
 
 import msgspec
 import uvloop
@@ -36,6 +40,7 @@ _QUOTA_BYTES = 8 << 30
 _FILL_CONCURRENCY = 32
 _PUTS_PER_TXN = 128
 _FILL_TIMEOUT_S = 60.0
+_JOINABLE_AFTER_S = 6.0  # etcd accepts a member once all others have been connected for 5 s
 _FAIR_VERSION_MIN = (3, 5)  # 3.4 reads much more slowly
 
 
@@ -57,6 +62,16 @@ def version_warning(version: str) -> str:
         f"{version} is slower than current releases, which flatters kvstore. "
         "Put etcd 3.5 or newer first on PATH; see bench/README.md."
     )
+
+
+def _post(address: str, path: str, **fields: object) -> Any:
+    """Call etcd's JSON gateway, which is cheaper to poll than etcdctl. Return None unless the call succeeds."""
+    with closing(HTTPConnection(address, timeout=PATIENCE_S)) as connection, suppress(ConnectionRefusedError):
+        connection.request("POST", f"/v3/{path}", msgspec.json.encode(fields))
+        response = connection.getresponse()
+        if response.status == 200:
+            return msgspec.json.decode(response.read())
+    return None
 
 
 class _Header(Struct, frozen=True):
@@ -103,23 +118,43 @@ class Etcd:
         peers = ports[NODES:]
         names = [f"e{index + 1}" for index in range(NODES)]
         cluster = ",".join(f"{name}=http://127.0.0.1:{port}" for name, port in zip(names, peers, strict=True))
-        # Remove the caller's ETCD_… variables, because they would configure these nodes.
-        environment = {name: None for name in os.environ if name.startswith("ETCD_")}
+        self._addresses = []
         for name, client, peer in zip(names, clients, peers, strict=True):
-            command = [self._etcd, "--name", name, "--data-dir", str(scratch / name), "--log-level", "error"]
-            command += ["--listen-client-urls", f"http://127.0.0.1:{client}"]
-            command += ["--advertise-client-urls", f"http://127.0.0.1:{client}"]
-            command += ["--listen-peer-urls", f"http://127.0.0.1:{peer}"]
-            command += ["--initial-advertise-peer-urls", f"http://127.0.0.1:{peer}"]
-            command += ["--initial-cluster", cluster, "--initial-cluster-token", "bench", *arguments]
-            command += ["--quota-backend-bytes", str(_QUOTA_BYTES)]
-            self._servers.append(Process(scratch / f"{name}.log", command, environment=environment).start())
-        self._addresses = [f"127.0.0.1:{port}" for port in clients]
+            self._start_node(name, client, peer, "--initial-cluster", cluster, *arguments)
         self.leader = wait_until("etcd to elect a leader", self._find_leader, self._servers)
+        self._elected_at = time.monotonic()
         numbers = range(self._settings.keys)
         self.fill(
             ((workloads.nth_key(number), workloads.nth_value(number)) for number in numbers), workloads.VALUE_BYTES
         )
+
+    def _start_node(self, name: str, client: int, peer: int, *arguments: str) -> None:
+        # Remove the caller's ETCD_… variables, because they would configure this node.
+        environment = {variable: None for variable in os.environ if variable.startswith("ETCD_")}
+        command = [self._etcd, "--name", name, "--data-dir", str(self._scratch / name), "--log-level", "error"]
+        command += ["--listen-client-urls", f"http://127.0.0.1:{client}"]
+        command += ["--advertise-client-urls", f"http://127.0.0.1:{client}"]
+        command += ["--listen-peer-urls", f"http://127.0.0.1:{peer}"]
+        command += ["--initial-advertise-peer-urls", f"http://127.0.0.1:{peer}"]
+        command += ["--initial-cluster-token", "bench", "--quota-backend-bytes", str(_QUOTA_BYTES), *arguments]
+        self._servers.append(Process(self._scratch / f"{name}.log", command, environment=environment).start())
+        self._addresses.append(f"127.0.0.1:{client}")
+
+    def wait_until_joinable(self) -> None:
+        time.sleep(max(0, self._elected_at + _JOINABLE_AFTER_S - time.monotonic()))
+
+    def join(self) -> None:
+        """Add a fourth node as a learner, and wait until it is a voter that serves linearizable reads."""
+        client, peer = free_ports(2)
+        added = _post(self.leader, "cluster/member/add", peerURLs=[f"http://127.0.0.1:{peer}"], isLearner=True)
+        if added is None:
+            raise BenchError("etcd has rejected a new member")
+        cluster = ",".join(f"{member.get('name', 'e4')}={member['peerURLs'][0]}" for member in added["members"])
+        self._start_node("e4", client, peer, "--initial-cluster", cluster, "--initial-cluster-state", "existing")
+        promote = partial(_post, self.leader, "cluster/member/promote", ID=added["member"]["ID"])
+        wait_until("the learner to catch up", promote, self._servers)
+        read = partial(_post, self._addresses[-1], "kv/range", key="AA==")
+        wait_until("the new voter to serve a read", read, self._servers)
 
     @property
     def pids(self) -> dict[str, int]:

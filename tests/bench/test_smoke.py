@@ -142,6 +142,16 @@ def test_import_measures_both_formats(tmp_path: Path) -> None:
     assert all(row in output for row in ("| CSV", "| workbook")), output
 
 
+def test_features_times_the_embedded_store_and_sqlite(tmp_path: Path) -> None:
+    options = "--only ^embedded.blocking:.(get|put|read.*)$ --scale 0.01 --window 0.001 --rounds 1"
+    output = run_bench(tmp_path, f"features {options} --json results.json")
+    timings = read_json(tmp_path / "results.json")["timings"]
+    assert len(timings) == 3
+    for name, timing in timings.items():
+        assert min(*timing["ours_s"], *timing["theirs_s"]) > 0
+        assert f"| {name} " in output
+
+
 def test_micro_times_a_function(tmp_path: Path) -> None:
     # `make test-integration` runs all of bench/micro, but without timing.
     run_bench(
