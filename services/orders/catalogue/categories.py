@@ -4,7 +4,8 @@ Nor does deleting one: its `CategoryHistory` names its parent, to which readers 
 keeps a category's former paths, so that old links can be redirected.
 
 Each process caches the whole tree. Every change compares and rewrites `VERSION_KEY`, so one small read validates the
-cache, and concurrent changes cannot create cycles or duplicate names.
+cache, and concurrent changes cannot create cycles or duplicate names. If the only changes are new categories, a
+process reads just those.
 """
 
 from __future__ import annotations
@@ -12,6 +13,7 @@ from __future__ import annotations
 import asyncio
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from copy import copy
 from typing import Final
 
 import kvstore
@@ -33,10 +35,12 @@ from services.shared.store.audit_log import UPDATE_ATTEMPTS_MAX, AuditLog, Chang
 from services.shared.store.idempotency import Attempt, IdempotentRequest, Response
 from services.shared.store.ids import IdGenerator
 from services.shared.store.owners import Service
-from services.shared.store.records import encode, revision_of
+from services.shared.store.records import encode, record_of, revision_of
 
 VERSION_KEY: Final = b"orders/category-version"
 _FORMER_PATHS_MAX: Final = 20  # per category. The oldest are kept, because links from a previous shop use them
+# How many of the highest ids are searched for new categories. Ids grow with time, but the processes' clocks may differ.
+_NEWEST_READ: Final = 20
 
 
 class Tree:
@@ -52,6 +56,17 @@ class Tree:
         self._absorbed: defaultdict[int, list[int]] = defaultdict(list)  # id -> the deleted ids that resolve to it
         for deleted_id in histories.keys() - by_id.keys():
             self._absorbed[self.resolve(deleted_id)].append(deleted_id)
+
+    def with_new(self, categories: Iterable[Category], version: int) -> Tree:
+        """Return a later snapshot that also has these new categories. It shares the unchanged lists of children."""
+        tree = copy(self)
+        tree.version = version
+        tree.by_id = self.by_id.copy()
+        tree._children = self._children.copy()
+        for category in categories:
+            tree.by_id[category.id] = category
+            tree._children[category.parent_id] = tree._children[category.parent_id] | {category.name: category.id}
+        return tree
 
     def resolve(self, category_id: int) -> int:
         """Return the id itself or, for a deleted category, that of its nearest remaining ancestor, or 0."""
@@ -160,13 +175,40 @@ class Categories:
         async with unpaused(), self._reload_lock:
             if version > self._tree.version or version < cached_version:  # the version drops after a restore
                 with max_staleness(0):  # writes trust the cache, so a diverged replica must not fill it
-                    scan = self._store.scan(prefix=CATEGORIES, page_records=500)
-                    categories = [decode_category(record.value) async for record in scan]
-                    scan = self._store.scan(prefix=CATEGORY_HISTORIES, page_records=500)
-                    histories = [decode_category_history(record.value) async for record in scan]
-                by_id = {category.id: category for category in categories}
-                self._tree = Tree(by_id, {history.id: history for history in histories}, version)
+                    self._tree = await self._extend(self._tree, version) or await self._load(version)
         return self._tree, records
+
+    async def _extend(self, tree: Tree, version: int) -> Tree | None:
+        """Return `tree` with the categories created since, or None if anything else may have changed.
+
+        Each change affects one category and writes `VERSION_KEY` once. If the key has had as many writes as there are
+        new categories, nothing was renamed, moved or deleted.
+        """
+        if not 0 < tree.version < version:
+            return None
+        reads = [
+            kvstore.Range(VERSION_KEY, revision=tree.version),
+            kvstore.Range(VERSION_KEY),
+            kvstore.Range(CATEGORIES, kvstore.prefix_end(CATEGORIES), limit=_NEWEST_READ, reverse=True),
+        ]
+        try:
+            old_result, current_result, newest = (await self._store.txn(success=reads)).ranges
+        except kvstore.RevisionCompacted:
+            return None
+        old_marker, marker = record_of(old_result), record_of(current_result)
+        if old_marker is None or marker is None or old_marker.mod_revision != tree.version:  # the store was restored
+            return None
+        created = [decode_category(record.value) for record in newest.records if record.create_revision > tree.version]
+        is_complete = len(created) == marker.version - old_marker.version
+        return tree.with_new(created, marker.mod_revision) if is_complete else None
+
+    async def _load(self, version: int) -> Tree:
+        scan = self._store.scan(prefix=CATEGORIES, page_records=500)
+        categories = [decode_category(record.value) async for record in scan]
+        scan = self._store.scan(prefix=CATEGORY_HISTORIES, page_records=500)
+        histories = [decode_category_history(record.value) async for record in scan]
+        by_id = {category.id: category for category in categories}
+        return Tree(by_id, {history.id: history for history in histories}, version)
 
     async def ensure(self, names: Sequence[str], staff: StaffRequest | None) -> int:
         """Return the id of the category at this path, creating it and any missing ancestors.
@@ -236,11 +278,7 @@ class Categories:
     async def _write(self, tree: Tree, category_id: int, category: Category | None, staff: StaffRequest | None) -> bool:
         """Write or delete a category. Return False if `tree` is out of date."""
         compare, operations, change = _build_transaction(tree, category_id, category)
-        result = await self._audit.commit(staff, change, compare, operations)
-        is_created = result.succeeded and category_id not in tree.by_id
-        if category and is_created and result.revision > self._tree.version:  # saves repeated reloads during an import
-            self._tree = Tree(tree.by_id | {category_id: category}, tree.histories, result.revision)
-        return result.succeeded
+        return (await self._audit.commit(staff, change, compare, operations)).succeeded
 
 
 def _build_transaction(

@@ -143,7 +143,8 @@ class ProductSearch:
         after = _decode_cursor(query.starting_after)
         tree, [change_marker] = await self._categories.tree_and_records([PRODUCTS_CHANGED])
         is_partial = not await self._wait_for_index(query, revision_of(change_marker))
-        self._index_categories(tree)
+        if query.q is not None:
+            self._index_categories(tree)
         index = self._index
         results = self._find(query, is_staff)
         menu = list(self._menu(tree, results.slots, query.category))
