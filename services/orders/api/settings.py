@@ -160,6 +160,16 @@ class OwnerMailsInput(RequestBody, frozen=True):
     kinds: Annotated[tuple[OwnerMailKind, ...], Meta(max_length=len(OwnerMailKind))] = tuple(OwnerMailKind)
 
 
+class SetupQuery(Query, frozen=True):
+    count_sold_out: Annotated[
+        bool,
+        Meta(
+            description="If false, the response is faster, but `survey` may count sold-out variants as in stock. "
+            "Its `buyable` is still 0 if none can be bought."
+        ),
+    ] = True
+
+
 class ShopApi:
     def __init__(
         self,
@@ -351,7 +361,7 @@ class ShopApi:
         return web.Response(status=204)
 
     @get("/v1/shop/setup", {200: SetupBody}, access=Access.STAFF)
-    async def read_setup(self, call: Call) -> web.Response:
+    async def read_setup(self, call: Call, query: SetupQuery) -> web.Response:
         """Read the setup checklist
 
         The payment and email entries reflect the configuration of the process that serves the request.
@@ -359,7 +369,7 @@ class ShopApi:
         (identity, tables_record, invoicing, test_record), (texts,), (survey, decisions) = await asyncio.gather(
             self._store.get_many((IDENTITY_KEY, TABLES_KEY, SETTINGS_KEY, TEST_EMAIL_KEY)),
             read_ranges(self._store, [kvstore.Range(TEXTS, kvstore.prefix_end(TEXTS), keys_only=True)]),
-            self._sellability_check.read(self._can_pay),
+            self._sellability_check.read(self._can_pay, count_sold_out=query.count_sold_out),
         )
         tables = decode_tables(tables_record.value) if tables_record else StoredTables()
         invoices = decode_settings(invoicing.value) if invoicing else None

@@ -149,6 +149,10 @@ class Tables:
             return self.tax_rate(country, STANDARD_CLASS, at_ms)
         return 0 if tax_class == UNTAXED_CLASS else None
 
+    def tax_period(self, at_ms: int) -> int:
+        """Return a number that changes whenever a scheduled tax rate takes effect."""
+        return sum(start_ms <= at_ms for rates in self._tax.values() for start_ms, _ in rates)
+
     def charged_rate(self, country: str, tax_class: str, at_ms: int) -> int | None:
         """Return the rate that an order pays, or None if it is rejected. `country` defaults to the shop's."""
         country = country or self._home

@@ -16,8 +16,8 @@ from services.pages.visitor.visit import Visit
 TABLES_PATH: Final = "/v1/price-tables"
 
 
-async def read_setup(visit: Visit) -> SetupBody:
-    return await visit.orders.get("/v1/shop/setup", SetupBody)
+async def read_setup(visit: Visit, *, count_sold_out: bool = False) -> SetupBody:
+    return await visit.orders.get("/v1/shop/setup", SetupBody, count_sold_out=None if count_sold_out else "false")
 
 
 async def charge_no_tax(visit: Visit) -> None:

@@ -53,8 +53,8 @@ class Step(NamedTuple):
     blocks_sales: bool = False
 
 
-async def read_steps(visit: Visit) -> tuple[SetupBody, dict[str, Step]]:
-    setup = await read_setup(visit)
+async def read_steps(visit: Visit, *, count_sold_out: bool = False) -> tuple[SetupBody, dict[str, Step]]:
+    setup = await read_setup(visit, count_sold_out=count_sold_out)
     has_email = setup.mail is MailDelivery.SMTP and setup.test_mail is not None and not setup.test_mail.failure
     accepts_payments = bool(set(setup.providers) - {credit.PROVIDER}) and not setup.test_providers
     delivery_step = Step(
@@ -116,7 +116,7 @@ async def show_setup(visit: Visit) -> View:
     reply = await visit.orders.send("GET", _SHOP_PATH)
     shop = reply.decoded(ShopBody)
     visit.known_shop.set(shop)  # the steps depend on the shop's country
-    setup, steps = await read_steps(visit)
+    setup, steps = await read_steps(visit, count_sold_out=True)
     owner, owner_etag = await visit.orders.find_with_etag(_OWNER_PATH, OwnerMailsBody) if visit.is_admin else (None, "")
     budget, budget_etag = await visit.orders.find_with_etag(_BUDGET_PATH, Budget)
     return View(

@@ -1,5 +1,7 @@
 from __future__ import annotations
 
+from unittest.mock import patch
+
 import aiohttp
 import pytest
 
@@ -12,6 +14,7 @@ from services.orders.prices import unsellable
 from services.orders.records.alerts import raise_alert
 from services.shared.auth.tokens import Role
 from services.shared.emails.smtp import SmtpMailer
+from services.shared.store.ids import now_ms, timestamp
 from services.users.email_jobs import RESET
 from tests.services.orders.catalogue.import_export.files import run_import
 from tests.services.orders.catalogue.products import RED, encode, solid_image
@@ -183,6 +186,37 @@ async def test_sample_of_large_catalogue_includes_outliers(pages: Pages, monkeyp
         "z1": "too_heavy", "z2": "standard_rate", "z3": "no_shipping_currency", "z4": "below_least_price",
     }  # fmt: skip
     assert "based on a sample" in (await (await pages.staff()).open("/staff/setup")).text("#survey")
+
+
+async def test_survey_is_reused_until_a_product_or_rate_changes(pages: Pages, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(unsellable, "_STOCK_PROBE_SIZE", 1)
+    paid_shop, staff = pages.paid_shop, pages.paid_shop.staff
+
+    async def survey(query: str = "") -> tuple[int, dict[str, int]]:
+        body = (await paid_shop.get(f"/v1/shop/setup{query}", staff))["survey"]
+        return body["buyable"], {obstacle["code"]: obstacle["variants"] for obstacle in body["obstacles"]}
+
+    async def adjust(sku: str, delta: int) -> None:
+        await paid_shop.post_ok(staff, f"/v1/products/{sku}/stock", {"delta": delta, "reason": "counted"})
+
+    assert await survey() == (2, {})
+    with patch.object(unsellable, "decode_item", side_effect=AssertionError("the items were read again")):
+        await adjust("pot", -5)
+        assert await survey() == await survey() == (1, {"sold_out": 1})
+        assert await survey("?count_sold_out=false") == (2, {})
+        await adjust("cup", -10)
+        assert await survey("?count_sold_out=false") == (0, {"sold_out": 2})
+        await adjust("pot", 1)
+        assert await survey("?count_sold_out=false") == (1, {"sold_out": 1})
+
+    await paid_shop.shop.stock(staff, "jug", 1)
+    assert await survey() == (2, {"sold_out": 1})
+    starts_ms = now_ms() + 3_600_000
+    rates = [{"countries": ["DE"], "rate": 19_000, "starts_at": timestamp(starts_ms)}]
+    await paid_shop.put_ok(staff, "/v1/price-tables", {"home": "DE", "tax_rates": rates})
+    assert await survey() == (0, {"sold_out": 1, "no_tax_rate": 3})
+    monkeypatch.setattr(unsellable, "now_ms", lambda: starts_ms)
+    assert await survey() == (2, {"sold_out": 1})
 
 
 async def test_pasted_legal_html_keeps_its_structure_on_the_page_and_in_emails(pages: Pages) -> None:
