@@ -278,7 +278,11 @@ class Categories:
     async def _write(self, tree: Tree, category_id: int, category: Category | None, staff: StaffRequest | None) -> bool:
         """Write or delete a category. Return False if `tree` is out of date."""
         compare, operations, change = _build_transaction(tree, category_id, category)
-        return (await self._audit.commit(staff, change, compare, operations)).succeeded
+        result = await self._audit.commit(staff, change, compare, operations)
+        is_created = result.succeeded and category_id not in tree.by_id
+        if category and is_created and result.revision > self._tree.version:  # saves a read per category in an import
+            self._tree = tree.with_new([category], result.revision)
+        return result.succeeded
 
 
 def _build_transaction(
