@@ -58,7 +58,6 @@ from kvstore.client.coordination.lock import LOCK_TTL_S, Election, Lock
 from kvstore.client.coordination.watch import Stream, Watch, WatchOptions
 from kvstore.client.fence import Fence
 from kvstore.client.queue.jobs import ATTEMPTS_MAX, JOB_BACKOFF_MAX_S, JOB_BACKOFF_MIN_S
-from kvstore.client.queue.typed import QueueLayout, TypedQueue
 from kvstore.client.sizes import RECORDS_MAX, count_sizes
 from kvstore.client.submitter import OnSubmit, Submitter, expect
 from kvstore.client.tracing import Traceable, Tracing
@@ -131,6 +130,8 @@ from kvstore.system.timing.backoff import backoff_s
 
 if TYPE_CHECKING:  # bundled with type checkers
     from typing_extensions import TypeForm
+
+    from kvstore.client.queue.typed import TypedQueue
 
 # Maps each consistency level to its wire value and the nodes that may serve it.
 _LEVELS: dict[str, tuple[int, Route]] = {
@@ -658,6 +659,8 @@ class Client(Traceable):
 
         An access key for this queue needs `--read-write _queue/emails/`.
         """
+        from kvstore.client.queue.typed import QueueLayout, TypedQueue  # `kvstore get` should start quickly
+
         return TypedQueue(self, QueueLayout(name, kind, attempts_max, pause_min_s, pause_max_s, self._tracing))
 
     # --- reads --------------------------------------------------------------------------------------------------------

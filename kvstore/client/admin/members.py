@@ -4,10 +4,13 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import suppress
+from typing import TYPE_CHECKING
 
-from kvstore.client.client import Client
 from kvstore.protocol.errors import KvError, Refused, Unavailable
 from kvstore.protocol.model import KeepSession, Member, NodeStatus
+
+if TYPE_CHECKING:
+    from kvstore.client.client import Client
 
 # The key is arbitrary, because any linearizable read requires a quorum.
 _PROBED_KEY = b"health"

@@ -5,18 +5,20 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 from collections.abc import Callable
-from typing import Literal
+from typing import TYPE_CHECKING, Literal
 
 from msgspec import Struct
 from msgspec.structs import replace
 
 from kvstore.backup.take import Progress
 from kvstore.client.admin.members import member_status, newest_status
-from kvstore.client.client import Client
 from kvstore.protocol.alarms import REPLICAS_DIFFER
 from kvstore.protocol.digests import PagedHash
 from kvstore.protocol.errors import KvError
 from kvstore.protocol.model import Member, NodeStatus, key_after
+
+if TYPE_CHECKING:
+    from kvstore.client.client import Client
 
 Status = Literal["same", "differs", "unreachable", "another node", "no client address"]
 
