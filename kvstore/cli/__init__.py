@@ -1,1 +1,1 @@
-"""The `kvstore` command. Start with `main.py`, where `MODULES` lists each module's subcommands."""
+"""The `kvstore` command. Start with `main.py`, where `COMMANDS` says which module defines each subcommand."""

@@ -8,7 +8,7 @@ import shlex
 import time
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
 from msgspec.structs import replace
@@ -24,22 +24,16 @@ from kvstore.cli.shared.options import (
     encoding_option,
     output_option,
 )
-from kvstore.cli.shared.text import (
-    as_json,
-    check_output,
-    echo,
-    format_key,
-    print_json,
-    print_result,
-    print_table,
-    to_key,
-)
-from kvstore.client.client import Client
+from kvstore.cli.shared.output import check_output, echo, print_json, print_result, print_table
+from kvstore.cli.shared.text import as_json, format_key, to_key
 from kvstore.client.transport.url import URL_VARIABLES, Cluster, Credentials, parse_cluster
 from kvstore.protocol.errors import AccessDenied, KvError, OutcomeUnknown, Refused
 from kvstore.protocol.model import ANYBODY, LEASE_TTL_MS_MAX, AccessKey
 from kvstore.protocol.secret import hash_secret, new_secret
 from kvstore.system.tls.certificates import POLL_INTERVAL_S
+
+if TYPE_CHECKING:
+    from kvstore.client.client import Client
 
 F = TypeVar("F", bound=Callable[..., Any])
 
@@ -436,6 +430,3 @@ def rescue(data_dir: str, output: str, connection: Connection) -> None:
     except OSError as error:
         raise click.ClickException(f"cannot write to {data_dir}: {error}") from error
     _show_secret(parse_cluster(connection.endpoints), name, secret, output)
-
-
-COMMANDS: tuple[click.Command, ...] = (group,)

@@ -31,10 +31,10 @@ from kvstore.backup.times import format_time, parse_time
 from kvstore.cli.nodes.commands import parse_peers, token_option
 from kvstore.cli.shared.logs import server_log
 from kvstore.cli.shared.options import AbsolutePath, Connection, Integer, connection_options, output_option
-from kvstore.cli.shared.text import as_json, binary_output, echo, print_json, print_result, print_table, progress
+from kvstore.cli.shared.output import binary_output, echo, print_json, print_result, print_table, progress
+from kvstore.cli.shared.text import as_json
 from kvstore.client.admin.verify import ReplicaDigest
 from kvstore.client.admin.verify import verify as compare
-from kvstore.client.client import Client
 from kvstore.protocol.alarms import ADVICE, REPLICAS_DIFFER
 from kvstore.protocol.errors import KvError, Refused, StartupError
 from kvstore.protocol.limits import EMBEDDED_NODE
@@ -42,6 +42,7 @@ from kvstore.protocol.model import RESTORED_AHEAD, BackupResult, Member
 from kvstore.system.files.private import check_private
 
 if TYPE_CHECKING:
+    from kvstore.client.client import Client
     from kvstore.raft.wire.connection import Identity as NodeIdentity
     from kvstore.server.offline import RestoreResult
 
@@ -781,6 +782,3 @@ def recover(
         f"removed members: {', '.join(recovered.lost_members) or 'none'}; start the node, then add new ones with "
         "`kvstore join`"
     )
-
-
-COMMANDS: tuple[click.Command, ...] = (backup, restore, verify, inspect, recover)

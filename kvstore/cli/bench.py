@@ -14,7 +14,8 @@ from msgspec import Struct
 
 from kvstore import AccessDenied, Client, LeaseNotFound, OutcomeUnknown, Put, RecordExists, Unavailable, absent
 from kvstore.cli.shared.options import BYTES, Connection, Number, connection_options, output_option
-from kvstore.cli.shared.text import as_json, echo, print_json, print_table, progress, to_key
+from kvstore.cli.shared.output import echo, print_json, print_table, progress
+from kvstore.cli.shared.text import as_json, to_key
 
 _KEYS = 100  # more than there are callers, and few enough to create in one transaction
 _VALUE = b"x" * 100
@@ -123,6 +124,3 @@ def _format_row(row: Row) -> tuple[str, ...]:
     latencies = (f"{latency_ms:.2f}" for latency_ms in (row.p50_ms, row.p99_ms, row.max_ms))
     client_cpu = f"{row.client_cores:.0%}{' (the bottleneck)' if row.is_client_bound else ''}"
     return row.operation, str(row.callers), f"{row.per_second:,.0f}", *latencies, client_cpu
-
-
-COMMANDS: tuple[click.Command, ...] = (bench,)

@@ -4,18 +4,22 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import nullcontext, suppress
+from typing import TYPE_CHECKING
 
 import click
 import msgspec
 
 from kvstore.cli.shared.dev_cluster import read_dev_cluster
 from kvstore.cli.shared.options import Connection, NodeName, connection_options, dev_directory, output_option
-from kvstore.cli.shared.text import UNAVAILABLE, as_json, echo, print_json, print_result, print_table, progress
+from kvstore.cli.shared.output import UNAVAILABLE, echo, print_json, print_result, print_table, progress
+from kvstore.cli.shared.text import as_json
 from kvstore.client.admin.members import member_status, newest_status, probe_commit, probe_endpoints, probe_quorum
-from kvstore.client.client import Client
 from kvstore.protocol import alarms
 from kvstore.protocol.errors import KvError, OutcomeUnknown, Refused
 from kvstore.protocol.model import Member, NodeStatus
+
+if TYPE_CHECKING:
+    from kvstore.client.client import Client
 
 # A node that does not respond within this time is shown as unreachable.
 _STATUS_TIMEOUT_S = 1.0
@@ -416,6 +420,3 @@ def _status_row(member: Member, response: NodeStatus | KvError, problems: dict[s
         response.tls,
         ", ".join(filter(None, notes)),
     )
-
-
-COMMANDS: tuple[click.Command, ...] = (status, health, leave, transfer_leader, member)

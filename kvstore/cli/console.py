@@ -9,7 +9,7 @@ from contextlib import AbstractAsyncContextManager
 import click
 
 from kvstore.cli.shared.options import AbsolutePath, dev_option, endpoints_option
-from kvstore.cli.shared.text import echo
+from kvstore.cli.shared.output import echo
 from kvstore.client.transport.url import parse_cluster
 from kvstore.protocol import defaults
 from kvstore.protocol.addresses import is_loopback, split_address
@@ -94,6 +94,3 @@ async def _serve(console: AbstractAsyncContextManager[str]) -> None:
     async with console as url:
         echo(f"Open the console: {url}")
         await shutdown.wait()
-
-
-COMMANDS = (console,)

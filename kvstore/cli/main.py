@@ -2,23 +2,25 @@
 
 The exit codes listed in `EPILOG` are stable, so scripts can rely on them. Results go to standard output; errors, advice
 and progress go to standard error.
+
+Imports take most of a short command's time, so the top of this module imports only what `kvstore --help` needs.
 """
 
 from __future__ import annotations
 
 import gc
-import importlib
+import importlib.util
 import io
 import os
 import sys
-import traceback
-from typing import NoReturn
+from types import CodeType, FunctionType
+from typing import TYPE_CHECKING, NoReturn, cast
 
 import click
 
+from kvstore import __version__
 from kvstore.cli.shared import GC_THRESHOLDS
-from kvstore.cli.shared.options import require_utf8
-from kvstore.cli.shared.text import (
+from kvstore.cli.shared.output import (
     INTERNAL,
     INTERRUPTED,
     OUTCOME_UNKNOWN,
@@ -29,10 +31,12 @@ from kvstore.cli.shared.text import (
     check_output,
     echo,
 )
-from kvstore.client.transport.url import URL_VARIABLES
 from kvstore.protocol.errors import InternalError, KvError, OutcomeUnknown, Refused, StartupError, Unavailable
-from kvstore.system.installed import missing_dependency_error, version
+from kvstore.system.installed import missing_dependency_error
 from kvstore.system.shortage import is_io_error
+
+if TYPE_CHECKING:
+    from importlib.abc import InspectLoader
 
 EPILOG = """Run `kvstore COMMAND --help` for examples.
 
@@ -49,68 +53,78 @@ Exit codes:
   70   a bug in kvstore
   130  interrupted"""
 
-# Errors whose code is not listed here get the advice for their class.
-_ADVICE_BY_CODE = {
-    "storage_failed": "",  # its message already includes advice
-    "lock_held": "The command did not run. Try again later, or wait longer with --wait SECONDS. Without --wait, it "
-    "waits until the lock is free.",
-    "lock_lost": "If the command had started, it was terminated. Check what it did before running it again.",
-    "transfer_failed": "Nothing changed. Check the nodes with `kvstore status`, then try again or choose another node.",
-    "unauthenticated": f"Nothing changed. Check the access key in {URL_VARIABLES[0]}: see `kvstore access --help`.",
-    "access_denied": "Nothing changed. An admin can grant access with `kvstore access change`. It replaces all of "
-    "the key's permissions, so list the existing ones too.",
-    "upgrade_pending": "Nothing changed. `kvstore status` shows unreachable members and, with --output json, each "
-    "member's version.",
-    "not_unique": "Change the value, or the other record. `kvstore index list` shows the fields of each index.",
-    "record_mismatch": "`kvstore index list` shows the fields that the records of each indexed collection need.",
-}
-_ADVICE_BY_CLASS = {
-    Unavailable: f"Nothing changed. Check that the nodes are running and listed in {URL_VARIABLES[0]} or --endpoints, "
-    "or pass --dev DIR for a local cluster. `kvstore status` shows which ones respond. Then try again, or increase "
-    "--timeout.",
-    OutcomeUnknown: "The change may have taken effect. Check before you retry.",
-    InternalError: "This is a bug in kvstore. Please report it, and include the node logs.",
-}
-
-MODULES = {
-    "nodes.commands": ("serve", "join", "dev"),
-    "cluster": ("status", "health", "leave", "transfer-leader", "member"),
-    "data.records": ("get", "put", "add", "del", "range", "txn"),
-    "data.exporting": ("export",),
-    "data.importing": ("import",),
-    "data.indexes": ("index",),
-    "data.history": ("watch", "compact"),
-    "data.leases": ("lease",),
-    "data.locks": ("lock",),
-    "data.queues": ("queue",),
-    "certs.commands": ("certs",),
-    "access": ("access",),
-    "redis": ("redis",),
-    "console": ("console",),
-    "bench": ("bench",),
-    "backup": ("backup", "restore", "verify", "inspect", "recover"),
+# The module and function of each command.
+COMMANDS = {
+    "serve": ("nodes.commands", "serve"),
+    "join": ("nodes.commands", "join"),
+    "dev": ("nodes.commands", "dev"),
+    "status": ("cluster", "status"),
+    "health": ("cluster", "health"),
+    "leave": ("cluster", "leave"),
+    "transfer-leader": ("cluster", "transfer_leader"),
+    "member": ("cluster", "member"),
+    "get": ("data.records", "get"),
+    "put": ("data.records", "put"),
+    "add": ("data.records", "add"),
+    "del": ("data.records", "delete"),
+    "range": ("data.records", "range_"),
+    "txn": ("data.records", "txn"),
+    "export": ("data.exporting", "export"),
+    "import": ("data.importing", "import_"),
+    "index": ("data.indexes", "group"),
+    "watch": ("data.history", "watch"),
+    "compact": ("data.history", "compact"),
+    "lease": ("data.leases", "group"),
+    "lock": ("data.locks", "lock"),
+    "queue": ("data.queues", "group"),
+    "certs": ("certs.commands", "certs"),
+    "access": ("access", "group"),
+    "redis": ("redis", "redis"),
+    "console": ("console", "console"),
+    "bench": ("bench", "bench"),
+    "backup": ("backup", "backup"),
+    "restore": ("backup", "restore"),
+    "verify": ("backup", "verify"),
+    "inspect": ("backup", "inspect"),
+    "recover": ("backup", "recover"),
 }
 
 
 class LazyGroup(click.Group):
-    """Imports command modules on demand, so that `get` does not pay for the imports of `serve`."""
+    """Imports only the module of the command that runs, so that `get` does not pay for the imports of `serve`."""
 
     def list_commands(self, ctx: click.Context) -> list[str]:
-        return sorted(name for names in MODULES.values() for name in names)
+        return sorted(COMMANDS)
 
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
-        for module, names in MODULES.items():
-            if cmd_name in names:
-                try:
-                    commands: tuple[click.Command, ...] = importlib.import_module(f"kvstore.cli.{module}").COMMANDS
-                except ModuleNotFoundError as error:
-                    return _placeholder_command(cmd_name, error)
-                return require_utf8(next(command for command in commands if command.name == cmd_name))
-        return None
+        if cmd_name not in COMMANDS:
+            return None
+        from kvstore.cli.shared.options import require_utf8
+
+        module, function = COMMANDS[cmd_name]
+        try:
+            return require_utf8(getattr(importlib.import_module(f"kvstore.cli.{module}"), function))
+        except ModuleNotFoundError as error:
+            return _placeholder_command(cmd_name, error)
+
+    def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        stubs = [click.Command(name, help=_read_docstring(*location)) for name, location in COMMANDS.items()]
+        click.Group(commands=stubs).format_commands(ctx, formatter)
+
+
+def _read_docstring(module: str, function: str) -> str | None:
+    """Return the docstring of a command's function from its module's compiled code, without running any imports."""
+    name = f"kvstore.cli.{module}"
+    spec = importlib.util.find_spec(name)
+    assert spec is not None
+    module_code = cast("InspectLoader", spec.loader).get_code(name)
+    assert module_code is not None
+    (code,) = (item for item in module_code.co_consts if isinstance(item, CodeType) and item.co_name == function)
+    return FunctionType(code, {}).__doc__
 
 
 def _placeholder_command(name: str, import_error: ModuleNotFoundError) -> click.Command:
-    """Return a command that only reports the missing package, so that `kvstore --help` can still list it."""
+    """Return a command that only reports the missing package, so that shell completion can still list it."""
     error = missing_dependency_error(import_error)
     if error is None:
         raise import_error
@@ -130,7 +144,7 @@ def _placeholder_command(name: str, import_error: ModuleNotFoundError) -> click.
 
 def _show_version(context: click.Context, _option: click.Parameter, value: bool) -> None:
     if value and not context.resilient_parsing:
-        echo(f"kvstore {version() or '(running from source, not installed)'}")
+        echo(f"kvstore {__version__}")
         context.exit()
 
 
@@ -174,10 +188,11 @@ def exit_code(error: KvError) -> int:
 
 
 def show_error(error: KvError) -> None:
+    from kvstore.cli.shared.advice import advice_for
+
     location = f" (operation {'.'.join(map(str, error.operation))})" if error.operation else ""
     echo(f" [{error.code}]{location}: {error.message}", prefix=click.style("error", fg="red", bold=True), err=True)
-    advice = _ADVICE_BY_CODE.get(error.code, _ADVICE_BY_CLASS.get(type(error)))
-    if advice:
+    if advice := advice_for(error):
         echo(advice, err=True)
 
 
@@ -217,6 +232,8 @@ def _run(arguments: list[str] | None) -> int:
         if dependency_error is not None:
             show_error(dependency_error)
             return exit_code(dependency_error)
+        import traceback
+
         traceback.print_exc()
         show_error(InternalError("the command failed because of a bug; the traceback is above"))
         return INTERNAL

@@ -14,7 +14,7 @@ from click.core import ParameterSource
 
 from kvstore.cli.redis_import import import_
 from kvstore.cli.shared.options import REDIS_ADDRESS, AbsolutePath, endpoints_option
-from kvstore.cli.shared.text import echo
+from kvstore.cli.shared.output import echo
 from kvstore.client.transport.url import parse_cluster
 from kvstore.protocol.addresses import is_loopback, listen_error, split_address
 from kvstore.protocol.errors import StartupError
@@ -129,5 +129,3 @@ async def _serve(
 
 
 redis.add_command(import_)
-
-COMMANDS = (redis,)

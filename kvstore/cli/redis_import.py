@@ -13,7 +13,8 @@ import click
 from msgspec import Struct
 
 from kvstore.cli.shared.options import BYTES, REDIS_ADDRESS, output_option
-from kvstore.cli.shared.text import as_json, echo, format_bytes, print_json, print_table, progress
+from kvstore.cli.shared.output import echo, print_json, print_table, progress
+from kvstore.cli.shared.text import as_json, format_bytes
 from kvstore.protocol.model import DATABASE_COUNT
 
 if TYPE_CHECKING:

@@ -2,6 +2,11 @@
 
 from __future__ import annotations
 
+import subprocess
+import sys
+
+import pytest
+
 import kvstore
 from kvstore import unstable
 
@@ -25,3 +30,9 @@ def test_stable_names_are_frozen() -> None:
 
 def test_unstable_names_cannot_be_imported_from_kvstore() -> None:
     assert [name for name in unstable.__all__ if hasattr(kvstore, name)] == []
+
+
+@pytest.mark.parametrize("program", ["from kvstore import *; print(*dir())", "import kvstore; print(*dir(kvstore))"])
+def test_names_are_listed_before_their_first_use(program: str) -> None:
+    output = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True).stdout
+    assert set(output.split()) >= set(STABLE_NAMES.split())

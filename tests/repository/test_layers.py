@@ -45,7 +45,8 @@ KVSTORE_LAYERS = {
     "unstable": {"protocol", "client", "embedded"}
     | {"backup.authentication", "backup.key_file", "backup.times", "system.tls.certificates", "system.tls.https"}
     | {"system.files.disk", "system.files.private"},
-    "": {"protocol", "client", "embedded"},
+    "api": {"protocol", "client", "embedded"},
+    "": {"api", "client"},
 }
 COMMON_PACKAGES = {"shared", "contracts"}
 SERVICE_LAYERS = {

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import ast
 import io
 import os
 import re
@@ -231,19 +230,23 @@ def test_services_report_missing_dependencies(tmp_path: Path) -> None:
     assert "pip install --editable . --group shop" in result.stderr
 
 
-def test_get_command_does_not_import_the_server(tmp_path: Path) -> None:
-    """Unnecessary imports can double the time that `kvstore get` takes."""
+@pytest.mark.parametrize(
+    ("arguments", "unneeded"),
+    [
+        ("--help", "asyncio msgspec kvstore.cli.shared.options"),
+        ("get --help", "kvstore.client.client kvstore.protocol.codec"),
+        (
+            "get k --endpoints 127.0.0.1:1 --timeout 0.01",
+            "kvstore.api kvstore.backup kvstore.raft kvstore.server kvstore.state kvstore.client.sync "
+            "kvstore.client.queue.typed kvstore.cli.cluster kvstore.cli.nodes",
+        ),
+    ],
+)
+def test_command_imports_only_what_it_needs(tmp_path: Path, arguments: str, unneeded: str) -> None:
+    """Imports take nearly all the time of a short command."""
     result = run_without_extras(
-        """
-from kvstore.cli.main import run
-run(["get", "k", "--endpoints", "127.0.0.1:1", "--timeout", "0.01"])
-print([name for name in sys.modules if name.startswith("kvstore.")])
-""",
-        tmp_path,
+        f"from kvstore.cli.main import run\nprint(run({arguments.split()}), *sys.modules)", tmp_path
     )
-    loaded = ast.literal_eval(result.stdout)
-    assert not {part for name in loaded for part in name.split(".")[1:3]} & {"backup", "raft", "server", "state"}
-    assert {name for name in loaded if name.startswith("kvstore.cli.")} <= {
-        f"kvstore.cli.{name}"
-        for name in ("main", "data", "data.records", "shared", "shared.options", "shared.text", "data.txn_text")
-    }
+    code, *loaded = result.stdout.splitlines()[-1].split()
+    assert code == ("0" if "--help" in arguments else "3"), result.stderr
+    assert not set(loaded) & set(unneeded.split())

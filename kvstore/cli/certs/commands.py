@@ -17,7 +17,7 @@ from collections.abc import Callable, Sequence
 from datetime import UTC, datetime, timedelta
 from itertools import chain
 from pathlib import Path
-from typing import Any, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
 import click
 from cryptography import x509
@@ -34,8 +34,7 @@ from kvstore.cli.certs.authority import (
     new_authority,
 )
 from kvstore.cli.shared.options import AbsolutePath, Connection, Integer, connection_options, output_option
-from kvstore.cli.shared.text import echo, print_json, print_result, print_table
-from kvstore.client.client import Client
+from kvstore.cli.shared.output import echo, print_json, print_result, print_table
 from kvstore.client.transport.url import parse_cluster
 from kvstore.protocol.addresses import check_address, split_address
 from kvstore.protocol.errors import KvError, Refused, StartupError
@@ -45,6 +44,9 @@ from kvstore.system.files import disk
 from kvstore.system.files.private import make_private_directory, private_opener
 from kvstore.system.tls.transport import HANDSHAKE_TIMEOUT_S
 from kvstore.system.tls.x509 import BACKDATE_PERIOD_S, OWN_CA_PREFIX, infer_purpose
+
+if TYPE_CHECKING:
+    from kvstore.client.client import Client
 
 F = TypeVar("F", bound=Callable[..., Any])
 
@@ -529,6 +531,3 @@ def revoked(output: str, connection: Connection) -> None:
         print_table(
             ("name", "issued before"), [(name, f"{cutoff:%Y-%m-%d %H:%M:%S} UTC") for name, cutoff in times.items()]
         )
-
-
-COMMANDS: tuple[click.Command, ...] = (certs,)

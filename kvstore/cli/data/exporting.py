@@ -14,8 +14,9 @@ import click
 from kvstore.backup.take import atomic_write, sync_parent_directory
 from kvstore.cli.data.json_lines import Header, Trailer, encode_line, encode_record
 from kvstore.cli.shared.options import AbsolutePath, Connection, DataCommand, connection_options
+from kvstore.cli.shared.output import binary_output, echo, progress
 from kvstore.cli.shared.stores import data_dir_option, is_store, open_store
-from kvstore.cli.shared.text import binary_output, echo, progress, to_key
+from kvstore.cli.shared.text import to_key
 from kvstore.client.sync import SyncClient
 from kvstore.protocol.errors import AccessDenied, LeaseNotFound, RevisionCompacted
 from kvstore.protocol.keys import show_key
@@ -113,6 +114,3 @@ def _find_expiry(kv: SyncClient, lease: int) -> int:
                 "that may read all records"
             ) from None
     return time.time_ns() // 1_000_000 + remaining_ms
-
-
-COMMANDS: tuple[click.Command, ...] = (export,)

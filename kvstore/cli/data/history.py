@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+from typing import TYPE_CHECKING
 
 import click
 
@@ -15,19 +16,13 @@ from kvstore.cli.shared.options import (
     encoding_option,
     output_option,
 )
-from kvstore.cli.shared.text import (
-    as_json,
-    echo,
-    format_bytes,
-    format_key,
-    is_output_lost,
-    print_json,
-    print_result,
-    progress,
-)
-from kvstore.client.client import Client
+from kvstore.cli.shared.output import echo, is_output_lost, print_json, print_result, progress
+from kvstore.cli.shared.text import as_json, format_bytes, format_key
 from kvstore.protocol import model
 from kvstore.protocol.errors import Refused
+
+if TYPE_CHECKING:
+    from kvstore.client.client import Client
 
 
 @click.command(cls=DataCommand)
@@ -147,6 +142,3 @@ def _print_event(event: model.Event, encoding: str) -> None:
     if event.prev is not None:
         text += f"  (before: {format_bytes(event.prev.value, encoding)})"
     echo(text, prefix=f"{event.revision:>10}  {click.style(kind, fg=colour)}  ")
-
-
-COMMANDS: tuple[click.Command, ...] = (watch, compact)

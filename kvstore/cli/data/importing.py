@@ -14,8 +14,8 @@ import click
 
 from kvstore.cli.data.json_lines import Entry, bad_line, read_entries
 from kvstore.cli.shared.options import Connection, connection_options, output_option
+from kvstore.cli.shared.output import echo, print_result, progress
 from kvstore.cli.shared.stores import data_dir_option, is_store, open_store
-from kvstore.cli.shared.text import echo, print_result, progress
 from kvstore.client.bulk import BATCH_RECORDS_MAX, BulkLoad
 from kvstore.client.sync import SyncClient
 from kvstore.protocol.errors import KvError, OutcomeUnknown, RecordExists, Refused
@@ -205,6 +205,3 @@ def _to_put(entry: Entry) -> Put:
     remaining_ms = _remaining_ms(entry)
     ttl_ms = 0 if remaining_ms is None else min(max(remaining_ms, LEASE_TTL_MS_MIN), LEASE_TTL_MS_MAX)
     return Put(entry.key, entry.value, -ttl_ms)
-
-
-COMMANDS: tuple[click.Command, ...] = (import_,)

@@ -9,7 +9,8 @@ import click
 from kvstore import Client, IndexState, IndexStatus, KvError, OutcomeUnknown, Refused, key_bytes, show_key
 from kvstore.cli.data.records import EXIT_NOT_FOUND
 from kvstore.cli.shared.options import Connection, connection_options, output_option
-from kvstore.cli.shared.text import echo, print_json, print_result, print_table, progress, to_key
+from kvstore.cli.shared.output import echo, print_json, print_result, print_table, progress
+from kvstore.cli.shared.text import to_key
 from kvstore.client.index_building import steps
 from kvstore.protocol.model import SetIndex
 
@@ -110,6 +111,3 @@ def _to_row(index: IndexStatus) -> tuple[str, ...]:
     fields = ", ".join(field.name for field in index.spec.fields)
     state = index.state.name.lower() + (f", {index.done:,} records so far" if index.done else "")
     return show_key(index.prefix), index.name, fields, "yes" if index.spec.is_unique else "no", state
-
-
-COMMANDS: tuple[click.Command, ...] = (group,)

@@ -18,7 +18,8 @@ import msgspec
 from msgspec import Raw, Struct
 
 from kvstore.backup.times import format_time, parse_time
-from kvstore.cli.shared.text import escape_controls, escape_json, to_text
+from kvstore.cli.shared.output import escape_controls, escape_json
+from kvstore.cli.shared.text import to_text
 from kvstore.protocol.errors import Refused
 from kvstore.protocol.indexes import is_nested_deeper
 from kvstore.protocol.keys import parse_key, show_key

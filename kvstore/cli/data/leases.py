@@ -7,7 +7,8 @@ import time
 import click
 
 from kvstore.cli.shared.options import Connection, Integer, Number, connection_options, encoding_option, output_option
-from kvstore.cli.shared.text import as_json, check_output, echo, format_key, print_json, print_result
+from kvstore.cli.shared.output import check_output, echo, print_json, print_result
+from kvstore.cli.shared.text import as_json, format_key
 from kvstore.client.client import Client
 from kvstore.client.coordination.lease import keep_alive as keep_lease_alive
 from kvstore.protocol import model
@@ -133,6 +134,3 @@ def list_(output: str, connection: Connection) -> None:
     else:
         for lease in leases:
             echo(str(lease))
-
-
-COMMANDS: tuple[click.Command, ...] = (group,)

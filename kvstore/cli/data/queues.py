@@ -12,16 +12,8 @@ import click
 from kvstore import Client, DeadLetter, Key, Refused, TypedQueue, key_parts
 from kvstore.cli.data.records import EXIT_NOT_FOUND
 from kvstore.cli.shared.options import Connection, connection_options, output_option
-from kvstore.cli.shared.text import (
-    echo,
-    format_bytes,
-    is_output_lost,
-    print_json,
-    print_result,
-    progress,
-    to_key,
-    to_text,
-)
+from kvstore.cli.shared.output import echo, is_output_lost, print_json, print_result, progress
+from kvstore.cli.shared.text import format_bytes, to_key, to_text
 from kvstore.client.queue.typed import JobStatus
 from kvstore.client.queue.upgrade import move_old_jobs
 
@@ -238,6 +230,3 @@ def _format_time(time_ms: int) -> str:
         return f"{datetime.fromtimestamp(0, UTC) + timedelta(milliseconds=time_ms):%Y-%m-%d %H:%M:%S} UTC"
     except OverflowError:  # one forged record must not hide the others
         return f"{time_ms} ms since 1970"
-
-
-COMMANDS: tuple[click.Command, ...] = (group,)

@@ -4,11 +4,10 @@ from __future__ import annotations
 
 import shlex
 import sys
-from typing import BinaryIO
+from typing import TYPE_CHECKING, BinaryIO
 
 import click
 
-from kvstore.cli.data import txn_text
 from kvstore.cli.shared.options import (
     BYTES,
     Connection,
@@ -18,22 +17,14 @@ from kvstore.cli.shared.options import (
     encoding_option,
     output_option,
 )
-from kvstore.cli.shared.text import (
-    as_json,
-    echo,
-    format_bytes,
-    format_key,
-    print_json,
-    print_records,
-    print_result,
-    to_bytes,
-    to_key,
-    write_bytes,
-)
-from kvstore.client.client import Client
+from kvstore.cli.shared.output import echo, print_json, print_result, write_bytes
+from kvstore.cli.shared.text import as_json, format_bytes, format_key, print_records, to_bytes, to_key
 from kvstore.protocol import model
 from kvstore.protocol.errors import KvError, OutcomeUnknown, Refused
 from kvstore.protocol.model import key_after
+
+if TYPE_CHECKING:
+    from kvstore.client.client import Client
 
 EXIT_NOT_FOUND = 6
 
@@ -337,12 +328,54 @@ def _remaining_range(start: bytes, stop: bytes | None, after: bytes, reverse: bo
     return min(next_key, stop) if stop else next_key, stop
 
 
-@click.command(help=txn_text.HELP)
+@click.command()
 @click.argument("file", type=click.File("rb"), default="-")
 @encoding_option
 @output_option
 @connection_options
 def txn(file: BinaryIO, encoding: str, output: str, connection: Connection) -> None:
+    """Run several operations as one atomic transaction.
+
+    \b
+      kvstore txn order.json
+      kvstore txn < order.json
+
+    If all conditions in "compare" hold, the operations in "success" are applied; otherwise those in "failure" are.
+    Either all of them take effect, or none. This example takes one from stock and writes the order, if there is no such
+    order yet:
+
+    \b
+      {
+        "compare": [{"key": "order/7", "target": "version", "relation": "==", "operand": 0}],
+        "success": [
+          {"add":    {"key": "stock/42", "delta": -1, "min": 0}},
+          {"put":    {"key": "order/7", "value": "one"}}
+        ],
+        "failure": [{"range": {"start": "order/7"}}]
+      }
+
+    \b
+    The operations and their fields:
+      put      key, value, ttl, lease, prev
+      add      key, delta, min, max
+      append   prefix, value, ttl, lease
+      delete   start, end, prev
+      range    start, end, limit, revision, keys_only, count_only, reverse
+      txn      compare, success, failure
+
+    \b
+    A condition has these fields:
+      key, end   one key, or a range of keys
+      target     value, number, version, create_revision, mod_revision, lease or count
+      relation   ==, !=, < or >
+      operand    a value for the target "value", otherwise a number
+
+    Keys and values are strings, written as in the arguments and output of other commands, or {"base64": "…"}. A key
+    that is a tuple may also be a list: ["order", 7]. A UUID in such a list is {"uuid": "…"}.
+    Without "end", "start" is one key. An "end" of "" means no upper bound. "ttl" is in seconds.
+    """
+    from kvstore.cli.data import txn_text
+
     request = txn_text.parse(file.read(8 * model.REQUEST_BYTES_MAX), encoding)
 
     async def commit(client: Client) -> model.TxnResult:
@@ -367,6 +400,3 @@ def parse_range(key: str | None, end: str | None, prefix: bool, encoding: str) -
             raise click.UsageError("END and --prefix are mutually exclusive")
         return start, model.prefix_end(start)
     return start, None if end is None else to_key(end, encoding)
-
-
-COMMANDS: tuple[click.Command, ...] = (get, put, add, delete, range_, txn)

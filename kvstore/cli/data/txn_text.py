@@ -15,47 +15,6 @@ from kvstore.cli.shared.text import as_json, format_bytes, format_key, to_bytes,
 from kvstore.client.checks.arguments import resolve_lease
 from kvstore.protocol import model
 
-HELP = """Run several operations as one atomic transaction.
-
-\b
-  kvstore txn order.json
-  kvstore txn < order.json
-
-If all conditions in "compare" hold, the operations in "success" are applied; otherwise those in "failure" are.
-Either all of them take effect, or none. This example takes one from stock and writes the order, if there is no such
-order yet:
-
-\b
-  {
-    "compare": [{"key": "order/7", "target": "version", "relation": "==", "operand": 0}],
-    "success": [
-      {"add":    {"key": "stock/42", "delta": -1, "min": 0}},
-      {"put":    {"key": "order/7", "value": "one"}}
-    ],
-    "failure": [{"range": {"start": "order/7"}}]
-  }
-
-\b
-The operations and their fields:
-  put      key, value, ttl, lease, prev
-  add      key, delta, min, max
-  append   prefix, value, ttl, lease
-  delete   start, end, prev
-  range    start, end, limit, revision, keys_only, count_only, reverse
-  txn      compare, success, failure
-
-\b
-A condition has these fields:
-  key, end   one key, or a range of keys
-  target     value, number, version, create_revision, mod_revision, lease or count
-  relation   ==, !=, < or >
-  operand    a value for the target "value", otherwise a number
-
-Keys and values are strings, written as in the arguments and output of other commands, or {"base64": "…"}. A key that
-is a tuple may also be a list: ["order", 7]. A UUID in such a list is {"uuid": "…"}.
-Without "end", "start" is one key. An "end" of "" means no upper bound. "ttl" is in seconds.
-"""
-
 
 class Base64(Struct, forbid_unknown_fields=True):
     base64: str

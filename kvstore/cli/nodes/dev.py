@@ -35,7 +35,7 @@ from kvstore.cli.nodes.dev_members import (
     port_offset,
 )
 from kvstore.cli.shared.dev_cluster import CLUSTER_FILE, LOCK_FILE, DevCluster, DevNode, is_locked
-from kvstore.cli.shared.text import STARTUP, OutputLost, check_output, echo
+from kvstore.cli.shared.output import STARTUP, OutputLost, check_output, echo
 from kvstore.client.transport.url import URL_VARIABLES
 from kvstore.protocol import defaults
 from kvstore.protocol.errors import KvError, StartupError

@@ -9,21 +9,23 @@ import re
 from collections import deque
 from collections.abc import Awaitable, Callable
 from pathlib import Path
-from typing import Any, ClassVar, TypeVar
+from typing import TYPE_CHECKING, Any, ClassVar, TypeVar
 
 import click
 from click.core import ParameterSource
 
-import kvstore
 from kvstore.client.checks.arguments import TIMEOUT_MAX_S
-from kvstore.client.client import Client
-from kvstore.client.transport.url import URL_VARIABLES
+from kvstore.client.transport.url import URL_VARIABLES, parse_cluster
 from kvstore.protocol import defaults
 from kvstore.protocol.errors import Refused, StartupError
 from kvstore.protocol.model import INT64_MAX, INT64_MIN
 from kvstore.system.files.paths import absolute_path
 
+if TYPE_CHECKING:
+    from kvstore.client.client import Client
+
 T = TypeVar("T")
+C = TypeVar("C", bound="Client")
 F = TypeVar("F", bound=Callable[..., Any])
 
 REDIS_ADDRESS = "127.0.0.1:6379"
@@ -191,8 +193,23 @@ class Connection:
         self.timeout_s = timeout_s
 
     def client(self) -> Client:
+        """Return an asyncio client. `kvstore.connect` would also load the blocking client and the embedded store."""
+        from kvstore.client.client import Client
+
+        return self.client_of_class(Client)
+
+    def client_of_class(self, client_class: type[C]) -> C:
+        from kvstore.client.transport.tls import create_client_tls
+
         try:
-            return kvstore.connect(self.endpoints, timeout_s=self.timeout_s)
+            cluster = parse_cluster(self.endpoints)
+            return client_class(
+                cluster.addresses,
+                timeout_s=self.timeout_s,
+                cluster_file=cluster.cluster_file,
+                credentials=cluster.credentials,
+                tls=create_client_tls(cluster),
+            )
         except ValueError as error:
             raise click.UsageError(f"--endpoints: {error}") from None
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-from typing import cast
 
 import click
 
@@ -26,7 +25,7 @@ def is_store(directory: str) -> bool:
 def open_store(connection: Connection, data_dir: str | None) -> DualClient:
     """Return the client to open with `with`. A missing embedded store is then created."""
     if data_dir is None:
-        return cast(DualClient, connection.client())
+        return connection.client_of_class(DualClient)
     if is_given("endpoints") or is_given("dev"):
         raise click.UsageError("--data-dir cannot be used with --endpoints or --dev")
     return kvstore.open_embedded(data_dir, timeout_s=connection.timeout_s)

@@ -190,7 +190,7 @@ def test_disk_failure_is_reported_without_traceback(
 
 
 def test_help_explains_exit_codes(capsys: pytest.CaptureFixture[str]) -> None:
-    for subcommand in command.COMMANDS:
+    for subcommand in (command.backup, command.restore, command.verify, command.inspect, command.recover):
         assert run([str(subcommand.name), "--help"]) == 0
         stdout = capsys.readouterr().out
         assert "Exit code 0:" in stdout, subcommand.name

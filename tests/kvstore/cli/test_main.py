@@ -6,7 +6,6 @@ import asyncio
 import json
 import os
 import signal
-from importlib import metadata
 from pathlib import Path
 from typing import cast
 
@@ -14,6 +13,7 @@ import click
 import msgspec
 import pytest
 
+import kvstore
 from bench.rig.patience import PATIENCE_S
 from kvstore.cli import cluster, main
 from kvstore.cli.data import locks, txn_text
@@ -310,17 +310,9 @@ def test_hint_matches_the_error_code(capsys: pytest.CaptureFixture[str], code: s
     assert ("--timeout" in stderr) == (code == "no_leader"), "only the no_leader hint should suggest --timeout"
 
 
-def test_version_is_printed_even_if_package_is_not_installed(
-    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
-) -> None:
-    def raise_not_found(name: str) -> str:
-        raise metadata.PackageNotFoundError(name)
-
-    monkeypatch.setattr(metadata, "version", {"kvstore-raft": "1.2.3"}.get)
+def test_version_is_printed(capsys: pytest.CaptureFixture[str]) -> None:
     assert run(["--version"]) == 0
-    monkeypatch.setattr(metadata, "version", raise_not_found)
-    assert run(["--version"]) == 0
-    assert capsys.readouterr() == ("kvstore 1.2.3\nkvstore (running from source, not installed)\n", "")
+    assert capsys.readouterr() == (f"kvstore {kvstore.__version__}\n", "")
 
 
 def test_status_flags_wrong_node_at_a_member_address() -> None:

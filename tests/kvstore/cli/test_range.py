@@ -18,7 +18,8 @@ from kvstore import Client, Position, key_bytes, show_key
 from kvstore.cli.data import txn_text
 from kvstore.cli.main import run
 from kvstore.cli.shared.options import Connection
-from kvstore.cli.shared.text import as_json, escape_controls, format_key, to_key
+from kvstore.cli.shared.output import escape_controls
+from kvstore.cli.shared.text import as_json, format_key, to_key
 from kvstore.protocol import model
 
 KEYS = ["a/1", "a/2 'b' c", "a/3", "a/4"]

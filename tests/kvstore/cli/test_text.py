@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import importlib
 import json
 import os
 import re
@@ -11,16 +10,16 @@ import shutil
 import subprocess
 import sys
 from pathlib import Path
-from typing import Any
 
 import click
 import msgspec
 import pytest
 
 from kvstore.cli import cluster
-from kvstore.cli.main import MODULES, cli, run, show_error
+from kvstore.cli.main import COMMANDS, cli, run, show_error
 from kvstore.cli.shared.options import Connection
-from kvstore.cli.shared.text import echo, escape_controls, print_json, print_records, print_table, progress
+from kvstore.cli.shared.output import echo, escape_controls, print_json, print_table, progress
+from kvstore.cli.shared.text import print_records
 from kvstore.protocol import model
 from kvstore.protocol.errors import Refused
 
@@ -166,15 +165,16 @@ def test_unwritable_stdout_exits_without_traceback(target: str | None, code: int
     assert "Exception" not in result.stderr
 
 
-def test_only_the_text_module_prints_directly() -> None:
+def test_only_the_output_module_prints_directly() -> None:
     for path in Path(cluster.__file__).parent.rglob("*.py"):
-        if path.name != "text.py":
+        if path.name != "output.py":
             assert not re.search(r"click\.echo|\bprint\(|stdout\.(write|buffer)", path.read_text()), path.name
 
 
-def test_module_table_matches_the_commands_of_each_module() -> None:
-    context: Any = click.Context(cli)
-    commands = [cli.get_command(context, name) for name in cli.list_commands(context)]
-    assert None not in commands
-    for module, names in MODULES.items():
-        assert tuple(command.name for command in importlib.import_module(f"kvstore.cli.{module}").COMMANDS) == names
+def test_help_lists_each_command_under_its_own_name_and_summary() -> None:
+    context = click.Context(cli)
+    loaded = click.Group(commands=[cli.get_command(context, name) for name in COMMANDS])
+    expected, actual = context.make_formatter(), context.make_formatter()
+    loaded.format_commands(context, expected)
+    cli.format_commands(context, actual)
+    assert actual.getvalue() == expected.getvalue()

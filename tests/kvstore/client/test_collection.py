@@ -243,7 +243,7 @@ def test_blocking_classes_have_same_methods(name: str) -> None:
             if not method_name.startswith("_")
         }
 
-    classes = vars(kvstore) | vars(unstable)
+    classes = dict(inspect.getmembers(kvstore)) | vars(unstable)
     assert signatures(classes[f"Sync{name}"]) == signatures(classes[name])
 
 
