@@ -823,12 +823,16 @@ class ReadView(Overlay):
     def scan(
         self, start: bytes, end: bytes, reverse: bool = False, pending: dict[bytes, bytes | None] | None = None
     ) -> Pairs:
+        return chain.from_iterable(self._start_scan(start, end, reverse))  # cheaper for each pair than `yield from`
+
+    def _start_scan(self, start: bytes, end: bytes, reverse: bool) -> Iterator[Pairs]:
+        """Yield the one scan that suits the store's revision when the first pair is needed."""
         self.budget.work.spend(_REVERSE_SEEK_COST_US if reverse else _SEEK_COST_US)
         base = self._base  # nothing pauses between here and the scan's first step, which pins its snapshot
         if base.revision == self.revision:
-            yield from base.scan(start, end, reverse)
+            yield base.scan(start, end, reverse)
         else:
-            yield from base.scan_at(start, end, self.revision, reverse)
+            yield base.scan_at(start, end, self.revision, reverse)
 
 
 def _merge_changes(base: Pairs, changed: dict[bytes, bytes | None], reverse: bool, budget: Budget) -> Pairs:

@@ -9,7 +9,7 @@ Within a write, error messages are replicated state. Rewording one requires a ne
 from __future__ import annotations
 
 from collections.abc import Callable
-from itertools import chain
+from itertools import chain, islice
 from typing import NamedTuple
 
 from kvstore.protocol import codec, model
@@ -184,18 +184,25 @@ def read_range(view: Overlay, request: Range, pending: Pending | None, *, counts
 def _count_range(revision: int, budget: Budget, pairs: Pairs, may_truncate: bool) -> RangeResult:
     count = 0
     size_bytes = 0
+    paced_us = 0
     last = b""
     count_max, bytes_max = budget.remaining
+    check_bytes = 0  # the limits and the time slice are checked only once `size_bytes` exceeds this
     for key, packed in pairs:
         size_bytes += len(key) + len(packed)
-        if count == count_max or size_bytes > bytes_max:
-            if not count or not may_truncate:
-                raise budget.scan_limit_error(count + 1, size_bytes)
-            budget.count_scanned(count, min(size_bytes, bytes_max))
-            return RangeResult(revision, (Record(last, b"", 0, 0, 0),), count, True)
+        if size_bytes > check_bytes:
+            if count == count_max or size_bytes > bytes_max:
+                if not count or not may_truncate:
+                    raise budget.scan_limit_error(count + 1, size_bytes)
+                budget.count_scanned(count, min(size_bytes, bytes_max))
+                return RangeResult(revision, (Record(last, b"", 0, 0, 0),), count, True)
+            # Each pair is larger than a header, so the first pair over `count_max` is checked too.
+            check_bytes = min(bytes_max, size_bytes + min(_PACE_INTERVAL_BYTES, (count_max - count) * HEADER_BYTES))
+            work_us = count + size_bytes // BYTES_PER_US
+            pace(work_us - paced_us)
+            paced_us = work_us
         count += 1
         last = key
-        pace(1 + len(packed) // BYTES_PER_US)
     budget.count_scanned(count, size_bytes)
     return RangeResult(revision, (), count)
 
@@ -239,19 +246,19 @@ def fill_page(request: Range, pairs: Pairs, records_max: int, bytes_max: int) ->
     size_max = model.RESULT_BYTES_MAX
     scanned_bytes = 0
     next_pace_bytes = _PACE_INTERVAL_BYTES
-    for key, packed in pairs:
-        if len(records) == count_max:
-            return _Page(tuple(records), scanned_bytes, (key, packed), count_max != limit)
-        record = unpack_record(key, packed, keys_only)
-        size_bytes += len(key) + len(record.value) + RECORD_OVERHEAD_BYTES
+    for key, packed in islice(pairs, count_max):
+        value = b"" if keys_only else packed[HEADER_BYTES:]
+        size_bytes += len(key) + len(value) + RECORD_OVERHEAD_BYTES
         scanned_bytes += len(key) + len(packed)
         if (size_bytes > size_max or scanned_bytes > bytes_max) and records:
             return _Page(tuple(records), scanned_bytes - len(key) - len(packed), (key, packed), True)
-        records.append(record)
+        _, create_revision, mod_revision, version, lease = unpack_header(packed)  # `unpack_record`, inlined
+        records.append(Record(key, value, create_revision, mod_revision, version, lease))
         if scanned_bytes > next_pace_bytes:
             next_pace_bytes = scanned_bytes + _PACE_INTERVAL_BYTES
             pace(_PACE_INTERVAL_US)
-    return _Page(tuple(records), scanned_bytes)
+    following = next(pairs, None)
+    return _Page(tuple(records), scanned_bytes, following, following is not None and count_max != limit)
 
 
 def _sorted_range(revision: int, request: Range, budget: Budget, pairs: Pairs, may_truncate: bool) -> RangeResult:

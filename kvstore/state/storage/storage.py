@@ -153,6 +153,9 @@ _COMPACTION_BYTES_MAX = 512 * 1024 * 1024
 # How many tombstones and old values a scan step skips before consulting the gap cache. A single hot key must not
 # trigger this: RocksDB skips up to 2 * 8 of its values and seeks past the rest.
 _SCAN_SKIP_LIMIT = 24
+# After this many consecutive keys, a scan opens an iterator that takes one call per pair instead of three. Opening it
+# costs about as much as it saves on this many keys.
+_LONG_RUN_KEYS = 128
 # Probe the gaps around one in this many keys that are deleted or put into a gap, at about 30 us each. This finds gaps
 # before the first scan, even on followers, and evicts gaps without tombstones.
 _PROBE_INTERVAL = 256
@@ -291,6 +294,19 @@ def _is_damage(error: Exception, *, is_read: bool) -> bool:
     """Return whether an error reports corruption, or a read failure that is not due to resource exhaustion."""
     text = str(error)
     return "Corruption" in text or (is_read and type(error) is Exception and errno_from_message(text) == errno.EIO)
+
+
+def _scan_options(end: bytes | None, skipped_max: int) -> ReadOptions:
+    """Return the options for an iterator over the keys below `end`. A `skipped_max` of 0 means no skip limit.
+
+    The caller must keep a reference to `end` for as long as it uses the iterator. rocksdict gives RocksDB a pointer
+    into that object and neither copies nor retains it, so RocksDB would read a temporary bound from freed memory.
+    """
+    options = ReadOptions()
+    if end is not None:
+        options.set_iterate_upper_bound(end)
+    options.set_max_skippable_internal_keys(skipped_max)
+    return options
 
 
 def _hit_skip_limit(cursor: Any) -> bool:
@@ -531,16 +547,8 @@ class RocksStorage:
         return self._scan_down(begin, end) if reverse else self._scan_up(begin, end)
 
     def _cursor(self, end: bytes | None, skipped_max: int = 0) -> Any:
-        """Return an iterator over the keys below `end`. A `skipped_max` of 0 means no skip limit.
-
-        The caller must keep a reference to `end` for as long as it uses the iterator. rocksdict gives RocksDB a pointer
-        into that object and neither copies nor retains it, so RocksDB would read a temporary bound from freed memory.
-        """
-        options = ReadOptions()
-        if end is not None:
-            options.set_iterate_upper_bound(end)
-        options.set_max_skippable_internal_keys(skipped_max)
-        return self._db.iter(options)
+        """Return an iterator over the keys below `end`, which the caller must keep alive (`_scan_options`)."""
+        return self._db.iter(_scan_options(end, skipped_max))
 
     def _scan_up(self, begin: bytes, end: bytes, include_staged: bool = False) -> Iterator[Pair]:
         if self._undo is not None and not include_staged:
@@ -573,11 +581,20 @@ class RocksStorage:
                     return
                 cursor.seek(position)
                 last = None
+                steps = 0
                 while (key := get_key()) is not None:
-                    yield key, get_value()
+                    pair = key, get_value()
+                    yield pair
                     last = key
                     if key in edges:
                         jumps += 1
+                        break
+                    steps += 1
+                    if steps == _LONG_RUN_KEYS and snapshot is self._snapshot:
+                        # This iterator hides why it stops, so the cursor continues from there, and meets any error.
+                        for pair in self._db.items(False, key + b"\0", _scan_options(end, _SCAN_SKIP_LIMIT)):
+                            yield pair
+                        key = pair[0]
                         break
                     step()
                 else:
@@ -586,11 +603,11 @@ class RocksStorage:
                     if last is not None:
                         position = last + b"\0"
                         self._record_edge(last)
-                    pair = self._search_up(snapshot, position, end)
-                    if pair is None:
+                    found = self._search_up(snapshot, position, end)
+                    if found is None:
                         return
-                    yield pair
-                    key = pair[0]
+                    yield found
+                    key = found[0]
                 position = key + b"\0"
         except Exception as error:
             raise self._wrap_error("scanning", error) from error

@@ -126,6 +126,20 @@ def test_page_is_truncated_when_budget_runs_out(store: Store, limits: Any, limit
     assert error_code(store.txn(PAGE_REQUEST)) == "range_too_large"
 
 
+@pytest.mark.parametrize(
+    "page",
+    [
+        model.ReadPage(b"", b""),
+        model.ReadPage(b"2", b"5", 3),
+        model.ReadPage(b"", b"", 3, 1, keys_only=True, reverse=True),
+    ],
+)
+def test_read_page_returns_same_records_as_range_without_counting_ahead(store: Store, page: model.ReadPage) -> None:
+    store.execute(Delete(b"8"))
+    counted = store.read(page.as_range())
+    assert store.read(page) == RangeResult(2, counted.records, len(counted.records), counted.more)
+
+
 def test_ranges_in_transaction_share_count_ahead_limit(store: Store, limits: Any) -> None:
     limits(COUNT_AHEAD_MAX=4)
     page = Range(b"0", b"", limit=2)

@@ -156,6 +156,7 @@ def test_gap_tracking_does_not_change_scan_results(
     monkeypatch.setattr(storage, "_SCAN_SKIP_LIMIT", rng.choice([1, 3]))
     monkeypatch.setattr(storage, "_PROBE_INTERVAL", rng.choice([1, 5, 1000]))
     monkeypatch.setattr(storage, "_PROBE_SKIP_LIMIT", 4)
+    monkeypatch.setattr(storage, "_LONG_RUN_KEYS", [1, 2, 5][seed % 3])
     monkeypatch.setattr(storage, "_MULTI_MARK_SKIP_LIMIT", 2)
     monkeypatch.setattr(tombstones, "MARK_EVERY", 4)
     monkeypatch.setattr(tombstones, "RECENT_MAX", [1000, 10, 1000][seed % 3])
