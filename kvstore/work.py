@@ -24,6 +24,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterable, Iterator
 from heapq import merge
 from itertools import chain, islice
+from operator import is_
 from typing import Any, TypeVar
 
 from greenlet import getcurrent, greenlet
@@ -151,7 +152,11 @@ def _sorted(
         run = items[start : start + _SORT_RUN_ITEMS]
         charge(len(run) // 2)
         runs.append(sorted(run, key=key, reverse=reverse))
-    return list(chain.from_iterable(_charged_batches(iter(merge(*runs, key=key, reverse=reverse)), 2, charge)))
+    # Items often arrive in order, such as the keys of a deleted range. Their runs need no merging.
+    ends = [item for run in runs for item in (run[0], run[-1])]
+    is_in_order = all(map(is_, ends, sorted(ends, key=key, reverse=reverse)))
+    merged = chain.from_iterable(runs) if is_in_order else iter(merge(*runs, key=key, reverse=reverse))
+    return list(chain.from_iterable(_charged_batches(merged, 2, charge)))
 
 
 _PAUSED = object()

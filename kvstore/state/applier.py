@@ -258,7 +258,7 @@ class Applier:
         epochs, records_bytes = records.prepare(view, batch, log_time_ms)
         command_state = self._extension.state_after(view, state.position, clocks, log_time_ms)
         checksum = self._checksum_after(view, responses, (log_time_ms, records_bytes, members, command_state))
-        state.storage.stage_large_batch(batch)
+        state.storage.stage_large_batch(batch, view.get_stored)
         replaced_bytes = epochs[-1].size_bytes
         if epochs[-1].id == records.epochs[-1].id:
             replaced_bytes -= records.epochs[-1].size_bytes

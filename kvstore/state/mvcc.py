@@ -476,6 +476,8 @@ class Records:
         started_ms = epoch.started_ms if epoch.batches else log_time_ms
 
         put = batch.put
+        encoded = layout.encode((FORMAT, log_time_ms, events, overlay.checksum))
+        put(HISTORY + pack_u64(first_revision), encoded)  # first, so that a range deletion's batch is in key order
         epoch_prefix = replaced_prefix(epoch.id)
         size_bytes = 0
         changes: Iterable[tuple[bytes, Change]] = overlay.changes.items()
@@ -502,8 +504,6 @@ class Records:
             if first != change.revision:
                 entry = epoch_prefix + escape(key) + TERMINATOR + pack_u64(first)
                 put(entry, pack_version_header(FORMAT, WITHIN_BATCH, change.revision))
-        encoded = layout.encode((FORMAT, log_time_ms, events, overlay.checksum))
-        put(HISTORY + pack_u64(first_revision), encoded)
         updated = Epoch(
             epoch.id,
             epoch.first_revision,
@@ -744,6 +744,11 @@ class Overlay:
         if len(keys) > 1 and self.revision == self._base.revision:
             return self._base.get_uncached(keys)
         return list(map(self.get, keys))
+
+    def get_stored(self, storage_keys: list[bytes]) -> list[bytes | None]:
+        """Return what the storage holds under keys that `Records.prepare` changes. Keys of the history are all new."""
+        changes = self.changes
+        return [changes[key[1:]].before if key[:1] == CURRENT else None for key in storage_keys]
 
     def get_at(self, key: bytes, revision: int) -> bytes | None:
         if revision <= self._base_revision:

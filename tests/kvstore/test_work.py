@@ -57,9 +57,10 @@ def low_work_limit(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.parametrize("reverse", [False, True])
-def test_sliced_sort_is_stable(reverse: bool) -> None:
+@pytest.mark.parametrize("is_ascending", [False, True])
+def test_sliced_sort_is_stable(reverse: bool, is_ascending: bool) -> None:
     rng = Random(1)
-    items = [(rng.randrange(100), index) for index in range(20_000)]
+    items = [(index // 100 if is_ascending else rng.randrange(100), index) for index in range(20_000)]
     result, pauses = run_sliced(lambda: Work().sorted(items, lambda item: item[0], reverse))
     assert result == sorted(items, key=lambda item: item[0], reverse=reverse)
     assert pauses > 5

@@ -89,12 +89,21 @@ class Gaps:
     def deleted(self, keys: Sequence[bytes]) -> None:
         """Extend the gaps adjacent to deleted keys. Other deletions are ignored, as most leave isolated tombstones."""
         bounds = self._bounds
+        low = high = b""  # a run of deleted keys and the gaps between them, which is added in one step
         for key in keys[:TRACKED_KEYS_MAX]:
             index = bisect_right(bounds, key)
-            if not index & 1 and (
-                (index and bounds[index - 1] == key) or (index < len(bounds) and bounds[index] == key + b"\0")
-            ):
-                self.add(key, key + b"\0")
+            if index & 1:
+                continue
+            after = key + b"\0"
+            if index < len(bounds) and bounds[index] == after:
+                after = bounds[index + 1]
+            elif key != high and not (index and bounds[index - 1] == key):
+                continue
+            if key != high:
+                self.add(low, high)
+                low = key
+            high = after
+        self.add(low, high)
 
     def put(self, keys: Collection[bytes]) -> list[bytes]:
         """Split gaps around newly written keys, and return the keys that fell inside a gap."""

@@ -16,7 +16,8 @@ from __future__ import annotations
 import errno
 import math
 from collections.abc import Callable, Iterator
-from itertools import chain, groupby, islice
+from itertools import chain, filterfalse, groupby, islice
+from operator import itemgetter
 from typing import Any, Protocol
 
 from rocksdict import (
@@ -47,6 +48,8 @@ from kvstore.system.files.disk import flush_drive_cache
 from kvstore.system.manifest import check_exists, check_manifest, single_table
 from kvstore.system.shortage import errno_from_message, is_io_error
 from kvstore.work import pace, paced_sorted
+
+GetMany = Callable[[list[bytes]], list[bytes | None]]
 
 
 class StorageFailed(OSError):
@@ -81,8 +84,10 @@ class Storage(Protocol):
 
     def batch(self) -> Batch: ...
 
-    def stage_large_batch(self, batch: Any) -> None:
+    def stage_large_batch(self, batch: Any, get_stored: GetMany) -> None:
         """Write most of a large batch ahead of time, in steps that may pause. Raises `StorageFailed`.
+
+        `get_stored` must answer like `get_many` for the batch's keys. The caller knows them without reading the disk.
 
         Staged changes are invisible, and are rolled back after a crash, until the batch is passed to `write`. No other
         batch may be written in between. If staging is interrupted, the storage can only be read and closed.
@@ -327,12 +332,11 @@ def _seek_below(cursor: Any, key: bytes) -> None:
 
 
 class _RocksBatch:
-    """A write batch that tracks its keys. Puts are buffered in a dict until `to_native`, to avoid Python calls."""
+    """A write batch that tracks its keys. Puts go straight into a dict, to avoid Python calls."""
 
-    __slots__ = ("_native", "deleted", "put", "ranges", "written")
+    __slots__ = ("deleted", "put", "ranges", "written")
 
     def __init__(self) -> None:
-        self._native = WriteBatch(raw_mode=True)
         self.written: dict[bytes, bytes] = {}
         self.put = self.written.__setitem__
         self.deleted: list[bytes] = []
@@ -340,35 +344,37 @@ class _RocksBatch:
 
     def delete(self, key: bytes, /) -> None:
         self.written.pop(key, None)
-        self._native.delete(key)
         self.deleted.append(key)
 
     def delete_range(self, begin: bytes, end: bytes, /) -> None:
         for key in [key for key in self.written if begin <= key < end]:
             del self.written[key]
-        self._native.delete_range(begin, end)
         self.ranges.append((begin, end))
 
-    def drain_steps(self) -> Iterator[dict[bytes, bytes | None]]:
-        """Remove the single-key changes from this batch, and yield them in sorted chunks, with None for deletions.
+    def drain_steps(self) -> Iterator[tuple[list[bytes], _RocksBatch]]:
+        """Move the single-key changes into smaller batches, and yield each with its sorted keys.
 
-        Keys inside deleted ranges stay in the batch, because they must be written after the range deletes. May pause.
+        Keys inside deleted ranges stay in this batch, because they must be written after the range deletes. May pause.
         """
         written = self.written
         ranges = self.ranges
-        keys = (key for key, _ in groupby(paced_sorted(chain(written, self.deleted))))
-        if ranges:
-            keys = (key for key in keys if not any(begin <= key < end for begin, end in ranges))
-        self._native = WriteBatch(raw_mode=True)
+        keys = map(itemgetter(0), groupby(paced_sorted(chain(written, self.deleted))))
+        remaining = (key for key in keys if not any(begin <= key < end for begin, end in ranges)) if ranges else keys
         self.deleted = []
-        for begin, end in ranges:
-            self._native.delete_range(begin, end)
-        while step := {key: written.pop(key, None) for key in islice(keys, _STEP_KEYS)}:
-            yield step
+        while step_keys := list(islice(remaining, _STEP_KEYS)):
+            step = _RocksBatch()
+            step.deleted += filterfalse(written.__contains__, step_keys)
+            step.written.update({key: written.pop(key) for key in step_keys if key in written})
+            yield step_keys, step
 
     def to_native(self) -> WriteBatch:
         """Build the RocksDB `WriteBatch`. May pause if the batch is large."""
-        put = self._native.put
+        native = WriteBatch(raw_mode=True)
+        for key in self.deleted:
+            native.delete(key)
+        for begin, end in self.ranges:
+            native.delete_range(begin, end)
+        put = native.put
         written = self.written
         if len(written) <= _SMALL_BATCH_KEYS and sum(map(len, written.values())) <= _SMALL_BATCH_BYTES:
             keys = sorted(written)  # RocksDB starts each insert from the position of the previous key
@@ -378,7 +384,7 @@ class _RocksBatch:
                 put(key, value)
                 pace(1 + len(value) // 1024)
             pace(4 * len(written))  # the write cannot pause, so start a long one in a new time slice
-        return self._native
+        return native
 
 
 def _build_batch(changes: dict[bytes, bytes | None]) -> _RocksBatch:
@@ -805,19 +811,15 @@ class RocksStorage:
     def batch(self) -> _RocksBatch:
         return _RocksBatch()
 
-    def stage_large_batch(self, batch: _RocksBatch) -> None:
+    def stage_large_batch(self, batch: _RocksBatch, get_stored: GetMany) -> None:
         if len(batch.written) + len(batch.deleted) <= UNSTAGED_KEYS_MAX:
             return
-        for changes in batch.drain_steps():
-            try:
-                old = dict(zip(changes, self._db.get(list(changes)), strict=True))
-            except Exception as error:
-                raise self._wrap_error("reading", error) from error
-            step = _build_batch(changes)
+        for keys, step in batch.drain_steps():
+            old = dict(zip(keys, get_stored(keys), strict=True))
             native, undo = step.to_native(), self._ensure_undo()
             native.put(_undo_key(undo.steps), encoded := undo.add(old))
             self._write(step, native)
-            pace(_STEP_US_PER_KEY * len(changes) + len(encoded) // 256)
+            pace(_STEP_US_PER_KEY * len(keys) + len(encoded) // 256)
 
     def write(self, batch: _RocksBatch) -> None:
         native = batch.to_native()

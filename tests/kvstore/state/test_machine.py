@@ -58,6 +58,22 @@ def test_machine_implements_raft_state_machine_protocol(node: Node) -> None:
     assert (NOOP, DATA, MEMBERS) == (EntryKind.NOOP, EntryKind.DATA, EntryKind.MEMBERS)
 
 
+def test_entry_knows_the_stored_values_that_it_replaces(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A staged batch is rolled back to these values after a crash."""
+    checked: list[bytes] = []
+
+    def check(storage: Any, batch: Any, get_stored: Any) -> None:
+        keys = [step[0] for step in batch.steps if len(step) == 2]
+        assert get_stored(keys) == storage.get_many(keys)
+        checked.extend(keys)
+
+    monkeypatch.setattr(type(node.machine.state.storage), "stage_large_batch", check)
+    for _ in range(2):
+        node.apply(Put(b"a", b"1"), Add(b"a", 1), Put(b"b", b""), Delete(b"b"), Put(b"c", b""))
+        node.apply(Delete(b"", end=b""), Put(b"a", b"3"), Compact(node.machine.revision))
+    assert {key[:1] for key in checked} == {layout.CURRENT, layout.REPLACED, layout.HISTORY}
+
+
 def test_position_advances_with_every_entry(node: Node) -> None:
     assert (node.machine.applied_term, node.machine.previous_term, node.machine.revision) == (0, 0, 0)
     assert node.machine.apply(1, 4, NOOP, b"\x01") == []

@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 from kvstore.protocol.errors import StartupError
-from kvstore.state.storage.storage import StorageFailed
+from kvstore.state.storage.storage import GetMany, StorageFailed
 
 
 class MemoryBatch:
@@ -83,7 +83,7 @@ class BaseMemoryStorage:
             in_range.reverse()
         return zip(in_range, list(map(values.__getitem__, in_range)), strict=True)
 
-    def stage_large_batch(self, batch: MemoryBatch) -> None:
+    def stage_large_batch(self, batch: MemoryBatch, get_stored: GetMany) -> None:
         """Do nothing, because staging is invisible to readers."""
 
     def batch(self) -> MemoryBatch:

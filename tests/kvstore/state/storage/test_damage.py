@@ -100,7 +100,7 @@ def test_state_with_damaged_undo_record_is_not_opened(
     with closing(RocksStorage(str(tmp_path))) as storage:
         batch = storage.batch()
         batch.put(b"staged key", b"")
-        storage.stage_large_batch(batch)
+        storage.stage_large_batch(batch, storage.get_many)
         storage.flush()
     (table,) = tmp_path.glob("*.sst")
     table.write_bytes(table.read_bytes().replace(b"staged key", b"staged kez", 1))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from contextlib import closing
+from functools import partial
 from pathlib import Path
 from random import Random
 
@@ -46,7 +47,7 @@ def test_partial_batch_is_invisible_and_rolled_back_after_crash(
                     batch.put(key, state.setdefault(key, b"%d" % iteration))
             slices = Slices()
             scans = []
-            slices.start(lambda: storage.stage_large_batch(batch))  # noqa: B023  # finishes within this iteration
+            slices.start(partial(storage.stage_large_batch, batch, storage.get_many))
             while slices.is_paused:
                 _assert_contents(storage, before)
                 scan = storage.scan(b"", b"\xff")
