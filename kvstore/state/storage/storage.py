@@ -142,6 +142,8 @@ _INDEX_RESTART_INTERVAL = 16
 _BLOCK_CACHE_BYTES = 64 * 1024 * 1024
 _BLOOM_BITS_PER_KEY = 10
 _OPEN_FILES_MAX = 512
+# Opening a database loads only its first 16 tables, and starting RocksDB's default of 16 threads takes longer.
+_OPENING_THREADS = 1
 # The number of level 0 files (about 30 MiB each) that triggers a compaction. Each compaction rewrites the whole next
 # level (up to 256 MiB), so doubling RocksDB's default halves that work. Reads check more filters, at no measurable
 # cost. RocksDB throttles writes at 20 files.
@@ -242,6 +244,7 @@ def _options(open_files_max: int) -> Options:
     # or more when there are more nodes than cores. This affects every RocksDB database in the process.
     Env().lower_thread_pool_cpu_priority()
     options.set_max_open_files(open_files_max)
+    options.set_max_file_opening_threads(_OPENING_THREADS)
     options.set_max_manifest_file_size(_MANIFEST_BYTES_MAX)
     options.set_keep_log_file_num(2)
     options.set_max_log_file_size(4 * 1024 * 1024)
@@ -255,6 +258,7 @@ def _open_read_only(path: str, open_files_max: int) -> Any:
     check_manifest(path)
     options = Options(raw_mode=True)
     options.set_max_open_files(open_files_max)
+    options.set_max_file_opening_threads(_OPENING_THREADS)
     options.set_skip_stats_update_on_db_open(True)
     return Rdict(path, options, {"default": options}, access_type=AccessType.read_only())
 
