@@ -583,9 +583,7 @@ class RocksStorage:
                             position, end, min(1 + 3 * jumps, _MULTI_GET_KEYS_MAX)
                         )
                         jumps += len(keys)
-                        for key, value in zip(keys, self._get(keys, None, self._fill_cache_options), strict=True):
-                            if value is not None:
-                                yield key, value
+                        yield from self._read_isolated(keys)
                         continue
                 if position >= end:
                     return
@@ -625,6 +623,11 @@ class RocksStorage:
             snapshot.scans -= 1
             if jumps:
                 self._compactor.add_debt("scans", begin, position, jumps * _JUMP_COST)
+
+    def _read_isolated(self, keys: list[bytes]) -> Iterator[Pair]:
+        for key, value in zip(keys, self._get(keys, None, self._fill_cache_options), strict=True):
+            if value is not None:
+                yield key, value
 
     def _scan_down(self, begin: bytes, end: bytes, include_staged: bool = False) -> Iterator[Pair]:
         if self._undo is not None and not include_staged:
