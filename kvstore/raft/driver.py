@@ -36,7 +36,7 @@ from kvstore.raft import guard as actions
 from kvstore.raft.clock_poller import ClockPoller
 from kvstore.raft.conflicts import Conflicts
 from kvstore.raft.elections import Elections
-from kvstore.raft.engine import Engine
+from kvstore.raft.engine import PROMPT_ENTRIES, Engine
 from kvstore.raft.guard import Guard
 from kvstore.raft.health.health import StateHealth
 from kvstore.raft.membership.changes import MembershipChanges
@@ -54,6 +54,7 @@ from kvstore.raft.wire.messages import (
     ClockReply,
     ClockRequest,
     Message,
+    NoticeRequest,
     PreVoteReply,
     ReadAck,
     TermNotice,
@@ -105,6 +106,7 @@ class Driver:
         self._outbox = Outbox(lambda peer, body: peers.transport.send(peer, body))
         self._acks_replayed_position = 0  # the synced position when capped acks were last replayed
         self._sole_change_position = 0  # the log position after the last change that this node made as sole voter
+        self._renew_notices_at = (0, 0)  # the term and commit index from which to request prompt notices again
         self._is_sole_voter = False
         self._are_members_stale = True
         self.is_leading = False  # the engine's role after the last call into it
@@ -239,6 +241,8 @@ class Driver:
                 self.reads.receive(action.peer, action.message)
             elif isinstance(action, actions.HandleRepair):
                 self._health.receive(action.peer, action.message, now, self.replicas)
+            elif isinstance(action, actions.NotifyPromptly):
+                self.engine.notify_promptly(action.peer)
             elif isinstance(action, actions.ForgetAcks):
                 self.replicas.on_entries_lost(action.peer)
             elif isinstance(action, actions.Exclude):
@@ -295,6 +299,16 @@ class Driver:
         if not self._must_wait_for_sync():
             self.engine.tick()
             self._after_engine(now)
+
+    def request_prompt_notices(self) -> None:
+        """Ask the leader to report its next commits without delay, unless most of the last request remains."""
+        engine = self.engine
+        if self.is_leading or (engine.term, engine.commit_index) < self._renew_notices_at:
+            return
+        if self._peers.version_of(engine.leader, "") >= messages.NOTICE_REQUEST_VERSION:
+            self._renew_notices_at = (engine.term, engine.commit_index + PROMPT_ENTRIES // 2)
+            self._send_now(engine.leader, NoticeRequest(engine.term))
+            self._wake()
 
     def _must_wait_for_sync(self) -> bool:
         return self._is_sole_voter and self._wal.last_index > self._wal.durable_index

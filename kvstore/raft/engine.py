@@ -31,6 +31,9 @@ Three optimisations reduce the cost per entry:
   stalls, the others receive the entry after `NOTICE_DELAY_S`, and the first to acknowledge takes its place. This is
   safe because Raft tolerates delayed messages.
 - **Ticks**: a full tick is expensive, so it is skipped for proposals and for acknowledgements of committed entries.
+
+The first two would delay a follower's watches, so it can ask for *prompt notices* (`notify_promptly`). It then receives
+each entry immediately, and is notified of a commit as soon as no later entry is pending.
 """
 
 from __future__ import annotations
@@ -66,6 +69,9 @@ APPEND_BYTES_MAX = 2 * 1024 * 1024
 # Maximum delay before peers are notified of a commit; longer than a client takes to send its next write. It adds this
 # much staleness to a replica's local reads, or twice as much if its appends are deferred.
 NOTICE_DELAY_S = 0.005
+# The number of entries that one request for prompt notices covers. Idle watches renew it once a second, which is enough
+# for a quiet cluster, and affects only a few percent of the entries of a busy one.
+PROMPT_ENTRIES = 32
 
 _FOLLOWER = 0
 _CANDIDATE = 1
@@ -228,6 +234,7 @@ class Engine:
         self.name = name
         self.wal = wal
         self._clock = clock
+        self._emit = emit
         self._node = functools.cache(_Node)
         self._command_queue = _CommandQueue()
         self._heartbeat_s = heartbeat_s
@@ -238,6 +245,7 @@ class Engine:
         self._sent_to_all_index = 0
         self._next_broadcast_at = -math.inf  # when to send an entry to all peers again, to find the fastest
         self._deferred_peers: set[Node] = set()  # the peers whose appends are currently deferred
+        self._prompt_until: dict[Node, int] = {}  # the last index for which each peer wants prompt notices
         module = _load_private_module()
         overrides = {
             "createJournal": lambda _file: _create_journal(wal, members_changed),
@@ -281,7 +289,26 @@ class Engine:
         if core._SyncObj__raftLastApplied < core._SyncObj__raftCommitIndex:
             core._SyncObj__raftLastApplied = core._SyncObj__raftCommitIndex
             self._schedule_notice()
+            if self._prompt_until:
+                self._send_prompt_notices()
         return False
+
+    def _send_prompt_notices(self) -> None:
+        """Send the commit index to the peers that asked for it, unless a later append or commit will soon do so."""
+        commit_index = self.commit_index
+        if self.is_leader and commit_index == self.wal.last_index and not self._command_queue:
+            notice = {
+                "type": "append_entries",
+                "term": self.term,
+                "commit_index": commit_index,
+                "prevLogIdx": commit_index,
+                "prevLogTerm": self.wal.last_term,
+                "entries": [],
+            }
+            for node in self._prompt_until:
+                if node in self._core._SyncObj__connectedNodes and self.next_index(node.id) > commit_index:
+                    self._emit(node.id, notice)
+        self._prompt_until = {node: index for node, index in self._prompt_until.items() if index > commit_index}
 
     def _schedule_notice(self) -> None:
         self._notice_at = min(self.next_heartbeat, self._clock.monotonic() + NOTICE_DELAY_S)
@@ -314,7 +341,8 @@ class Engine:
         if now >= self._next_broadcast_at or not 0 < len(fastest) == acks_needed or not connected.issuperset(fastest):
             self._next_broadcast_at = now + NOTICE_DELAY_S
             return set()
-        return {node for node in connected.difference(fastest) if next_indexes.get(node, 0) > self._sent_to_all_index}
+        others = connected.difference(fastest, self._prompt_until)
+        return {node for node in others if next_indexes.get(node, 0) > self._sent_to_all_index}
 
     # --- engine state -------------------------------------------------------------------------------------------------
 
@@ -433,6 +461,10 @@ class Engine:
         """Send any deferred entries or commit notice now, because a peer needs them to serve a read."""
         if self.is_leader and self._notice_at == self.next_heartbeat:
             self._send_appends()
+
+    def notify_promptly(self, peer: str) -> None:
+        """Delay neither the next `PROMPT_ENTRIES` entries nor their commit notices for this peer."""
+        self._prompt_until[self._node(peer)] = self.wal.last_index + PROMPT_ENTRIES
 
     def queue_proposal(self, entry: bytes) -> None:
         """Queue `entry` for the next tick, which appends it if this node is still the leader."""

@@ -21,6 +21,9 @@ Number = Annotated[int, msgspec.Meta(ge=0, le=NUMBER_MAX - 1)]
 # enough indexes for 55 years at 10,000 entries per second.
 SNAPSHOT_INDEX_MAX = (1 << 47) - (1 << 44)
 
+# The first node version (`versions.py`) that can decode a `NoticeRequest`.
+NOTICE_REQUEST_VERSION = 16
+
 
 def term_max(wall_ms: int) -> int:
     """Return the highest term that a node will jump to at Unix time `wall_ms`.
@@ -170,6 +173,12 @@ class StateReport(StateDigest, frozen=True, tag=17):
     is_confirmed: bool = False
 
 
+class NoticeRequest(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False, tag=18):
+    """Asks the leader to report its next commits without delay, because watches await them. The term is ignored."""
+
+    term: Number
+
+
 Message = Union[
     AppendEntries,
     AppendReply,
@@ -187,6 +196,7 @@ Message = Union[
     ClockReply,
     SnapshotRequest,
     StateReport,
+    NoticeRequest,
 ]
 
 _encoder = msgspec.msgpack.Encoder()

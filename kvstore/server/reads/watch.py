@@ -17,6 +17,10 @@ A change may also match tens of thousands of watches, so the hub's methods yield
 (`in_order.py`), while the node keeps applying entries. The time is charged to the access keys of the matching watches,
 even those that filter out the event.
 
+A follower normally learns of commits in batches. The hub asks for prompt notices of the next few commits
+(`raft/engine.py`) when a watch opens or receives an event, and once a second while any is open. Watches that rarely
+match therefore hardly slow down other writes.
+
 A slow watch costs almost nothing. It ends when the history that it needs is compacted (`revision_compacted`), and the
 listener disconnects a client that stops reading altogether.
 
@@ -491,6 +495,7 @@ class WatchHub:
         self._count += 1
         self._usage.add(watcher.share_owner)
         self._index.add(watch)
+        self._raft.request_prompt_notices()
         reply(codec.Watching(frame.id, first, self._machine.state.fingerprint))
         if first > self._revision:
             watch.state = _State.LIVE
@@ -668,6 +673,8 @@ class WatchHub:
         for watch in paced(touched, 5):
             if watch.state is state:
                 watch.flush(cursor)
+        if touched and state is _State.LIVE:
+            self._raft.request_prompt_notices()
         if matched_accounts and state is _State.LIVE:
             now = time_shares.now()
             for cpu_account, count in Counter(matched_accounts).items():
@@ -815,6 +822,8 @@ class WatchHub:
         if lag_error := self._raft.lag_error():
             self._close_all(lag_error)
         self._close_compacted()
+        if self._count:
+            self._raft.request_prompt_notices()
         for watcher in self._watchers.values():
             pace(5 + len(watcher.watches) // 8)
             if watcher.notified_revision < self._revision and not watcher.connection.congested:

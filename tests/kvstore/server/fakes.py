@@ -189,6 +189,7 @@ class FakeRaft:
         self.applier = SimpleNamespace(times=Meter())
         self.storage = SimpleNamespace(sync_times=Meter())
         self.node_id = "a"
+        self.notice_request_count = 0
         self.running = False
         self.started = False
         self.data_dir = ""
@@ -221,6 +222,9 @@ class FakeRaft:
         self.is_leader = self.accepting = False
         self.leader = to
         self.on_leadership(False)
+
+    def request_prompt_notices(self) -> None:
+        self.notice_request_count += 1
 
     def lag_error(self) -> KvError | None:
         return self.lag

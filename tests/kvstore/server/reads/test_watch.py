@@ -51,6 +51,19 @@ def test_live_watches_by_key_prefix_and_range(setup: Setup) -> None:
     assert setup.hub.count == 0
 
 
+def test_prompt_notices_are_requested_for_watches_but_not_for_other_writes(setup: Setup) -> None:
+    raft = setup.raft
+    setup.world.advance(PROGRESS_INTERVAL_S)
+    assert raft.notice_request_count == 0
+    setup.watch(1, b"k", None)
+    setup.put(b"other")
+    assert raft.notice_request_count == 1
+    setup.put(b"k")
+    assert raft.notice_request_count == 2
+    setup.world.advance(PROGRESS_INTERVAL_S)
+    assert raft.notice_request_count == 3
+
+
 def test_new_watches_share_one_barrier(setup: Setup) -> None:
     frames = [codec.Watch(number, b"k", None, 0, False, True, True, False, WINDOW_BYTES) for number in (1, 2, 3)]
     for frame in frames:
