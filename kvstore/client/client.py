@@ -785,7 +785,10 @@ class Client(Traceable):
         reverse = reverse and not count_only  # the loop below counts forwards
         request = Range(start, end, limit, revision, bool(keys_only), bool(count_only), bool(reverse), SortBy(sort))
         read_level, route = _parse_level(level)
-        result = expect(await self._submitter.read_records(request, read_level, revision, timeout, route), RangeResult)
+        response = await self._submitter.read_records(
+            request, read_level, revision, timeout, route, counts_ahead=bool(limit)
+        )
+        result = expect(response, RangeResult)
         while count_only and result.more:  # large ranges are counted in parts, all at the same revision
             snapshot_revision = revision or result.revision
             rest = Range(key_after(result.records[0].key), end, 0, snapshot_revision, False, True)
@@ -939,9 +942,11 @@ class Client(Traceable):
         prefix, reverse = key_bytes(prefix, "prefix"), bool(reverse)
         check_limit(limit, 1)
         low, high = narrow_bounds(prefix, *page_bounds(prefix, cursor, reverse), start, end)
-        result = await self.range(
-            low, high, limit=limit, keys_only=keys_only, reverse=reverse, level=level, timeout=timeout
-        )
+        request = Range(low, high, limit, 0, bool(keys_only), False, reverse)
+        read_level, route = _parse_level(level)
+        result = expect(await self._submitter.read_records(request, read_level, 0, timeout, route), RangeResult)
+        for txn in self._validating_transactions(level, 0):
+            txn._note_plain_read(Seen.of_page(request, result, result.revision), result.records)
         next_cursor = cursor_after(prefix, result.records[-1].key, reverse) if result.more else None
         return Page(result.records, next_cursor, result.revision)
 

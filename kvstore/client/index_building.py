@@ -14,6 +14,7 @@ from typing import Protocol, cast
 
 from msgspec.structs import replace
 
+from kvstore.client.refusals import is_unknown_request
 from kvstore.client.transport.pool import Route
 from kvstore.protocol import codec
 from kvstore.protocol.errors import AccessDenied, NotUnique, OutcomeUnknown, Refused, Unavailable
@@ -147,7 +148,7 @@ def explain_index_error(request: object, error: Refused) -> None:
 
     Raises `Unavailable(upgrade_pending)` if a node does not know the request.
     """
-    if isinstance(request, (SetIndex, ReadIndex, ListIndexes)) and error.message.startswith("not a valid"):
+    if isinstance(request, (SetIndex, ReadIndex, ListIndexes)) and is_unknown_request(error):
         raise Unavailable("indexes need kvstore 4.0.0 on all nodes: upgrade them first", code="upgrade_pending")
     if error.code not in ("not_unique", "record_mismatch"):
         return

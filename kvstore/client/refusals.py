@@ -1,4 +1,4 @@
-"""Maps a `Refused` error to the key that caused it. The store reports only the operation's index in the request."""
+"""Finds the cause of a `Refused` error, such as its key. The store reports only an operation's index in the request."""
 
 from __future__ import annotations
 
@@ -26,6 +26,11 @@ def find_rejected_key(request: object, error: Refused) -> bytes | None:
         candidates = [branch[index] for branch in branches if 0 <= index < len(branch)]
     keys = {_operation_key(operation) for operation in candidates if isinstance(operation, _CAUSES.get(error.code, ()))}
     return keys.pop() if len(keys) == 1 else None
+
+
+def is_unknown_request(error: Refused) -> bool:
+    """Return whether a node could not decode the request, as happens if its release predates the request's type."""
+    return error.message.startswith("not a valid")
 
 
 def _operation_key(operation: object) -> bytes:

@@ -20,7 +20,7 @@ from kvstore.client.checks.forks import register_for_forks
 from kvstore.client.denials import explain_denial
 from kvstore.client.fence import required_fences, write_fenced
 from kvstore.client.index_building import UniqueIndexes, explain_index_error, write_guarded
-from kvstore.client.refusals import find_rejected_key
+from kvstore.client.refusals import find_rejected_key, is_unknown_request
 from kvstore.client.staleness import Freshness
 from kvstore.client.tracing import Traceable
 from kvstore.client.transport.call import AdminCall, Call, ReadCall
@@ -33,7 +33,18 @@ from kvstore.client.transport.tls import ClientTls
 from kvstore.client.transport.url import Credentials
 from kvstore.protocol import codec, limits, model
 from kvstore.protocol.errors import InternalError, Refused, Unavailable
-from kvstore.protocol.model import CommandsResult, Member, NodeStatus, Range, RangeResult, ReadIndex, Txn, TxnResult
+from kvstore.protocol.model import (
+    CommandsResult,
+    Member,
+    NodeStatus,
+    Range,
+    RangeResult,
+    ReadIndex,
+    ReadPage,
+    SortBy,
+    Txn,
+    TxnResult,
+)
 from kvstore.system.cancellation import clean_up
 
 _T = TypeVar("_T")
@@ -146,29 +157,51 @@ class Submitter:
     # --- reads --------------------------------------------------------------------------------------------------------
 
     async def read_records(
-        self, request: Range | ReadIndex | Txn, level: int, revision: int, timeout: float | None, route: Route
+        self,
+        request: Range | ReadIndex | Txn,
+        level: int,
+        revision: int,
+        timeout: float | None,
+        route: Route,
+        counts_ahead: bool = False,
     ) -> object:
         """Read like `read`, but from a replica if an enclosing `max_staleness` block allows it."""
         if self._freshness.allows_local_read():
             cluster_id = self.last_cluster_id
-            result = await self.read(request, codec.ReadLevel.LOCAL, revision, timeout, Route.REPLICA)
+            result = await self.read(request, codec.ReadLevel.LOCAL, revision, timeout, Route.REPLICA, "", counts_ahead)
             if cluster_id == self.last_cluster_id:  # a restored cluster's replica may lag by any amount
                 return result
         started_at = self._freshness.now()
-        result = await self.read(request, level, revision, timeout, route)
+        result = await self.read(request, level, revision, timeout, route, "", counts_ahead)
         if level == codec.ReadLevel.LINEARIZABLE:
             self._freshness.confirm(started_at)
         return result
 
     async def read(
-        self, request: model.Read, level: int, revision: int, timeout: float | None, route: Route, address: str = ""
+        self,
+        request: model.Read,
+        level: int,
+        revision: int,
+        timeout: float | None,
+        route: Route,
+        address: str = "",
+        counts_ahead: bool = False,
     ) -> object:
-        if self._client._tracing.around_request is not None:
-            with self._client._tracing.around_request(request):
-                return await self.await_result(
-                    self.submit_read(request, level, revision, timeout, route, address), request
-                )
-        return await self.await_result(self.submit_read(request, level, revision, timeout, route, address), request)
+        """Return the result of a read. A range counts records past its page only if `counts_ahead` is set."""
+        sent = request
+        if type(request) is Range and request.end is not None and not counts_ahead:
+            sent = _without_counting_ahead(request)
+        try:
+            if self._client._tracing.around_request is not None:
+                with self._client._tracing.around_request(request):
+                    return await self.await_result(
+                        self.submit_read(sent, level, revision, timeout, route, address), request
+                    )
+            return await self.await_result(self.submit_read(sent, level, revision, timeout, route, address), request)
+        except Refused as error:
+            if sent is request or not is_unknown_request(error):
+                raise
+        return await self.read(request, level, revision, timeout, route, address, counts_ahead=True)  # a 3.6.0 node
 
     def submit_read(
         self, request: model.Read, level: int, revision: int, timeout: float | None, route: Route, address: str = ""
@@ -313,6 +346,12 @@ def expect(result: object, expected_type: type[_T]) -> _T:
     if not isinstance(result, expected_type):
         raise InternalError(f"the server responded with {type(result).__name__} instead of {expected_type.__name__}")
     return result
+
+
+def _without_counting_ahead(request: Range) -> Range | ReadPage:
+    if request.end is None or request.count_only or request.sort is not SortBy.KEY:
+        return request
+    return ReadPage(request.start, request.end, request.limit, request.revision, request.keys_only, request.reverse)
 
 
 def _encode(request: model.Mutation | model.Read) -> bytes:
