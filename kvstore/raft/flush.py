@@ -134,6 +134,15 @@ class StateFlusher:
             self._wal.unload_before(index)
             self._compact_to = index if needed_index < index or self._has_more_to_drop else 0
 
+    def shrink_log(self, machine: StateMachine) -> None:
+        """Flush, and rewrite the log without the applied entries, unless peers may need them. Raises OSError.
+
+        This blocks, and is meant for a node that is closing. No flush or sync may be in progress.
+        """
+        if not self._keeps_tail and not machine.damage and self._wal.is_slow_to_open:
+            applied = Checkpoint(machine.applied_index, machine.applied_term, machine.members)
+            self._wal.shrink(self._flush(machine, applied, None))
+
     async def finish(self) -> None:
         """Wait for a running flush, and discard its outcome."""
         if self.running:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import ExitStack
+from functools import partial
 
 from kvstore.raft.flush import StateFlusher, background_remover
 from kvstore.raft.health.health import check_not_outvoted
@@ -52,7 +53,7 @@ class NodeStorage:
         self.machine = open_machine(self.directory.current())
         with ExitStack() as cleanup:
             cleanup.callback(self.machine.close)
-            self.wal = open_log(env, f"{data_dir}/wal", self.machine, log)
+            self.wal = open_log(env, f"{data_dir}/wal", self.machine, log, starts_small=not config.listen_address)
             cleanup.pop_all()
         self.sync_times = Meter()
         self.sync = LogSync(env, self.wal, wake, on_error, self.sync_times, self._is_busy)
@@ -100,19 +101,28 @@ class NodeStorage:
     def close(self, *, has_failed: bool) -> None:
         if has_failed:
             self.wal.release()  # discard the buffer, where a failed iteration may have left a partial record
-        for resource in (self.wal, self.machine):
+        shrink_log = [] if has_failed else [partial(self.flusher.shrink_log, self.machine)]
+        for step in (*shrink_log, self.wal.close, self.machine.close):
             try:
-                resource.close()
+                step()
             except OSError as error:
                 self._log.error("the disk failed while stopping; unacknowledged writes may be lost", error=str(error))
 
 
-def open_log(env: Environment, directory: str, machine: StateMachine, log: Log) -> Wal:
+def open_log(env: Environment, directory: str, machine: StateMachine, log: Log, *, starts_small: bool = False) -> Wal:
     """Open or create the log in `directory`. Raises `StartupError` or OSError after cleaning up."""
     node_id = f"{env.rng.getrandbits(64):016x}"
     in_thread = background_remover(env, log)
     applied = machine.applied_index
-    wal = Wal.open(env.files, directory, node_id=node_id, log=log.warning, in_thread=in_thread, applied_index=applied)
+    wal = Wal.open(
+        env.files,
+        directory,
+        node_id=node_id,
+        starts_small=starts_small,
+        log=log.warning,
+        in_thread=in_thread,
+        applied_index=applied,
+    )
     try:
         reconcile(wal, machine, log)
     except BaseException:

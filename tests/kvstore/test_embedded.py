@@ -55,6 +55,22 @@ async def test_acknowledged_writes_survive_reopening(tmp_path: Path) -> None:
     assert len(cluster_ids) == 1
 
 
+async def test_empty_store_and_log_of_a_closed_store_are_small(tmp_path: Path) -> None:
+    def size_bytes(directory: Path) -> int:
+        return sum(path.stat().st_blocks * 512 for path in directory.rglob("*"))
+
+    values = {f"key/{number}": os.urandom(100_000) for number in range(20)}
+    async with kvstore.open_embedded(tmp_path) as kv:
+        await kv.put("a", "")
+        assert size_bytes(tmp_path / "wal") < 500_000
+    assert size_bytes(tmp_path) < 1_000_000
+    async with kvstore.open_embedded(tmp_path) as kv:
+        await kv.put_many(values)
+    assert size_bytes(tmp_path / "wal") < 500_000
+    async with kvstore.open_embedded(tmp_path) as kv:
+        assert {record.key.decode(): record.value async for record in kv.scan(prefix="key/")} == values
+
+
 async def test_store_with_a_missing_log_fails_to_open(tmp_path: Path) -> None:
     async with kvstore.open_embedded(tmp_path) as kv:
         await kv.put(b"a", b"acknowledged")

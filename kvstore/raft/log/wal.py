@@ -59,6 +59,12 @@ from kvstore.system.shortage import exhausted_resource
 
 # Opening the log parses whole segments, including their dropped entries. This size holds about 200,000 lease renewals.
 SEGMENT_BYTES = 16 * 1024 * 1024
+# An embedded store starts with a segment of this size, so that it takes little space and opens quickly.
+SMALL_SEGMENT_BYTES = 256 * 1024
+# Each segment is this many times as large as the previous one, up to the full size.
+_SEGMENT_GROWTH = 4
+# Parsing this many bytes of small records takes about 1 ms, as does rewriting the log.
+_QUICK_RECORDS_BYTES = 32 * 1024
 # The size until version 3.2.0.
 _LEGACY_SEGMENT_BYTES = 64 * 1024 * 1024
 # However small it is, an entry takes about 200 bytes of memory, and as long to parse as several kilobytes of payload.
@@ -114,10 +120,12 @@ class _Batch(Struct):
 class Wal:
     """One node's write-ahead log. Use `Wal.open` to create an instance."""
 
-    def __init__(self, files: Files, directory: str, node_id: str, segment_bytes: int) -> None:
+    def __init__(self, files: Files, directory: str, node_id: str, segment_bytes: int, first_bytes: int) -> None:
         self._files = files
         self._directory = directory
-        self._segment_bytes = segment_bytes
+        self._segment_bytes_max = segment_bytes
+        self._first_segment_bytes = first_bytes
+        self._segment_bytes = 0  # the size of the last segment
         self._seed = checksum_seed(node_id)
         self.node_id = node_id
         self.term = 0
@@ -167,6 +175,13 @@ class Wal:
     def cost_bytes(self) -> int:
         """The size of the payloads, plus `ENTRY_OVERHEAD_BYTES` for each entry."""
         return self.size_bytes + ENTRY_OVERHEAD_BYTES * len(self.entries)
+
+    @property
+    def is_slow_to_open(self) -> bool:
+        """Whether `shrink` would save the next `open` more time than it takes."""
+        records_bytes = self.position - self._segments[0].start_position
+        is_large = records_bytes > _QUICK_RECORDS_BYTES or self._segment_bytes > self._first_segment_bytes
+        return is_large and self._end_offset > self._body_start
 
     def term_at(self, index: int) -> int | None:
         """Return the term of an entry, or None if the entry is not in memory."""
@@ -362,7 +377,7 @@ class Wal:
             batch.segment = self._segment_at(self._batch_start)
         else:
             batch.file, batch.offset, batch.end_offset = self._file, self._end_offset, end_offset
-            batch.zeroed_until = max(self._zeroed_until, self._zeroes_until(end_offset))
+            batch.zeroed_until = max(self._zeroed_until, _zeroes_until(end_offset, self._segment_bytes))
             if batch.zeroed_until > max(self._zeroed_until, end_offset):
                 batch.buffers.append(_ZEROES[: batch.zeroed_until - end_offset])
         self._batch = batch
@@ -410,6 +425,13 @@ class Wal:
             self._file.close()
             self._file = None
 
+    def shrink(self, index: int) -> None:
+        """Rewrite the log from entry `index`, before closing it. No sync may be in progress. Raises OSError."""
+        self._in_thread = lambda work: work()  # the directory is about to be unlocked
+        while self.drop_before(index, 0):
+            pass
+        self.rewrite()
+
     def release(self) -> None:
         """Close the files without writing anything. Does nothing after `close`."""
         if self._file is not None:
@@ -436,11 +458,11 @@ class Wal:
         header_bytes = encode_segment_header(batch.header)
         batch.offset = len(header_bytes)
         batch.end_offset = batch.offset + batch.header.first_batch_bytes
-        batch.zeroed_until = max(batch.end_offset, self._zeroes_until(batch.end_offset))
+        batch.zeroed_until = max(batch.end_offset, _zeroes_until(batch.end_offset, batch.header.allocated_bytes))
         temp_path = f"{self._directory}/{_TEMP_NAME}"
         file = self._files.open(temp_path, create=True)
         try:
-            file.allocate(max(self._segment_bytes, batch.end_offset))
+            file.allocate(max(batch.header.allocated_bytes, batch.end_offset))
             file.write_at(0, [header_bytes, *batch.buffers, _ZEROES[: batch.zeroed_until - batch.end_offset]])
             file.sync()
             self._files.rename(temp_path, batch.segment.path)
@@ -455,10 +477,6 @@ class Wal:
             raise
         batch.file = file
 
-    def _zeroes_until(self, end_offset: int) -> int:
-        """Return the offset up to which the file must be zero-filled once records reach `end_offset`."""
-        return min(-(-end_offset // _ZERO_AHEAD_BYTES) * _ZERO_AHEAD_BYTES, self._segment_bytes)
-
     def _segment_at(self, position: int) -> _Segment:
         return _Segment(position, f"{self._directory}/{position:020d}{_SUFFIX}")
 
@@ -467,7 +485,8 @@ class Wal:
         term, voted_for, last_index, last_term = self._state_at_batch_start
         kept_position = self._segments[0].start_position if self._segments else self._batch_start
         start = self._batch_start
-        size = self._segment_bytes
+        grown_bytes = min(_SEGMENT_GROWTH * self._segment_bytes, self._segment_bytes_max)
+        size = grown_bytes if self._segments else self._first_segment_bytes
         return SegmentHeader(
             self.node_id, start, kept_position, term, voted_for, last_index, last_term, batch_bytes, size
         )
@@ -534,6 +553,7 @@ class Wal:
         *,
         node_id: str,
         segment_bytes: int = SEGMENT_BYTES,
+        starts_small: bool = False,
         log: Callable[[str], None] | None = None,
         in_thread: Callable[[Callable[[], None]], None] | None = None,
         applied_index: int = 0,
@@ -542,6 +562,7 @@ class Wal:
         """Open the log in `directory`, creating it if necessary.
 
         - `node_id`: stored in a new log. An existing log keeps its own.
+        - `starts_small`: start a new or rewritten log with `SMALL_SEGMENT_BYTES`, and grow it to `segment_bytes`.
         - `log`: receives a message if a torn tail is truncated.
         - `in_thread`: runs the removal of old segments, which would otherwise block the loop for milliseconds.
         - `applied_index`: payloads below this index may be evicted. If a payload up to this index is damaged, the log
@@ -553,6 +574,7 @@ class Wal:
         if not read_only:
             files.make_dirs(directory)
             files.sync_dir(directory.rpartition("/")[0] or ".")
+        first_bytes = min(SMALL_SEGMENT_BYTES, segment_bytes) if starts_small else segment_bytes
         segments = []
         for name in files.list_dir(directory):
             if name == _TEMP_NAME and not read_only:
@@ -568,11 +590,11 @@ class Wal:
             if newest.size_bytes < allocated_bytes and not is_unused:
                 reason = f"the file ends here, but {allocated_bytes} bytes were allocated"
                 raise _damage_error(segments[-1].path, newest.size_bytes, reason)
-            if is_unused and newest.size_bytes < segment_bytes and not read_only:
+            if is_unused and newest.size_bytes < first_bytes and not read_only:
                 segments = []
                 node_id = newest.header.node_id
         if segments:
-            wal = cls(files, directory, newest.header.node_id, segment_bytes)
+            wal = cls(files, directory, newest.header.node_id, segment_bytes, first_bytes)
             try:
                 wal._load(segments, newest, applied_index)
                 if not read_only:
@@ -581,7 +603,7 @@ class Wal:
                 wal.release()
                 raise
         else:
-            wal = cls(files, directory, node_id, segment_bytes)
+            wal = cls(files, directory, node_id, segment_bytes, first_bytes)
             if not read_only:
                 wal._create()
         if in_thread is not None:
@@ -595,7 +617,9 @@ class Wal:
         self._switch_segment(batch)
 
     def _switch_segment(self, batch: _Batch) -> None:
+        assert batch.header is not None
         assert batch.segment is not None
+        self._segment_bytes = batch.header.allocated_bytes
         if self._file is not None:
             self._file.close()
         self._file = batch.file
@@ -628,6 +652,7 @@ class Wal:
         self.durable_index = self.last_index
         self._state_at_batch_start = (self.term, self.voted_for, self.last_index, self.last_term)
         self._body_start, self._end_offset, self._zeroed_until = newest.body_start, tail.offset_bytes, tail.offset_bytes
+        self._segment_bytes = min(_allocated_bytes(newest), self._segment_bytes_max)
         self._file = self._files.open(self._segments[-1].path)
         self._repair_tail(self._file, tail, log)
         self._files.sync_dir(self._directory)
@@ -705,6 +730,11 @@ class _LoadedSegment(NamedTuple):
     records: list[Record]
     tail: Tail
     size_bytes: int
+
+
+def _zeroes_until(end_offset: int, segment_bytes: int) -> int:
+    """Return the offset up to which a segment must be zero-filled once its records reach `end_offset`."""
+    return min(-(-end_offset // _ZERO_AHEAD_BYTES) * _ZERO_AHEAD_BYTES, segment_bytes)
 
 
 def _allocated_bytes(segment: _LoadedSegment) -> int:

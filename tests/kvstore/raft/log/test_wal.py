@@ -283,7 +283,10 @@ def small_legacy_segments(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.mark.usefixtures("small_legacy_segments")
 def test_truncation_is_detected_in_segment_that_previous_release_extended(files: FaultyFiles) -> None:
     append_and_sync_each(open_wal(files, 1024), 1, 3)
-    append_and_sync_each(reopen(files, 4096), 4, 60)
+    wal = reopen(files, 4096)
+    wal._file.allocate(4096)  # as 3.2.0 does after a rollback
+    wal._segment_bytes = 4096
+    append_and_sync_each(wal, 4, 60)
     assert reopen(files, 1024).last_index == 60
     (name,) = segments(files)
     files.replace(f"{DIRECTORY}/{name}", files.read(f"{DIRECTORY}/{name}")[:2048])
@@ -631,3 +634,21 @@ def test_unloaded_payloads_are_read_from_disk_and_verified(monkeypatch: pytest.M
     files.open(f"/wal/{min(files.list_dir('/wal'))}").write_at(200, [b"damage"])
     with pytest.raises(OSError, match="entry 1 fails its checksum"):
         wal.load_payloads(wal.entries)
+
+
+def test_small_log_grows_to_the_full_size_and_shrinks_again(files: FaultyFiles, monkeypatch) -> None:
+    monkeypatch.setattr("kvstore.raft.log.wal.SMALL_SEGMENT_BYTES", 256)
+
+    def sizes() -> list[int]:
+        return [files.open(f"{DIRECTORY}/{name}").size() for name in sorted(segments(files))]
+
+    files.make_dirs("data")
+    for first in range(1, 200, 2):
+        files.crash()
+        wal = Wal.open(files, DIRECTORY, node_id="n", segment_bytes=8192, starts_small=True)
+        append_and_sync_each(wal, first, first + 1)
+    assert (wal.first_index, sizes(), wal.is_slow_to_open) == (1, [256, 1024, 4096, 8192], True)
+    wal.shrink(199)
+    assert (sizes(), wal.is_slow_to_open) == ([256], False)
+    wal = reopen(files)
+    assert (wal.first_index, wal.last_index, sizes()) == (199, 200, [256])
