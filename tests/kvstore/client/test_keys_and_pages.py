@@ -4,11 +4,13 @@ from __future__ import annotations
 
 from typing import Any
 
+import msgspec
 import pytest
 
 import kvstore
 from kvstore import Client, Position, Put, key_bytes
 from kvstore.client.collections.pages import cursor_after
+from kvstore.protocol import codec
 from kvstore.protocol.keys import KEY_BYTES_MAX
 
 
@@ -94,3 +96,27 @@ async def test_pages_stay_inside_their_prefix(kv: Client) -> None:
                 await kv.page(("b",), reverse=reverse, cursor=cursor)
     with pytest.raises(ValueError, match="invalid cursor"):  # the largest possible key
         await kv.page(b"\xff", cursor=cursor_after(b"\xff", b"\xff" * KEY_BYTES_MAX, False))
+
+
+async def test_only_a_range_with_a_limit_counts_past_its_page(kv: Client, monkeypatch) -> None:
+    await kv.put_many({("k", number): "" for number in range(30)})
+    counts = []
+    await_result = kv._submitter.await_result
+
+    async def record_count(*arguments):
+        result = await await_result(*arguments)
+        counts.append(result.count)
+        return result
+
+    monkeypatch.setattr(kv._submitter, "await_result", record_count)
+    await kv.page(("k",), limit=5)
+    assert len([record async for record in kv.scan(prefix=("k",), page_records=20, reverse=True)]) == 30
+    await kv.range(prefix=("k",), limit=5)
+    assert counts == [5, 20, 10, 30]
+
+
+async def test_pages_are_read_from_a_node_that_lacks_their_read_type(kv: Client, monkeypatch) -> None:
+    await kv.put_many({("k", number): "" for number in range(30)})
+    monkeypatch.setattr(codec, "_read_decoder", msgspec.msgpack.Decoder(kvstore.Range | kvstore.Txn))
+    assert len((await kv.page(("k",), limit=5)).records) == 5
+    assert len([record async for record in kv.scan(prefix=("k",), page_records=20)]) == 30

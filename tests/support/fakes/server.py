@@ -42,6 +42,7 @@ from kvstore.protocol.model import (
     PutResult,
     Range,
     RangeResult,
+    ReadPage,
     Record,
     Relation,
     Result,
@@ -368,6 +369,8 @@ class FakeNode:
                 result = store.apply(frame.session, frame.seq, frame.acked_below, mutation)
             else:
                 read = codec.decode_read(frame.request)
+                if isinstance(read, ReadPage):
+                    read = read.as_range()
                 limits.check_read(read, len(frame.request))
                 result = store.read(read)
         except Refused as error:
