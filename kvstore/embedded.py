@@ -5,7 +5,7 @@ that just connect to a cluster do not load it.
 
 The node runs on the event loop that opened it, and is closed if that loop shuts down. Apart from having no listeners,
 it is an ordinary node that forms its own majority: it uses the same state machine and sessions, and syncs its log
-before acknowledging a write.
+before acknowledging a write. Only `get` has a shorter path (`client/direct_reads.py`).
 
 Clients that open the same directory on the same loop share the node, and the last to close stops it. This lets a
 notebook cell be rerun while objects from its previous run are still in use.
@@ -25,6 +25,7 @@ from typing import TYPE_CHECKING, Any
 
 from kvstore.client.bridge.loop_thread import wait_for_dropped_clients
 from kvstore.client.checks.forks import register_for_forks
+from kvstore.client.direct_reads import DirectReads
 from kvstore.client.sync import DualClient, SyncClient
 from kvstore.client.transport.cluster_pin import ClusterPin
 from kvstore.client.transport.connection import ConnectionEvents
@@ -140,6 +141,7 @@ class EmbeddedClient(DualClient):
         self._owner_loop: asyncio.AbstractEventLoop | None = None
         self._shutdown_hook: AsyncGenerator[None, None] | None = None
         self._submitter.check_loop = self._check_loop
+        self._submitter.direct_reads = self._direct_reads = DirectReads()
         register_for_forks(self)
 
     async def start(self) -> None:
@@ -197,6 +199,7 @@ class EmbeddedClient(DualClient):
         inherited = (self._embedded_connector, self._shutdown_hook)
         self._submitter.connector = self._embedded_connector = EmbeddedConnector()
         self._owner_loop = self._shutdown_hook = None
+        self._direct_reads.close()
         return inherited
 
     async def _open_store(self) -> None:
@@ -215,6 +218,7 @@ class EmbeddedClient(DualClient):
                     store.lock_inode = _lock_inode(self._real_path)
                 await store.running[0].expire_overdue_leases()
                 self._embedded_connector.node = store.running[0]
+                self._direct_reads.open(store.running[0].read_key)
         except BaseException:
             await clean_up(store.release(self))
             raise
@@ -299,6 +303,7 @@ class EmbeddedClient(DualClient):
         """Release the store without closing the client, which can then reopen it on any loop."""
         await self._submitter.leave_loop()
         self._embedded_connector.node = self._owner_loop = self._shutdown_hook = None
+        self._direct_reads.close()
         await clean_up(store.release(self))
 
 

@@ -702,7 +702,10 @@ class Client(Traceable):
         read_level, route = _parse_level(level)
         fallback = default_record(key, default)
         request = Range(key, None, 0, revision)
-        result = expect(await self._submitter.read_records(request, read_level, revision, timeout, route), RangeResult)
+        result = self._submitter.read_directly(request, timeout)
+        if result is None:
+            response = await self._submitter.read_records(request, read_level, revision, timeout, route)
+            result = expect(response, RangeResult)
         record = result.records[0] if result.records else None
         for txn in self._validating_transactions(level, revision):
             txn._note_plain_read(Seen.of_key(request.start, result.revision, record), result.records)

@@ -18,6 +18,7 @@ from kvstore.client.blocks import outside_blocks
 from kvstore.client.checks.arguments import validate_timeout
 from kvstore.client.checks.forks import register_for_forks
 from kvstore.client.denials import explain_denial
+from kvstore.client.direct_reads import DirectReads
 from kvstore.client.fence import required_fences, write_fenced
 from kvstore.client.index_building import UniqueIndexes, explain_index_error, write_guarded
 from kvstore.client.refusals import find_rejected_key, is_unknown_request
@@ -80,6 +81,7 @@ class Submitter:
         self._rng = rng
         self.check_loop: Callable[[asyncio.AbstractEventLoop], None] = lambda loop: None
         """Called before the client starts to use a loop, which it prevents by raising an exception."""
+        self.direct_reads: DirectReads | None = None  # set for an embedded store
         self.last_cluster_id = ""
         self.revision = 0
         self._freshness = Freshness()
@@ -155,6 +157,19 @@ class Submitter:
         return call
 
     # --- reads --------------------------------------------------------------------------------------------------------
+
+    def read_directly(self, request: Range, timeout: float | None) -> RangeResult | None:
+        """Return the result of a read of one key, or None if it needs `read_records`. Raises `NeedsLoop`."""
+        direct_reads = self.direct_reads
+        if direct_reads is None:
+            return None
+        if timeout is not None:
+            validate_timeout(timeout)
+        is_eligible = not (request.revision or self.closed or self._client._tracing.around_request)
+        result = direct_reads.read(request.start, is_eligible)
+        if result is not None and result.revision > self.revision:
+            self.revision = result.revision
+        return result
 
     async def read_records(
         self,

@@ -28,6 +28,7 @@ from kvstore.client.bridge.loop_thread import check_native_threads
 from kvstore.client.bridge.wrappers import (
     SyncWrapper,
     blocking,
+    blocking_get,
     blocking_iterator,
     blocking_pages,
     blocking_read,
@@ -212,7 +213,7 @@ class SyncClient(Traceable):
             self, key: Key, default: Value, *, level: Level = ..., revision: int = ..., timeout: float | None = ...
         ) -> Record: ...
     else:
-        get = blocking(Client.get)
+        get = blocking_get(Client.get)
 
     def put_many(self, items: Pairs[Key, Value], *, ttl: float | None = None, timeout: float | None = None) -> int:
         """Write a mapping, or any iterable of (key, value), which runs in the calling thread. See `Client.put_many`."""
@@ -651,7 +652,7 @@ class SyncCollection(BaseCollection[T]):
     append = blocking(Collection[T].append)
     add = blocking(Collection[int].add)
     delete = blocking(Collection[T].delete)
-    get_item = blocking(Collection[T].get_item)
+    get_item = blocking_get(Collection[T].get_item)
     get_many = blocking(Collection[T].get_many)
     page = blocking(Collection[T].page)
     build_indexes = blocking(Collection[T].build_indexes)
@@ -687,7 +688,7 @@ class SyncCollection(BaseCollection[T]):
             timeout: float | None = ...,
         ) -> T | Default: ...
     else:
-        get = blocking(Collection[T].get)
+        get = blocking_get(Collection[T].get)
 
     def scan(
         self,

@@ -10,10 +10,12 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import closing
+from traceback import walk_tb
 
 from kvstore.protocol.errors import InternalError, StartupError
 from kvstore.protocol.model import (
     Checkpoint,
+    RangeResult,
 )
 from kvstore.state.access.keys import (
     Access,
@@ -24,6 +26,7 @@ from kvstore.state.committed import CommittedState, read_position
 from kvstore.state.entries import ProposedEntries
 from kvstore.state.extension import Extension
 from kvstore.state.mvcc import Retention
+from kvstore.state.ranges import point_result
 from kvstore.state.reader import Reader
 from kvstore.state.scrub_schedule import ScrubSchedule
 from kvstore.state.storage.storage import OpenStorage, StorageFailed
@@ -112,6 +115,22 @@ class Machine:
             raise
         finally:
             self.is_applying = False
+
+    def peek(self, key: bytes, is_on_loop: bool) -> RangeResult | None:
+        """Read one key from any thread. Return None if an entry was being applied meanwhile, or if the read failed."""
+        state = self.state
+        position = state.position
+        if self.is_applying:
+            return None
+        try:
+            packed = state.records.get(key) if is_on_loop else state.records.peek(key)
+        except Exception as error:
+            if _is_from_signal_handler(error):
+                raise
+            return None  # a request repeats the read, and reports the error
+        if self.is_applying or state.position is not position:
+            return None
+        return point_result(position.revision, key, packed)
 
     # --- position and summaries ---------------------------------------------------------------------------------------
 
@@ -306,6 +325,11 @@ class Machine:
                 step()
             except StorageFailed as error:
                 self._stop_reason += f"; during shutdown, {error}"
+
+
+def _is_from_signal_handler(error: Exception) -> bool:
+    """Return whether code outside this package raised the error, although none was called."""
+    return any(not frame.f_globals["__name__"].startswith("kvstore.") for frame, _ in walk_tb(error.__traceback__))
 
 
 def inspect_checkpoint(open_storage: OpenStorage, path: str, is_cancelled: Callable[[], bool]) -> Checkpoint:

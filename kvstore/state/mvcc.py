@@ -203,6 +203,13 @@ class Records:
             self._rotate_cache()
         return packed
 
+    def peek(self, key: bytes) -> bytes | None:
+        """Like `get`, but change nothing, so that any thread can call it. The result is invalid during a commit."""
+        packed = self._hot.get(key) or self._cold.get(key) or self._storage.peek(CURRENT + key)
+        if packed is not None and packed[0] != FORMAT:
+            check_format(packed[0])
+        return packed
+
     def prefetch(self, keys: Iterable[bytes]) -> int:
         """Load records into the cache with batched reads, which cost about half as much as individual ones.
 

@@ -57,11 +57,11 @@ _VALUE = Target.VALUE  # enum member lookup is slow in Python 3.11
 _encode = codec.encode_result
 
 
-def read_point(revision: int, key: bytes, packed: bytes | None) -> bytes:
-    """Return the encoded result of a plain Range over one key. This is by far the most frequent read."""
+def point_result(revision: int, key: bytes, packed: bytes | None) -> RangeResult:
+    """Return the result of a plain Range over one key. This is by far the most frequent read."""
     if packed is None:
-        return _encode(RangeResult(revision, (), 0))
-    return _encode(RangeResult(revision, (unpack_record(key, packed),), 1))
+        return RangeResult(revision, (), 0)
+    return RangeResult(revision, (unpack_record(key, packed),), 1)
 
 
 def is_multi_get(request: object) -> bool:

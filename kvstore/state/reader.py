@@ -63,7 +63,8 @@ class Reader:
             if request.end is None and not (
                 request.limit or request.revision or request.keys_only or request.count_only
             ):
-                return ranges.read_point(state.position.revision, request.start, state.records.get(request.start))
+                packed = state.records.get(request.start)
+                return codec.encode_result(ranges.point_result(state.position.revision, request.start, packed))
         elif type(request) is model.ReadPage:
             return txn.execute(self._read_view(), request)
         elif type(request) is Txn and ranges.is_multi_get(request):

@@ -8,14 +8,16 @@ import sys
 import threading
 import weakref
 from _queue import Empty, SimpleQueue  # gevent replaces `queue.SimpleQueue` with one that other threads cannot wake
-from collections.abc import AsyncIterator, Awaitable, Callable, Generator
+from asyncio import _get_running_loop
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Generator
 from typing import Any, TypeVar
 
 from kvstore.client.blocks import call_as_caller, is_inside_block
 from kvstore.client.bridge.loop_thread import LoopThread, cancel_tasks
 from kvstore.client.client import Client
+from kvstore.client.direct_reads import NeedsLoop
 from kvstore.client.tracing import Tracing
-from kvstore.protocol.errors import Unavailable
+from kvstore.protocol.errors import InternalError, Unavailable
 
 T = TypeVar("T")
 
@@ -44,6 +46,7 @@ class ClientThread:
             self._stop()
             raise
         self.client._tracing = tracing
+        self._reads_directly = self.client._submitter.direct_reads is not None
         self._finalizer = weakref.finalize(owner, self._on_owner_collected)
         self._finalizer.atexit = False  # `atexit` handlers may still use the client
 
@@ -72,6 +75,22 @@ class ClientThread:
     def run(self, work: Callable[[], Awaitable[T]], *, as_caller: bool = False) -> T:
         """Run `work` on the loop, and wait for its result. Set `as_caller` if it uses a transaction."""
         return call_as_caller(self._run, work) if as_caller or is_inside_block() else self._run(work)
+
+    def run_get(self, get: Callable[[], Coroutine[Any, Any, T]]) -> T:
+        """Like `run`, for a read of one key, which an embedded store can usually serve in the calling thread."""
+        if not self._reads_directly or is_inside_block() or _get_running_loop() is not None:
+            return self.run(get)
+        try:
+            # After a plain call, a signal could arrive before the coroutine starts, and Python would warn about it.
+            for coroutine in iter(get, None):
+                coroutine.send(None)
+                raise InternalError("a read was suspended outside the event loop")
+        except StopIteration as returned:
+            result: T = returned.value
+            return result
+        except NeedsLoop:
+            pass  # repeat it below, so that its errors are not chained to this one
+        return self.run(get)
 
     def _run(self, work: Callable[[], Awaitable[T]]) -> T:
         self.check_not_current()

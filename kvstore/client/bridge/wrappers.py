@@ -5,7 +5,7 @@ from __future__ import annotations
 import functools
 import inspect
 import re
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator, Sequence
 from contextlib import closing
 from typing import Any, Concatenate, Generic, ParamSpec, Protocol, TypeVar
 
@@ -57,6 +57,19 @@ def blocking(
     def call(self: SupportsUnwrap[Wrapped], /, *args: P.args, **kwargs: P.kwargs) -> T:
         thread, wrapped = self._unwrap()
         return thread.run(lambda: method(wrapped, *args, **kwargs), as_caller=uses_transaction)
+
+    return call
+
+
+def blocking_get(
+    method: Callable[Concatenate[Wrapped, P], Coroutine[Any, Any, T]],
+) -> Callable[Concatenate[SupportsUnwrap[Wrapped], P], T]:
+    """Like `blocking`, for a method that awaits nothing but one `Client.get`. See `ClientThread.run_get`."""
+
+    @wraps(method)
+    def call(self: SupportsUnwrap[Wrapped], /, *args: P.args, **kwargs: P.kwargs) -> T:
+        thread, wrapped = self._unwrap()
+        return thread.run_get(functools.partial(method, wrapped, *args, **kwargs))
 
     return call
 

@@ -76,6 +76,9 @@ class Storage(Protocol):
 
     def get(self, key: bytes, /) -> bytes | None: ...
 
+    def peek(self, key: bytes, /) -> bytes | None:
+        """Like `get`, from any thread. It may raise any exception, and never sets `damage`."""
+
     def get_many(self, keys: list[bytes], /) -> list[bytes | None]:
         """Return the values of `keys` in order, read from a single snapshot."""
 
@@ -545,6 +548,10 @@ class RocksStorage:
             return packed
         except Exception as error:
             raise self._wrap_error("reading", error) from error
+
+    def peek(self, key: bytes, /) -> bytes | None:
+        packed: bytes | None = self._get(key)  # rocksdict holds the GIL throughout, so `close` cannot interfere
+        return packed
 
     def get_many(self, keys: list[bytes], /) -> list[bytes | None]:
         try:

@@ -70,6 +70,8 @@ class BaseMemoryStorage:
         self._check("reading")
         return self._map.values.get(key)
 
+    peek = get
+
     def get_many(self, keys: list[bytes], /) -> list[bytes | None]:
         self._check("reading")
         return [self._map.values.get(key) for key in keys]
