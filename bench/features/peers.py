@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import sqlite3
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
-from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
 from importlib import import_module
 from typing import Any
 
@@ -230,14 +230,17 @@ class PostgresQueue(Store):
     )
 
     async def open(self) -> None:
-        options = {"host": self.setup.address, "user": postgres_server.USER, "database": postgres_server.DATABASE}
-        self._connections = [await import_module("asyncpg").connect(**options) for _ in range(2 + HANDLERS)]
-        self._producer, self._listener, *self._handlers = self._connections
+        self._producer = await self._connect()
         await self._producer.execute("CREATE TABLE IF NOT EXISTS jobs (id bigserial PRIMARY KEY, text text)")
 
+    async def _connect(self) -> Any:
+        asyncpg = import_module("asyncpg")
+        return await asyncpg.connect(
+            host=self.setup.address, user=postgres_server.USER, database=postgres_server.DATABASE
+        )
+
     async def close(self) -> None:
-        for connection in self._connections:
-            await connection.close()
+        await self._producer.close()
 
     async def enqueue(self, text: str) -> None:
         await self._producer.execute(self._ENQUEUE, text)
@@ -248,9 +251,6 @@ class PostgresQueue(Store):
     async def work(self, handle: Callable[[str], None]) -> None:
         notifications = asyncio.Semaphore(0)
 
-        def notify(*_: object) -> None:
-            notifications.release()
-
         async def run_handler(connection: Any) -> None:
             while True:
                 async with connection.transaction():
@@ -259,11 +259,17 @@ class PostgresQueue(Store):
                 if text is None:
                     await notifications.acquire()
 
-        await self._listener.add_listener("jobs", notify)
-        try:
-            await asyncio.gather(*map(run_handler, self._handlers))
-        finally:
-            await self._listener.remove_listener("jobs", notify)
+        # The connections are not reused, because a cancellation can leave one in a transaction.
+        async with AsyncExitStack() as stack:
+            connections = []
+            for _ in range(HANDLERS + 1):
+                connections.append(await self._connect())
+                stack.callback(connections[-1].terminate)
+                await connections[-1].execute("SELECT FROM jobs LIMIT 1")  # a new backend loads its catalog
+            await connections.pop().add_listener("jobs", lambda *_: notifications.release())
+            async with asyncio.TaskGroup() as tasks:
+                for connection in connections:
+                    tasks.create_task(run_handler(connection))
 
     async def count_jobs(self) -> int:
         return int(await self._producer.fetchval("SELECT count(*) FROM jobs"))

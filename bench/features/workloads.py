@@ -6,17 +6,20 @@ import asyncio
 import random
 import time
 from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from functools import cache
+from statistics import median
 
 from bench.features.store import PAGE_RECORDS, Group, Records, Sizes, Store, Transfer
 from bench.features.timing import Timer, expect, settle
+from bench.rig.patience import PATIENCE_S
 
 LOADED = b"loaded/"  # the prefix of the records that `load` writes
 _BATCH = 20  # calls that are timed together, because reading the clock costs a tenth of SQLite's get
 _BATCH_BYTES = 200_000
 _TRANSACTION_BYTES = 1 << 20
 _ACCOUNTS = 100
+_QUEUEING_S = 0.15  # etcd starts to serve the watch of a lock's new waiter up to 0.1 s late
 _IDLE_S = 0.02  # longer than the timers with which either side batches its work
 
 
@@ -231,25 +234,32 @@ async def free_lock(store: Store) -> float:
 
 
 async def hand_over(store: Store, waiters: int) -> float:
-    """Time the interval between holders, each of whom releases the lock immediately and joins the queue again."""
-    holders: list[int] = []
-    acquired_at: list[float] = []
-    callers = waiters + 1
-    timed_turns = max(callers, store.sizes.scaled(100))
+    """Time a lock's way through a queue of waiters, each of whom releases it immediately."""
+    first, *others = [await store.lock(b"contended") for _ in range(1 + waiters)]
+    turns: list[float] = []  # when the first holder releases the lock, and when each waiter acquires it
+    holders: list[object] = []
 
-    async def contend(caller: int) -> None:
-        hold = await store.lock(b"contended")
-        while len(holders) < callers + timed_turns:
-            async with hold():
-                acquired_at.append(time.perf_counter())
-                holders.append(caller)
-                await store.mode.sleep(0)
-                expect(holders[-1], caller)
+    async def hold_until_all_wait() -> None:
+        async with first():
+            holders.append(first)
+            await store.mode.sleep(_QUEUEING_S * (1 + waiters / 25))
+            expect(turns, [])
+            turns.append(time.perf_counter())
 
-    settle(store.setup)
-    await store.mode.gather([contend(caller) for caller in range(callers)])
-    # The queue fills during the first turns, and empties after the timed ones.
-    return (acquired_at[callers + timed_turns - 1] - acquired_at[callers - 1]) / timed_turns
+    async def wait(hold: Callable[[], AbstractAsyncContextManager[object]]) -> None:
+        while not holders:
+            await _pause(store)
+        async with hold():
+            turns.append(time.perf_counter())
+
+    durations_s = []
+    for _ in range(5 if waiters == 1 else 2):
+        settle(store.setup)
+        await store.mode.gather([hold_until_all_wait(), *map(wait, others)])
+        durations_s.append(turns[waiters] - turns[0])
+        turns.clear()
+        holders.clear()
+    return median(durations_s) / waiters
 
 
 @cache
@@ -303,7 +313,7 @@ def _jobs(store: Store, count: int) -> list[str]:
 @asynccontextmanager
 async def _working(store: Store, handle: Callable[[str], None]) -> AsyncIterator[None]:
     """Run a worker during the block, and then until the queue is empty."""
-    async with asyncio.TaskGroup() as tasks:
+    async with asyncio.timeout(PATIENCE_S), asyncio.TaskGroup() as tasks:
         worker = tasks.create_task(store.work(handle))
         yield
         while await store.count_jobs():
