@@ -3,10 +3,15 @@
     async with kv.lock("reports"):
         await kv.put(b"report/1", b"...")  # rejected if the lock was lost (`client/fence.py`)
 
-Each contender writes its own leased key under the lock's prefix, and the oldest key holds the lock. A waiter watches
-only its immediate predecessor, which avoids a thundering herd on release. It tracks a few predecessors, and falls back
-to watching the holder once they are all gone. Responses stay small however many clients wait, but the store scans all
-of the lock's keys, which limits them to `SCANNED_MAX`.
+Each contender writes its own leased key under the lock's prefix, and the oldest key holds the lock. The keys are
+appended to one of two lanes, depending on whether the contender is inside a transaction. Within a lane they sort in
+order of arrival, so a waiter finds its two nearest predecessors without scanning the queue.
+
+A waiter watches the earlier of the two, which avoids a thundering herd on release. Once a single predecessor is left,
+the waiter is next in line, and takes over as soon as it sees that key deleted, without another request.
+
+3.6.0 clients name their keys after their leases, outside the lanes. Each read scans all such keys. Those clients sort
+the whole prefix by create revision, so they need not know about lanes.
 
 Guarantees and limitations:
 
@@ -32,6 +37,7 @@ import asyncio
 import logging
 import math
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from functools import partial
 from types import TracebackType
 from typing import Protocol, TypeVar
 
@@ -46,16 +52,18 @@ from kvstore.client.transactions.transaction import Transaction
 from kvstore.protocol.errors import KvError, Refused, Unavailable
 from kvstore.protocol.keys import LOCKS_PREFIX, Key, Value, key_bytes, show_key, value_bytes
 from kvstore.protocol.model import (
+    Append,
     Compare,
     Operation,
-    Put,
     Range,
     RangeResult,
     Record,
     Relation,
     SortBy,
     Target,
+    Txn,
     TxnResult,
+    append_key,
     prefix_end,
 )
 
@@ -63,11 +71,13 @@ _T = TypeVar("_T")
 
 # Long enough to survive a Raft election and a lost keep-alive. Waiters are blocked this long if the holder dies.
 LOCK_TTL_S = 10.0
-# A waiter tracks several predecessors, so that it knows which to watch next when one gives up.
-_TRACKED_PREDECESSORS = 8
 _READ_RETRY_DELAY_S = 0.5
-# Precedes the lease id in the key of a contender inside a transaction. It sorts after all hexadecimal digits.
+# The two lanes. Both sort after the keys of 3.6.0 clients, which are hexadecimal.
+_PLAIN = b"p"
 _IN_TRANSACTION = b"t"
+# A range counts up to `COUNT_AHEAD_MAX` records past its limit, which would triple the cost of joining a long queue. A
+# waiter therefore looks among this many revisions first, which is enough unless joins are rare among all writes.
+_RECENT_REVISIONS = 32
 
 _log = logging.getLogger("kvstore")
 
@@ -76,7 +86,12 @@ class LockClient(LeaseClient, Protocol):
     """The subset of `Client` that a lock uses."""
 
     async def txn(
-        self, compare: Sequence[Compare] = (), success: Sequence[Operation] = (), *, timeout: float | None = None
+        self,
+        compare: Sequence[Compare] = (),
+        success: Sequence[Operation] = (),
+        failure: Sequence[Operation] = (),
+        *,
+        timeout: float | None = None,
     ) -> TxnResult: ...
     async def range(
         self, *, prefix: bytes, limit: int, sort: SortBy = SortBy.KEY, timeout: float | None = None
@@ -161,10 +176,8 @@ class Lock(AsyncOnlyContext):
             self._lease = None
             raise
         try:
-            marker = _IN_TRANSACTION if transactions else b""
-            self.key = self._prefix + marker + b"%016x" % self._lease.id
             with outside_blocks():
-                await self._acquire(self._lease)
+                await self._acquire(self._lease, _IN_TRANSACTION if transactions else _PLAIN)
         except GeneratorExit:
             self._lease._abandon()
             self._lease = None
@@ -175,7 +188,7 @@ class Lock(AsyncOnlyContext):
             raise
         held = Compare(self.key, Target.CREATE_REVISION, Relation.EQUAL, self.token)
         if transactions:  # only the outermost can write
-            no_plain_holder = Compare(self._prefix, Target.COUNT, Relation.EQUAL, 0, self._prefix + _IN_TRANSACTION)
+            no_plain_holder = _is_empty(self._prefix, self._prefix + _IN_TRANSACTION)
             self._inner = InnerLock(transactions[0], held, no_plain_holder, self._client.txn)
         self._fence = Fence(self._client, self._name, self._prefix, held)
         return self
@@ -222,50 +235,69 @@ class Lock(AsyncOnlyContext):
                 "lock %r was lost while its block was still running; another client may now hold it", self._name
             )
 
-    async def _acquire(self, lease: Lease) -> None:
-        kv = self._client
+    async def _acquire(self, lease: Lease, lane: bytes) -> None:
         waiter = _Waiter(lease, self._wait_s)
-        put = Put(self.key, self._value, lease.id)
-        result = await kv.txn(success=[self._contenders_range(_TRACKED_PREDECESSORS, newest_first=True), put])
+        is_free = _is_empty(self._prefix, prefix_end(self._prefix))
+        append = Append(self._prefix + lane, self._value, lease.id)
+        result = await self._client.txn(compare=[is_free], success=[append], failure=[append])
         token = result.revision
-        revision = result.revision
-        predecessors = [record.key for record in result.ranges[0].records]
-        while predecessors:
-            await waiter.wait_for_change(kv.watch(predecessors[0], from_revision=revision + 1, puts=False))
-            predecessors, revision = await self._refresh_predecessors(predecessors, token, waiter)
+        self.key = append_key(append.prefix, token)
+        if not result.succeeded:
+            await self._wait_for_turn(token, waiter)
         if lease.lost:
             raise _lock_lost_error()
         self.token = token
 
-    def _contenders_range(self, limit: int, *, newest_first: bool = False) -> Range:
-        return Range(
-            self._prefix,
-            prefix_end(self._prefix),
-            limit=limit,
-            keys_only=True,
-            reverse=newest_first,
-            sort=SortBy.CREATE_REVISION,
-        )
+    async def _wait_for_turn(self, token: int, waiter: _Waiter) -> None:
+        """Wait until no older key is left. Raises `Unavailable` (`lock_lost`, `lock_held`)."""
+        while True:
+            predecessors, revision = await self._read_predecessors(token, waiter)
+            if not predecessors:
+                return
+            watch = partial(self._client.watch, from_revision=revision + 1, puts=False)
+            if len(predecessors) > 1:
+                await waiter.wait_for_change(watch(predecessors[1]))
+                continue
+            # Watch the whole lock, because this waiter's own key may be deleted first, or in the same revision.
+            deleted = await waiter.wait_for_change(watch(prefix=self._prefix))
+            if deleted == predecessors[0]:
+                return
 
-    async def _refresh_predecessors(
-        self, predecessors: list[bytes], token: int, waiter: _Waiter
-    ) -> tuple[list[bytes], int]:
-        """Return the `predecessors` that still exist, nearest first, and the revision of the read.
+    async def _read_predecessors(self, token: int, waiter: _Waiter) -> tuple[list[bytes], int]:
+        """Return some of the older keys, nearest first, and the revision of the read.
 
-        If none remain, the list contains the holder's key, or is empty if this client is the holder. Raises
-        `Unavailable` (`lock_lost`, `lock_held`).
+        If there are fewer than two, the list is complete. Raises `Unavailable` (`lock_lost`, `lock_held`).
         """
-        reads = [Range(self.key), self._contenders_range(1), *(Range(key, keys_only=True) for key in predecessors)]
-        response = await waiter.read(lambda timeout_s: self._client.txn(success=reads, timeout=timeout_s))
-        own_records, holder_records, *predecessor_records = (result.records for result in response.ranges)
-        if not own_records or not holder_records:
-            raise _lock_lost_error()
-        if holder_records[0].key == self.key:
-            return [], response.revision
-        remaining = [
-            record.key for records in predecessor_records for record in records if record.create_revision < token
+        reads: list[Operation] = [
+            Range(self.key, keys_only=True),
+            Range(self._prefix, self._prefix + _PLAIN, limit=2, keys_only=True, sort=SortBy.CREATE_REVISION),
+            _last_two_before(self._prefix + _PLAIN, token),
+            _last_two_before(self._prefix + _IN_TRANSACTION, token),
         ]
-        return remaining or [holder_records[0].key], response.revision
+        response = await waiter.read(lambda timeout_s: self._client.txn(success=reads, timeout=timeout_s))
+        own, outside_lanes = response.ranges
+        if not own.records:
+            raise _lock_lost_error()
+        older = [record for record in outside_lanes.records if record.create_revision < token]
+        for lane in response.results:
+            if isinstance(lane, TxnResult):
+                older += lane.ranges[0].records
+        older.sort(key=lambda record: record.create_revision, reverse=True)
+        return [record.key for record in older], response.revision
+
+
+def _last_two_before(lane: bytes, revision: int) -> Txn:
+    """Return a read of the last two keys that were appended to `lane` before `revision`."""
+    recent = append_key(lane, max(0, revision - _RECENT_REVISIONS))
+    end = append_key(lane, revision)
+    last_two = partial(Range, end=end, limit=2, keys_only=True, reverse=True)
+    has_two_recent = Compare(recent, Target.COUNT, Relation.GREATER, 1, end)
+    return Txn((has_two_recent,), success=(last_two(recent),), failure=(last_two(lane),))
+
+
+def _is_empty(start: bytes, end: bytes) -> Compare:
+    """Return a condition that holds if the range is empty. Unlike a count, it stops at the first record."""
+    return Compare(start, Target.VERSION, Relation.EQUAL, 0, end)
 
 
 class _Waiter:
@@ -292,22 +324,25 @@ class _Waiter:
                 self._error_detail = ""
                 return response
 
-    async def wait_for_change(self, watch: Watch) -> None:
-        """Wait for an event, then close the watch. May return spuriously, so the caller must read again."""
+    async def wait_for_change(self, watch: Watch) -> bytes | None:
+        """Wait for an event, close the watch, and return the event's key.
+
+        Returns None if the watch was interrupted, or if that revision has further events.
+        """
         try:
             while True:
                 remaining_s = self._remaining_s()
                 try:
                     async with asyncio.timeout(remaining_s):
-                        await anext(watch)
-                    return
+                        event = await anext(watch)
+                    return event.key if watch.next_revision > event.revision else None
                 except TimeoutError:
                     continue  # a keep-alive may have extended the lease
                 except KvError as error:
                     # The caller's next read recovers from a watch that timed out or fell behind compaction.
                     if error.code not in ("timeout", "revision_compacted"):
                         raise
-                    return
+                    return None
         finally:
             await watch.close()
 

@@ -18,7 +18,7 @@ from tests.kvstore.client.slips import contents, elsewhere
 
 async def lose(kv: Client, lock: Any) -> None:
     """Revoke the lock's lease, which has the same effect as letting it expire."""
-    await kv.revoke_lease(int(lock.key[-16:], 16))
+    await kv.revoke_lease(lock._lease.id)
 
 
 async def put_in_transaction(txn: Transaction) -> None:
@@ -62,7 +62,7 @@ def test_blocking_holder_cannot_erase_its_successors_write(blocking_kv: SyncClie
             blocking_kv.put("report", "new")
 
     with blocking_kv.lock("report") as lock, ThreadPoolExecutor() as threads:
-        blocking_kv.revoke_lease(int(lock.key[-16:], 16))
+        blocking_kv.revoke_lease(lock._lease.id)
         threads.submit(succeed).result()
         with pytest.raises(ConditionFailed):
             blocking_kv.put("report", "old")
@@ -160,7 +160,7 @@ async def test_reusing_a_lock_does_not_revive_the_tasks_of_its_lost_block(kv: Cl
 
 def test_thread_that_is_given_the_context_is_inside_the_block(blocking_kv: SyncClient) -> None:
     with blocking_kv.lock("a") as lock, ThreadPoolExecutor() as threads:
-        blocking_kv.revoke_lease(int(lock.key[-16:], 16))
+        blocking_kv.revoke_lease(lock._lease.id)
         error = threads.submit(copy_context().run, blocking_kv.put, "a", "stale").exception()
     assert isinstance(error, ConditionFailed)
 

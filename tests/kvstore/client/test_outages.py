@@ -12,7 +12,17 @@ from kvstore import Client, KvError, Lease, Lock, Refused, Unavailable
 from kvstore.client.checks.arguments import validate_timeout
 from kvstore.client.coordination.lease import keep_alive
 from kvstore.client.coordination.lock import Election, lock_prefix
-from kvstore.protocol.model import DoneResult, LeaseResult, PutResult, RangeResult, Record, TxnResult
+from kvstore.protocol.model import (
+    AppendResult,
+    DoneResult,
+    Event,
+    LeaseResult,
+    RangeResult,
+    Record,
+    TxnResult,
+    append_key,
+    in_range,
+)
 from tests.campaigns.simulation.cluster.loop import VirtualLoop
 from tests.support.fakes.virtual_time import VirtualTime
 
@@ -75,14 +85,15 @@ class Store:
         await self._wait_until_up(timeout)
         return DoneResult(1, 1)
 
-    async def txn(self, *, success: list[Any], timeout: float | None = None) -> TxnResult:
+    async def txn(
+        self, *, success: list[Any], compare: object = (), failure: object = (), timeout: float | None = None
+    ) -> TxnResult:
         await self._wait_until_up(timeout)
-        if len(success) == 2 and len(self.queue) == 1:  # a request to join the queue
-            self.queue.append(success[1].key)
-            return TxnResult(2, True, (_records(HOLDER_KEY), PutResult(2)))
-        own_keys = [key for key in self.queue if key == success[0].start]
-        others = [_records(*(key for key in self.queue if key == read.start)) for read in success[2:]]
-        return TxnResult(3, True, (_records(*own_keys), _records(*self.queue[:1]), *others))
+        if failure:  # a request to join the queue
+            self.queue.append(append_key(success[0].prefix, 2))
+            return TxnResult(2, len(self.queue) == 1, (AppendResult(2, self.queue[-1]),))
+        pages = [_records(*(key for key in self.queue if in_range(key, read.start, read.end))) for read in success[:2]]
+        return TxnResult(3, True, tuple(pages))  # the other client's key is outside the lanes
 
     async def range(self, *, timeout: float | None = None, **_: object) -> RangeResult:
         await self._wait_until_up(timeout)
@@ -108,15 +119,18 @@ class Store:
 
 
 class FakeWatch:
+    next_revision = 5
+
     def __init__(self, store: Store) -> None:
         self._store = store
         self._initial_queue = list(store.queue)
         self.is_closed = False
 
-    async def __anext__(self) -> None:
+    async def __anext__(self) -> Event:
         await self._store.until(lambda: self._changed or self._timed_out)
         if not self._changed:
             raise Unavailable("no node has served this watch for 5 s", code="timeout")
+        return Event(self._initial_queue[0], self.next_revision - 1)
 
     @property
     def _changed(self) -> bool:

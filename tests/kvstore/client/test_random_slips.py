@@ -76,7 +76,7 @@ class Clerk:
         async with self.kv.lock("vault") as lock:
             first, second = await self.vault.get("balances")
             if self.rng.random() < 0.3:
-                await self.kv.revoke_lease(int(lock.key[-16:], 16))
+                await self.kv.revoke_lease(lock._lease.id)
                 with suppress(kvstore.ConditionFailed):  # the next holder may stall too
                     await elsewhere(self.under_lock())
             await self.vault.put("balances", [first - 1, second + 1])

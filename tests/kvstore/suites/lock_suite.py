@@ -68,7 +68,7 @@ class LockSuite(ClientSuite):
                 assert result.succeeded
                 stale_fence = lock.held
                 # Revoking the lease has the same effect as letting it expire.
-                await (await kv_factory()).revoke_lease(int(lock.key[-16:], 16))
+                await (await kv_factory()).revoke_lease(lock._lease.id)
                 async with kv.lock(prefix) as successor:
                     assert successor.token > lock.token
                     assert not (await kv.txn(compare=[stale_fence], success=[Put(prefix + b"a", b"2")])).succeeded
@@ -127,7 +127,6 @@ class LockSuite(ClientSuite):
             await self._wait_for_queue_length(other, prefix, 31)
             await other.delete(queue.pop())
             await other.delete(queue.pop(10))
-            # Remove every predecessor that the waiter knows about.
             await other.txn(success=[Delete(queue.pop()) for _ in range(12)])
             await other.delete(queue.pop(0))
             await asyncio.sleep(0.05)
@@ -161,10 +160,10 @@ class LockSuite(ClientSuite):
         watch = waiter.watch
         watch_calls = 0
 
-        def watch_from_compacted_revision(key: bytes, *, from_revision: int, puts: bool) -> Watch:
+        def watch_from_compacted_revision(*, prefix: bytes, from_revision: int, puts: bool) -> Watch:
             nonlocal watch_calls
             watch_calls += 1
-            return watch(key, from_revision=from_revision if watch_calls > 3 else 1, puts=puts)
+            return watch(prefix=prefix, from_revision=from_revision if watch_calls > 3 else 1, puts=puts)
 
         async with asyncio.timeout(PATIENCE_S):
             async with kv.lock(prefix):
@@ -226,7 +225,7 @@ class LockSuite(ClientSuite):
 
         async def lead(number: int) -> None:
             async with other.election(prefix).campaign(b"%d" % number) as leadership:
-                await other.put(leadership.key, b"%d again" % number, lease=int(leadership.key[-16:], 16))
+                await other.put(leadership.key, b"%d again" % number, lease=leadership._lease.id)
                 await asyncio.sleep(0.01)
 
         observer = asyncio.ensure_future(observe())

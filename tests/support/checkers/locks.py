@@ -119,7 +119,7 @@ class Evict(Struct, frozen=True, gc=False):
     key: bytes
 
     def __str__(self) -> str:
-        return f"{self.lock}: revoke the lease of {self.key[-16:].decode()}"
+        return f"{self.lock}: revoke the lease of {self.key!r}"
 
 
 class Abandon(Struct, frozen=True, gc=False):

@@ -1,8 +1,8 @@
 """A workload in which clients compete for locks through the real `Client.lock`.
 
 Holders write to a register, fenced by `lock.held`, and some try again after releasing the lock. Other clients crash
-while waiting or have their lease revoked. Contenders run in background tasks, so that waiting for a lock does not block
-a worker.
+while waiting or have their lease revoked, and some behave like 3.6.0 clients. Contenders run in background tasks, so
+that waiting for a lock does not block a worker.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from typing import Any, cast
 
 from kvstore import Client, Compare, Put, Range, RangeResult, TxnResult, Unavailable
 from kvstore.client.coordination.lock import Lock, lock_prefix
-from kvstore.protocol.model import LeaseResult, Operation, Result, SortBy
+from kvstore.protocol.model import LeaseResult, Operation, Record, Result, SortBy
 from tests.support.checkers.history import History
 from tests.support.checkers.locks import (
     Abandon,
@@ -33,6 +33,7 @@ from tests.support.checkers.locks import (
     check_lock,
 )
 from tests.support.checkers.verdict import Inconsistent
+from tests.support.fakes.old_lock import OldLock
 from tests.support.workloads.base import try_call
 
 # Short TTLs make many locks expire during a run, and the longer ones survive an election.
@@ -44,6 +45,7 @@ CONTENDERS_MAX = 4
 CONTEND_PROBABILITY = 0.3
 ABANDON_PROBABILITY = 0.15
 LAG_PROBABILITY = 0.1
+OLD_CLIENT_PROBABILITY = 0.2
 REVOKE_PROBABILITY = 0.02
 # A delayed grant uses up most of the TTL, which the holder must take into account.
 LAG_TTL_FRACTION = 0.7
@@ -109,7 +111,7 @@ class LockWorkload:
         self._prefix = prefix
         self._locks = [f"l{number}" for number in range(1, locks + 1)]
         self._numbers = itertools.count(1)
-        self._holder_keys: dict[str, bytes] = {}  # lock -> the key of the last known holder
+        self._holders: dict[str, Record] = {}  # lock -> the record of the last known holder
         self._contenders: dict[asyncio.Task[None], None] = {}
         self._violation: Inconsistent | None = None
         self._error: BaseException | None = None  # an unexpected exception in a contender
@@ -121,7 +123,7 @@ class LockWorkload:
         lock = rng.choice(self._locks)
         if len(self._contenders) < CONTENDERS_MAX and rng.random() < CONTEND_PROBABILITY:
             self._start_contender(kv, worker, lock, Random(rng.getrandbits(64)))
-        elif lock in self._holder_keys and rng.random() < REVOKE_PROBABILITY:
+        elif lock in self._holders and rng.random() < REVOKE_PROBABILITY:
             await self._revoke(kv, worker, lock)
         else:
             await self._observe(kv, worker, lock)
@@ -194,7 +196,8 @@ class LockWorkload:
         With `writes=-1`, write nothing and hold the lock until it is lost.
         """
         observer = _LeaseObserver(kv)
-        lock = observer.lock = Client.lock(cast(Client, observer), self._full_name(name), ttl_s=ttl_s, wait_s=wait_s)
+        lock_type = OldLock if rng.random() < OLD_CLIENT_PROBABILITY else Lock
+        lock = observer.lock = lock_type(cast(Client, observer), self._full_name(name), b"", ttl_s, wait_s, None)
         entry = self.history.begin(worker, Acquire(name, ttl_s))
         if await try_call(entry, lock.__aenter__()) is None:
             return False
@@ -220,7 +223,7 @@ class LockWorkload:
         return True
 
     async def _abandon(self, kv: Client, worker: int, name: str) -> None:
-        """Join the lock's queue as `Lock` does, but never renew the lease."""
+        """Join the lock's queue as `OldLock` does, but never renew the lease."""
         entry = self.history.begin(worker, Abandon(name))
 
         async def enqueue() -> bool:
@@ -252,14 +255,14 @@ class LockWorkload:
             queue, register = _parse_state(result.results)
             entry.ok(Observation(queue, register), revision=result.revision)
             if queue:
-                self._holder_keys[name] = queue[0].key
+                self._holders[name] = result.ranges[0].records[0]
             else:
-                self._holder_keys.pop(name, None)
+                self._holders.pop(name, None)
 
     async def _revoke(self, kv: Client, worker: int, name: str) -> None:
-        key = self._holder_keys.pop(name)
-        entry = self.history.begin(worker, Evict(name, key))
-        if await try_call(entry, kv.revoke_lease(int(key[-16:], 16), timeout=self._timeout_s)) is not None:
+        holder = self._holders.pop(name)
+        entry = self.history.begin(worker, Evict(name, holder.key))
+        if await try_call(entry, kv.revoke_lease(holder.lease, timeout=self._timeout_s)) is not None:
             entry.ok()
 
     def _state_reads(self, name: str) -> list[Operation]:

@@ -13,11 +13,7 @@ mutant = catalogue.mutant
 @mutant("X16a", aim="locks")
 def acquire_lock_out_of_order(patches: Patches) -> None:
     """A waiter acquires the lock when its predecessor leaves, even if the predecessor never held it."""
-    patches.rewrite(
-        Lock,
-        "_acquire",
-        ("predecessors, revision = await self._refresh_predecessors(predecessors, token, waiter)", "break"),
-    )
+    patches.rewrite(Lock, "_wait_for_turn", ("if len(predecessors) > 1:", "if False:"))
 
 
 @mutant("X16b", aim="locks")
@@ -35,7 +31,7 @@ def measure_ttl_from_response(patches: Patches) -> None:
 @mutant("X16d")
 def waiter_misses_lock_release(patches: Patches) -> None:
     """A waiter misses a predecessor that leaves between reading the queue and starting the watch."""
-    patches.rewrite(Lock, "_acquire", ("from_revision=revision + 1", "from_revision=0"))
+    patches.rewrite(Lock, "_wait_for_turn", ("from_revision=revision + 1", "from_revision=0"))
 
 
 @mutant("X16e")
