@@ -112,8 +112,7 @@ class Dispatcher:
         self._warn = warn
         self._concurrency = concurrency
         # Reserve the last slots for reads, so that new jobs from the watch cannot starve a backlog.
-        self._page_size = min(_PAGE_JOBS_MAX, max(1, concurrency // 4))
-        self._read_threshold = concurrency - self._page_size
+        self._read_threshold = concurrency - min(_PAGE_JOBS_MAX, max(1, concurrency // 4))
         self._used_slots = dict.fromkeys((_OTHER_KINDS, *(kind.encode() for kind in kinds)), 0)  # one per lane
         self._ended_during_read: set[tuple[bytes, int]] | None = None  # (key, revision)
         self._wakeup = asyncio.Event()
@@ -239,9 +238,12 @@ class Dispatcher:
                 self._warn("cannot read jobs; retrying", error.code)
                 await asyncio.sleep(RETRY_DELAY_S)
 
+    def _kinds_with_room(self) -> list[bytes]:
+        return [kind for kind, used in self._used_slots.items() if used <= self._read_threshold]
+
     def _next_reads(self) -> Iterable[tuple[int, bytes, Partition]]:
         """Yield the time and start position of each partition's next read, ignoring kinds without enough free slots."""
-        kinds = [kind for kind, used in self._used_slots.items() if used <= self._read_threshold]
+        kinds = self._kinds_with_room()
         for partition in self.partitions.values():
             if kinds and partition.is_open and partition.cursors:
                 start = min(partition.cursors[kind] for kind in kinds)
@@ -252,6 +254,7 @@ class Dispatcher:
 
     async def _read(self, partition: Partition, start: bytes) -> None:
         """Read one page from `start`, and advance the cursors past it."""
+        limit = self._page_size(partition, start)
         prefix = partition.prefix
         now = self._queue.clock_ms()
         end = position_after(now + partition.lookahead_ms)
@@ -260,8 +263,8 @@ class Dispatcher:
         partition.cursors.update(dict.fromkeys(new_cursors, _END))
         ended_jobs = self._ended_during_read = set()
         try:
-            page = await self._store.range(prefix + min(start, end), prefix + end, limit=self._page_size)
-            page_end = key_after(page.records[-1].key)[len(prefix) :] if page.more else end
+            page = await self._store.page(prefix, start=prefix + min(start, end), end=prefix + end, limit=limit)
+            page_end = key_after(page.records[-1].key)[len(prefix) :] if page.cursor else end
             new_cursors = {
                 kind: page_end if cursor == start else max(cursor, page_end) for kind, cursor in new_cursors.items()
             }
@@ -271,12 +274,22 @@ class Dispatcher:
                 partition.cursors[kind] = min(partition.cursors[kind], cursor)
         partition.last_read_ms = now
         partition.reads_failing_since_ms = None
-        partition.lookahead_ms = (
-            _LOOKAHEAD_MIN_MS if page.records else min(_LOOKAHEAD_MAX_MS, partition.lookahead_ms * _LOOKAHEAD_GROWTH)
-        )
+        if not page.records:
+            partition.lookahead_ms = min(_LOOKAHEAD_MAX_MS, partition.lookahead_ms * _LOOKAHEAD_GROWTH)
+        elif page_end > position_after(now):  # a page within the backlog says nothing about scheduled jobs
+            partition.lookahead_ms = _LOOKAHEAD_MIN_MS
         for record in page.records:
             if record.mod_revision < partition.watch_revision and (record.key, record.mod_revision) not in ended_jobs:
                 self._offer(partition, record, now, self._concurrency)
+
+    def _page_size(self, partition: Partition, start: bytes) -> int:
+        """Return the number of jobs to read from `start`.
+
+        A page can fill all slots, because quick jobs end during the read, and the next ones share their commits if they
+        start together. Jobs of unknown kinds are rare, so the search for them passes over a backlog in larger pages.
+        """
+        kinds = [kind for kind in self._kinds_with_room() if partition.cursors[kind] == start]
+        return _PAGE_JOBS_MAX if kinds == [_OTHER_KINDS] else min(_PAGE_JOBS_MAX, self._concurrency)
 
     def _offer(self, partition: Partition, record: Record, now_ms: int, slots_max: int) -> None:
         """Start a job, queue it behind the running job with the same name, or leave it for a later read."""

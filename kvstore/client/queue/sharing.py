@@ -339,7 +339,7 @@ class Member:
             prefix = queue.partition_prefixes[0]
             try:
                 async with self._store.watch(prefix=prefix, deletes=False):
-                    await self._store.range(prefix=prefix, limit=1)
+                    await self._store.page(prefix, limit=1)
             except KvError as error:
                 self._warn(error)
             else:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from typing import Protocol, TypeVar
 
+from kvstore.client.collections.pages import Page
 from kvstore.client.coordination.lease import Lease
 from kvstore.client.coordination.watch import Watch
 from kvstore.client.tracing import Tracing
@@ -31,6 +32,8 @@ class Store(Protocol):
         revision: int = ...,
         count_only: bool = ...,
     ) -> RangeResult: ...
+
+    async def page(self, prefix: bytes, *, start: bytes = ..., end: bytes = ..., limit: int) -> Page[Record]: ...
 
     def scan(
         self, start: bytes = ..., end: bytes | None = ..., *, prefix: bytes | None = ..., keys_only: bool = ...

@@ -421,7 +421,7 @@ async def test_finish_retries_are_bounded(store: kvstore.Client, monkeypatch: py
 
 @pytest.mark.parametrize(
     ("failing", "code"),
-    [*(((call,), "timeout") for call in ("watch", "range", "scan")), (("txn", "put"), "access_denied")],
+    [*(((call,), "timeout") for call in ("watch", "page", "scan")), (("txn", "put"), "access_denied")],
 )
 async def test_unhealthy_worker_releases_partitions_until_it_recovers(
     store: kvstore.Client, failing: tuple[str, ...], code: str

@@ -104,6 +104,19 @@ async def test_backlog_is_read_incrementally_without_blocking_other_kinds(store:
     assert starts[0] == queue.key("slow", "016", 0)
 
 
+async def test_backlog_is_read_in_pages_that_fill_all_slots(store: kvstore.Client) -> None:
+    gated_handler = GatedHandler()
+    queue = unstable.Queue(b"queue/", partitions=1, clock_ms=lambda: 1000)
+    await store.txn(success=[queue.put("kind", str(number), once=True) for number in range(200)])
+    requests = record_requests(store)
+    async with run_workers(Worker(store, queue, {"kind": gated_handler}, at_once=16, stop_s=0)):
+        await wait_until(
+            lambda: len(gated_handler.started) == 16 and len(job_reads(requests)) > 1, "the slots are full"
+        )
+    # The second read searches the rest of the backlog for other kinds.
+    assert [read.limit for read in job_reads(requests)[:2]] == [16, 256]
+
+
 async def test_jobs_with_same_name_run_sequentially_unless_cancelled(store: kvstore.Client) -> None:
     steps: list[str] = []
 
@@ -287,7 +300,7 @@ class FlakyClient:
             await self._inject_fault()
             return result
 
-        return flaky_call if name in ("txn", "range", "get", "put") else call
+        return flaky_call if name in ("txn", "range", "page", "get", "put") else call
 
     def watch(self, **options: Any) -> kvstore.Watch:
         watch: Any = self._store.watch(**options)
@@ -348,7 +361,7 @@ async def test_page_returns_jobs_in_due_order(store: kvstore.Client) -> None:
     assert await count_keys(store, QUEUE.jobs_prefix) == 401
 
 
-@pytest.mark.parametrize("call", ["watch", "range", "lease"])
+@pytest.mark.parametrize("call", ["watch", "page", "lease"])
 async def test_worker_reports_lag_since_it_became_unable_to_read_jobs(
     store: kvstore.Client, monkeypatch: pytest.MonkeyPatch, call: str
 ) -> None:
