@@ -56,8 +56,8 @@ class FeaturesReport(Struct, frozen=True, kw_only=True):
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.description = (
-        "Time each feature and its peer alternately, and print the ratios, worst first. All rows take about ten "
-        "minutes, and require `make bench-deps`. bench/README.md explains them."
+        "Time each feature and its peer alternately, and print the ratios, worst first. All rows take up to a "
+        "quarter of an hour, and require `make bench-deps`. bench/README.md explains them."
     )
     add = parser.add_argument
     sizes = Sizes()
