@@ -32,7 +32,6 @@ import re
 import secrets
 import shutil
 import stat
-import zlib
 from collections.abc import Callable, Generator, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
@@ -682,6 +681,6 @@ class DirectoryReader:
                 raise PrivateKeyRequired
             body = self._identity.decrypt(body)
         try:
-            return msgspec.msgpack.decode(zlib.decompressobj().decompress(body, _STEP_BYTES_MAX), type=step_type)
-        except (zlib.error, msgspec.DecodeError) as error:
+            return msgspec.msgpack.decode(isal_zlib.decompressobj().decompress(body, _STEP_BYTES_MAX), type=step_type)
+        except (isal_zlib.error, msgspec.DecodeError) as error:  # type: ignore[misc]  # the stub is wrong
             raise self._damage_error(name, f"cannot be read ({error})") from None

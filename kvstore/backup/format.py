@@ -16,9 +16,12 @@ from __future__ import annotations
 
 import hashlib
 import struct
-import zlib
-from collections.abc import Iterator, Sequence
-from typing import Any, BinaryIO, TypeVar, Union
+from collections import deque
+from collections.abc import Callable, Generator, Iterator, Sequence
+from concurrent import futures  # importing `ThreadPoolExecutor` fails once the main thread has returned
+from contextlib import closing
+from functools import partial
+from typing import Any, BinaryIO, NamedTuple, TypeVar, Union
 
 import google_crc32c
 import msgspec
@@ -49,6 +52,12 @@ _RECORD_OVERHEAD_BYTES = 48
 # Higher levels are slower and save little. We use ISA-L, which writes the zlib format five times faster than zlib does.
 # With zlib, compression would dominate the backup time.
 _COMPRESSION_LEVEL = 1
+# Decompression releases the GIL, so threads work on the next chunks while the reader hashes or stores this one. It can
+# take longer than that work, hence two threads.
+_DECOMPRESSION_THREADS = 2
+_READ_AHEAD_CHUNKS = 4
+# Smaller chunks take less time to decompress than to hand to a thread.
+_THREADED_BYTES_MIN = 16 * 1024
 
 
 class Header(Struct, array_like=True, frozen=True, tag=0):
@@ -108,6 +117,15 @@ _header_decoder = msgspec.msgpack.Decoder(_HeaderPrefix)
 _decoder: msgspec.msgpack.Decoder[Any] = msgspec.msgpack.Decoder(Chunk)
 
 
+class _Frame(NamedTuple):
+    """A chunk as it is stored at `offset`. `contents()` returns its decompressed body, or raises if it is damaged."""
+
+    offset: int
+    header: bytes
+    body: bytes
+    contents: Callable[[], bytes]
+
+
 class BackupWriter:
     """Writes a backup to an open file. Call `write_header`, `write_record`, `write_leases` and `finish`, in order."""
 
@@ -161,8 +179,7 @@ class BackupWriter:
 
     def _write_chunk(self, chunk: Chunk) -> None:
         body = isal_zlib.compress(msgspec.msgpack.encode(chunk), _COMPRESSION_LEVEL)
-        length = len(body).to_bytes(4, "big")
-        self._write(length + google_crc32c.value(length + body).to_bytes(4, "big") + body)
+        self._write(_frame_header(body) + body)
 
     def _write(self, data: bytes) -> None:
         self._sha.update(data)
@@ -176,18 +193,21 @@ def read_backup(file: BinaryIO, trusted: Sequence[WriteKey] = ()) -> Iterator[Ch
     Raises `Refused`: `backup_damaged`, `backup_format_newer`, `backup_format_older`, or `backup_unauthenticated` if
     there are `trusted` keys and none of them signed the file.
     """
-    sha = hashlib.sha256()
     magic = file.readline(_MAGIC_BYTES_MAX)
-    format = _supported_format(file, magic)
-    sha.update(magic)
-    offset = len(magic)
+    with closing(_read_frames(file, len(magic))) as frames:
+        yield from _validate_chunks(magic, frames, trusted)
+
+
+def _validate_chunks(magic: bytes, frames: Iterator[_Frame], trusted: Sequence[WriteKey]) -> Iterator[Chunk]:
+    format = _supported_format(magic, frames)
+    sha = hashlib.sha256(magic)
     hasher = PagedHash()
     lease_count = record_count = 0
     last_key: bytes | None = None
     expected_types: tuple[type, ...] = (Header,)
-    while True:
-        frame, body = _read_frame(file, offset)
-        chunk: Chunk = _decode_chunk(_decoder, body, offset)
+    for frame in frames:
+        offset = frame.offset
+        chunk: Chunk = _decode_chunk(_decoder, frame)
         if not isinstance(chunk, expected_types):
             raise _damage_error(offset, f"unexpected {type(chunk).__name__} chunk")
         if isinstance(chunk, Header):
@@ -208,25 +228,25 @@ def read_backup(file: BinaryIO, trusted: Sequence[WriteKey] = ()) -> Iterator[Ch
             record_count += len(chunk.records)
         elif (chunk.leases, chunk.records, chunk.digest) != (lease_count, record_count, hasher.digest()):
             raise _damage_error(offset, "its records or leases do not match the final chunk")
-        elif chunk.sha256 != sha.digest() or file.read(1):
+        elif chunk.sha256 != sha.digest() or next(frames).header:
             raise _damage_error(offset, "checksum mismatch or trailing data")
         elif not is_signed(trusted, chunk.signatures, "file", chunk.sha256):
             raise unauthenticated_error("the backup file")
         yield chunk
         if isinstance(chunk, End):
             return
-        sha.update(frame)
-        sha.update(body)
-        offset += len(frame) + len(body)
+        sha.update(frame.header)
+        sha.update(frame.body)
+    raise AssertionError("the last frame is incomplete, so decoding it must fail")
 
 
-def _supported_format(file: BinaryIO, magic: bytes) -> int:
+def _supported_format(magic: bytes, frames: Iterator[_Frame]) -> int:
     """Return the format that the file's first line names. Raises `Refused` unless this release can read it."""
     format = _parse_magic(magic)
     if not format:
         raise Refused("this file is not a kvstore backup, or its first line is damaged", code="backup_damaged")
     if not _OLDEST_FORMAT <= format <= FORMAT:
-        raise _unknown_format_error(file, format, len(magic))
+        raise _unknown_format_error(format, next(frames))
     return format
 
 
@@ -236,33 +256,62 @@ def _parse_magic(magic: bytes) -> int:
     return int(number) if number.isdigit() and magic == _MAGIC_PREFIX + b"%d\n" % int(number) else 0
 
 
-def _read_frame(file: BinaryIO, offset: int) -> tuple[bytes, bytes]:
-    """Return the next chunk's frame header and compressed body. Raises `Refused` (`backup_damaged`)."""
-    frame = file.read(_FRAME.size)
-    length, checksum = _FRAME.unpack(frame) if len(frame) == _FRAME.size else (CHUNK_BYTES_MAX + 1, 0)
-    body = file.read(length) if length <= CHUNK_BYTES_MAX else b""
-    if len(body) != length or google_crc32c.value(frame[:4] + body) != checksum:
-        raise _damage_error(offset, "truncated chunk or checksum mismatch")
-    return frame, body
-
-
-def _decode_chunk(decoder: msgspec.msgpack.Decoder[T], body: bytes, offset: int) -> T:
+def _read_frames(file: BinaryIO, offset: int) -> Generator[_Frame, None, None]:
+    """Yield the frames from `offset` on. The last one is incomplete; at the end of the file, its header is empty."""
+    ahead: deque[_Frame] = deque()
+    threads = futures.ThreadPoolExecutor(_DECOMPRESSION_THREADS, "kvstore-backup")
     try:
-        decompressor = zlib.decompressobj()
+        while True:
+            header = file.read(_FRAME.size)
+            length = _FRAME.unpack(header)[0] if len(header) == _FRAME.size else CHUNK_BYTES_MAX + 1
+            body = file.read(length) if length <= CHUNK_BYTES_MAX else b""
+            contents: Callable[[], bytes] = partial(_decompress, header, body, offset)
+            if len(body) >= _THREADED_BYTES_MIN:
+                contents = threads.submit(contents).result
+            ahead.append(_Frame(offset, header, body, contents))
+            if len(body) != length:
+                break
+            offset += len(header) + len(body)
+            if len(ahead) > _READ_AHEAD_CHUNKS:
+                yield ahead.popleft()
+    finally:
+        threads.shutdown(wait=False)  # the submitted work still runs
+    yield from ahead
+
+
+def _decompress(header: bytes, body: bytes, offset: int) -> bytes:
+    """Return the contents of a frame. Raises `Refused` (`backup_damaged`)."""
+    if header != _frame_header(body):
+        raise _damage_error(offset, "truncated chunk or checksum mismatch")
+    decompressor = isal_zlib.decompressobj()
+    try:
         data = decompressor.decompress(body, CHUNK_BYTES_MAX)
-        if decompressor.unconsumed_tail or not decompressor.eof or decompressor.unused_data:
-            raise _damage_error(offset, "oversized or incomplete chunk")
-        return decoder.decode(data)
-    except (zlib.error, msgspec.DecodeError) as error:
+    except isal_zlib.error as error:  # type: ignore[misc]  # the stub is wrong
         raise _damage_error(offset, str(error)) from error
+    if decompressor.unconsumed_tail or not decompressor.eof or decompressor.unused_data:
+        raise _damage_error(offset, "oversized or incomplete chunk")
+    return data
 
 
-def _unknown_format_error(file: BinaryIO, format: int, offset: int) -> Refused:
+def _frame_header(body: bytes) -> bytes:
+    checksum = google_crc32c.extend(google_crc32c.value(len(body).to_bytes(4, "big")), body)
+    return _FRAME.pack(len(body), checksum)
+
+
+def _decode_chunk(decoder: msgspec.msgpack.Decoder[T], frame: _Frame) -> T:
+    try:
+        return decoder.decode(frame.contents())
+    except msgspec.DecodeError as error:
+        raise _damage_error(frame.offset, str(error)) from error
+
+
+def _unknown_format_error(format: int, first_frame: _Frame) -> Refused:
     """Return the error for an unsupported format number, treating the file as damaged if its header disagrees."""
-    _, body = _read_frame(file, offset)
-    header_format = _decode_chunk(_header_decoder, body, offset).format
+    header_format = _decode_chunk(_header_decoder, first_frame).format
     if header_format != format:
-        return _damage_error(offset, f"its first line says format {format}, but its header says {header_format}")
+        return _damage_error(
+            first_frame.offset, f"its first line says format {format}, but its header says {header_format}"
+        )
     suggestion = "a newer" if format > FORMAT else "an older"
     return Refused(
         f"the backup uses format {format}, but only formats {_OLDEST_FORMAT} to {FORMAT} are supported: restore it "

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import errno
 import io
+import os
 import shutil
 import subprocess
 import zlib
@@ -96,6 +97,27 @@ def test_every_bit_flip_and_truncation_is_rejected() -> None:
     assert read_error_code(data + b"\x00") == "backup_damaged"
     assert read_error_code(data + data) == "backup_damaged"
     assert read_error_code(b"") == "backup_damaged"
+
+
+def test_large_chunks_are_checked_in_order_with_bounded_read_ahead(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("kvstore.backup.format.CHUNK_BYTES", 1)
+    records = [Record(b"%02d" % number, os.urandom(20_000), 1, 1, 1) for number in range(20)]
+    file = io.BytesIO()
+    writer = BackupWriter(file)
+    writer.write_header(Header(FORMAT, "c", 1, 1, ""))
+    for record in records:
+        writer.write_record(record)
+    writer.finish()
+    data = file.getvalue()
+
+    file.seek(0)
+    chunks = read_backup(file)
+    assert isinstance(next(chunks), Header)
+    assert file.tell() < len(data) / 4
+    assert [chunk.records[0] for chunk in chunks if isinstance(chunk, Records)] == records
+    for offset in range(10_000, len(data), 20_000):
+        assert read_error_code(data[:offset] + bytes([data[offset] ^ 1]) + data[offset + 1 :]) == "backup_damaged"
+        assert read_error_code(data[:offset]) == "backup_damaged"
 
 
 def test_intact_but_misplaced_chunks_are_rejected() -> None:
