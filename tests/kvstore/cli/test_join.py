@@ -51,7 +51,7 @@ class FakeJoiningNode:
 
 async def test_stalled_join_logs_its_advertised_address(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(join, "_STALL_WARNING_INTERVAL_S", 0.0)
-    monkeypatch.setattr(join, "_POLL_INTERVAL_S", 0.001)
+    monkeypatch.setattr(join, "_POLL_INTERVAL_MAX_S", 0.001)
     node = FakeJoiningNode()
     log = RecordingLog()
     task = asyncio.ensure_future(
@@ -73,7 +73,7 @@ async def test_resumed_join_ignores_its_own_replay(
     members_at_start: tuple[Member, ...], stay_learner: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The URL contains the node's own address, and the node answers with its predecessor's configuration."""
-    monkeypatch.setattr(join, "_POLL_INTERVAL_S", 0.001)
+    monkeypatch.setattr(join, "_POLL_INTERVAL_MAX_S", 0.001)
     node = FakeJoiningNode()
     promotions = []
 
