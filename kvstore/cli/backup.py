@@ -26,6 +26,7 @@ from kvstore.backup.changes import Replay
 from kvstore.backup.directory import DirectoryReader, DirectoryWriter, PrivateKeyRequired, check_file, open_plaintext
 from kvstore.backup.encryption import Identity
 from kvstore.backup.follow import Follower
+from kvstore.backup.format import CHUNK_BYTES_MAX
 from kvstore.backup.take import back_up_to_file, back_up_to_stream, run_and_report
 from kvstore.backup.times import format_time, parse_time
 from kvstore.cli.nodes.commands import parse_peers, token_option
@@ -271,6 +272,7 @@ def _check(
     file: str, identity: Identity | None, trusted: Sequence[WriteKey], output: str, *, must_be_current: bool
 ) -> None:
     started_at_s = time.time()
+    _keep_freed_memory()
     with _handle_os_errors(f"read {file}"), _handle_missing_key(), progress("MiB") as report:
         if file == "-" or not os.path.isdir(file):
             with _open(file) as stream:
@@ -469,6 +471,7 @@ def restore(
             check_private(file)
     except StartupError as error:  # only warn, because restores are urgent
         echo(f"warning: {error.message}", err=True)
+    _keep_freed_memory()
     with (
         _handle_os_errors(f"restore {file} to {data_dir}"),
         _handle_missing_key(),
@@ -553,6 +556,15 @@ def _print_restore_warnings(restored: RestoreResult, *, suggests_options: bool) 
     if restored.lacks_admin:
         rescue = "kvstore access rescue --data-dir DIR"
         echo(f"warning: no admin key is left. Once the cluster is running, create one with `{rescue}`", err=True)
+
+
+def _keep_freed_memory() -> None:
+    """Make glibc reuse the buffers of chunks, because faulting in new pages for each one takes a fifth of a check.
+
+    glibc raises its thresholds for mapping and trimming memory to fit the largest block that has been freed: see
+    `M_MMAP_THRESHOLD` in mallopt(3). With other allocators, this has no effect.
+    """
+    bytes(4 * CHUNK_BYTES_MAX)
 
 
 def _open(file: str) -> BufferedReader:
