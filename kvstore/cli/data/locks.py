@@ -179,6 +179,3 @@ def _parent_death_hook() -> Callable[[], None] | None:
             os.kill(os.getpid(), signal.SIGKILL)
 
     return set_death_signal
-
-
-COMMANDS: tuple[click.Command, ...] = (lock,)
