@@ -153,6 +153,7 @@ class EmbeddedClient(DualClient):
             self._submitter.closed = False
             # The program may have replaced the directory since it closed the store.
             self._submitter.cluster_pin = ClusterPin()
+            self._submitter.revision = 0
             await self._open_store()
         elif self._submitter.closed:
             raise Unavailable(

@@ -53,9 +53,10 @@ class DirectReads:
         loop = _get_running_loop()
         if loop is None:
             self._thread_reads += 1
-            if is_eligible and self._thread_reads <= _THREAD_READS_MAX and (result := self._read_key(key, False)):
-                return result
-            raise NeedsLoop("no running event loop")
+            result = self._read_key(key, False) if is_eligible and self._thread_reads <= _THREAD_READS_MAX else None
+            if result is None:
+                raise NeedsLoop("no running event loop")
+            return result
         self._thread_reads = 0
         if is_eligible and loop is self._loop and self._has_turn(loop):
             return self._read_key(key, True)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import shutil
 import signal
 import threading
 from concurrent.futures import ThreadPoolExecutor
@@ -11,6 +12,7 @@ from unittest.mock import Mock
 import pytest
 
 import kvstore
+from kvstore.client.bridge.client_thread import ClientThread
 from kvstore.client.direct_reads import _THREAD_READS_MAX
 from kvstore.client.submitter import Submitter
 from kvstore.raft.log.wal import Wal
@@ -54,12 +56,27 @@ def interrupt_next_read(monkeypatch, handler):
     monkeypatch.setattr(Records, "peek", peek_and_signal)
 
 
-def test_blocking_get_sends_no_request(store, sent_reads):
+def test_blocking_get_stays_in_the_calling_thread(store, monkeypatch):
     numbers = store.collection("numbers", int)
     revision = numbers.put(1, 7).revision
+    monkeypatch.setattr(ClientThread, "submit", submit := Mock(side_effect=AssertionError))
     assert (store.get("a").text, store.get("b"), store.get("b", "none").text) == ("old", None, "none")
     assert (numbers.get(1), numbers.get_item(1).revision) == (7, revision)
-    assert not sent_reads
+    monkeypatch.undo()
+    submit.assert_not_called()
+
+
+async def test_revision_follows_a_directory_that_was_replaced(tmp_path):
+    kv = kvstore.open_embedded(tmp_path / "data")
+    async with kv:
+        await kv.put("a", "old")
+    shutil.copytree(tmp_path / "data", tmp_path / "copy")
+    async with kv:
+        await kv.put("a", "new")
+    shutil.rmtree(tmp_path / "data")
+    (tmp_path / "copy").rename(tmp_path / "data")
+    async with kv:
+        assert ((await kv.get("a")).text, kv.revision) == ("old", 1)
 
 
 def test_thread_that_only_reads_waits_for_the_loop_now_and_then(store, monkeypatch):
