@@ -37,7 +37,7 @@ def _lagging_replica(monkeypatch: pytest.MonkeyPatch) -> None:
         if level != ReadLevel.LOCAL:
             return await read(submitter, request, level, *arguments)
         # Skip the client's bookkeeping, which would learn the store's current revision from the result.
-        return await submitter.submit_read(at_revision(request, submitter.revision), level, *arguments).future
+        return await submitter.submit_read(at_revision(request, submitter.revision), level, *arguments[:3]).future
 
     monkeypatch.setattr(Submitter, "read", read_oldest)
     monkeypatch.setattr(QueueMember, "refresh", AsyncMock())  # its quorum read would end the lag
