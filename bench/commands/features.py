@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import argparse
 import os
-import re
 import sqlite3
 import sys
 import tempfile
@@ -20,7 +19,7 @@ from rich.console import Console
 from bench.commands import report, tables
 from bench.commands.compare import format_spread
 from bench.common import machine, markdown
-from bench.common.arguments import absolute_path, between
+from bench.common.arguments import absolute_path, between, regex
 from bench.common.processes import current_commit
 from bench.common.results import ROUNDS_MIN, BenchError, Machine, write_json
 from bench.features import systems
@@ -61,7 +60,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     )
     add = parser.add_argument
     sizes = Sizes()
-    add("--only", type=re.compile, default="", metavar="REGEX", help="select rows, as in '^embedded.*: get$|watch'")
+    add("--only", type=regex, default="", metavar="REGEX", help="select rows, as in '^embedded.*: get$|watch'")
     add("--list", action="store_true", help="only print the names of the selected rows")
     add("--rounds", type=between(1, 100), default=ROUNDS_MIN, help="rounds of each row (default: %(default)s)")
     add("--key-bytes", type=between(16, 1000), default=sizes.key_bytes, help="size of a key (default: %(default)s)")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from argparse import ArgumentTypeError
 from collections.abc import Callable, Collection
 from pathlib import Path
@@ -16,6 +17,13 @@ def between(lowest: float, highest: float, parse: Callable[[str], float] = int) 
         return parse(text)
 
     return number
+
+
+def regex(text: str) -> re.Pattern[str]:
+    try:
+        return re.compile(text)
+    except re.error as error:
+        raise ArgumentTypeError(f"is not a regular expression: {error}") from error
 
 
 def subset_of(choices: Collection[str]) -> Callable[[str], tuple[str, ...]]:
