@@ -99,10 +99,12 @@ class NodeStorage:
         await self.flusher.finish()
 
     def close(self, *, has_failed: bool) -> None:
+        steps: list[Callable[[], None]] = [self.wal.close, self.machine.close]
         if has_failed:
             self.wal.release()  # discard the buffer, where a failed iteration may have left a partial record
-        shrink_log = [] if has_failed else [partial(self.flusher.shrink_log, self.machine)]
-        for step in (*shrink_log, self.wal.close, self.machine.close):
+        else:
+            steps.insert(0, partial(self.flusher.shrink_log, self.machine))
+        for step in steps:
             try:
                 step()
             except OSError as error:
