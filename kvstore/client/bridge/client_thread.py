@@ -14,6 +14,7 @@ from typing import Any, TypeVar
 
 from kvstore.client.blocks import call_as_caller, is_inside_block
 from kvstore.client.bridge.loop_thread import LoopThread, cancel_tasks
+from kvstore.client.checks.forks import register_for_forks
 from kvstore.client.client import Client
 from kvstore.client.direct_reads import NeedsLoop
 from kvstore.client.tracing import Tracing
@@ -34,7 +35,7 @@ class ClientThread:
         self._pid = os.getpid()
         self._thread = LoopThread.acquire(directory)
         self._loop = self._thread.loop
-        self._stopping = False
+        self.is_stopping = False
         self._tasks: set[asyncio.Task[Any]] = set()
         self.workers: set[asyncio.Task[Any]] = set()  # tasks running `TypedQueue.work`
         # Prevents work from being submitted to a stopped loop, where it would hang. The lock is reentrant because the
@@ -49,10 +50,14 @@ class ClientThread:
         self._reads_directly = self.client._submitter.direct_reads is not None
         self._finalizer = weakref.finalize(owner, self._on_owner_collected)
         self._finalizer.atexit = False  # `atexit` handlers may still use the client
+        register_for_forks(self)
+
+    def _reset_after_fork(self) -> None:
+        self.is_stopping = True
 
     @property
     def is_usable(self) -> bool:
-        return not self._stopping and self._pid == os.getpid()
+        return not self.is_stopping and self._pid == os.getpid()
 
     @property
     def is_current(self) -> bool:
@@ -63,7 +68,7 @@ class ClientThread:
             raise Unavailable(
                 "this object was created before a fork, and only the parent process can use it", code="closed"
             )
-        if self._stopping:
+        if self.is_stopping:
             raise Unavailable("this client is closed", code="closed")
 
     def check_not_current(self) -> None:
@@ -116,7 +121,7 @@ class ClientThread:
             is_abandoned = True
             if self.is_usable and not (task is not None and task.done()):
                 with self._submit_lock:
-                    if not self._stopping:
+                    if not self.is_stopping:
                         self._loop.call_soon_threadsafe(cancel)
             raise
 
@@ -192,7 +197,7 @@ class ClientThread:
 
     def _spawn(self, work: Callable[[], Awaitable[None]]) -> None:
         """Start `work` without waiting. This takes no lock, and must be called from the loop's thread."""
-        if not self._stopping:
+        if not self.is_stopping:
             self._create_task(work)
 
     def _create_task(self, work: Callable[[], Awaitable[T]]) -> asyncio.Task[T]:
@@ -217,7 +222,7 @@ class ClientThread:
 
     def _stop(self) -> None:
         with self._submit_lock:
-            self._stopping = True
+            self.is_stopping = True
         try:
             asyncio.run_coroutine_threadsafe(cancel_tasks(self._tasks.copy), self._loop).result()
         finally:

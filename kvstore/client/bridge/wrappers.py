@@ -115,7 +115,8 @@ def blocking_pages(
         with closing(thread.iterate(read_pages(wrapped, *args, **kwargs))) as pages:
             for page in pages:
                 for item in page:
-                    thread.check_usable()
+                    if thread.is_stopping:  # the full check makes a system call, which costs as much as an item
+                        thread.check_usable()
                     yield item
 
     return replace_return_type(call, "AsyncIterator", "Iterator")
