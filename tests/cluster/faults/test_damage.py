@@ -178,7 +178,10 @@ async def test_scrub_repairs_latent_damage_until_it_recurs_too_often(tmp_path: P
         node = cluster.nodes["n3"]
         for repair_count in (1, 2):
             flip_bit(cluster, "n3")
-            await asyncio.to_thread(node.wait_for_log, "the node has recovered", repair_count)
+            await asyncio.to_thread(node.wait_for_log, "the state is repaired", repair_count)
+            # If a compaction meets the damage first, the node also recovers once without a repair.
+            recovery_count = node.log().rpartition("the state is repaired")[0].count("the node has recovered")
+            await asyncio.to_thread(node.wait_for_log, "the node has recovered", recovery_count + 1)
         flip_bit(cluster, "n3")
         await asyncio.to_thread(node.wait_for_log, "the damage recurs after 2 repairs")
         await wait_for_alarm(cluster, "n3", "state_damaged:n3")
