@@ -320,8 +320,13 @@ async def test_status_and_health_fail_without_quorum(tmp_path: Path) -> None:
 
         assert (await run("health", "--timeout", "20"))[0] == 0, "health should wait for the cluster to start"
         cluster.kill("n1")
-        code, out, _ = await run("health", "--timeout", "20")
-        assert (code, out) == (0, "healthy: 2 of 3 voters responding (unreachable: n1)\n")
+
+        async def names_only_n1() -> bool:  # another node may still be catching up with the new cluster
+            code, out, _ = await run("health", "--timeout", "20")
+            assert code == 0
+            return out == "healthy: 2 of 3 voters responding (unreachable: n1)\n"
+
+        await until(names_only_n1, PATIENCE_S, "health to name only n1")
         cluster.kill("n2")
         code, out, _ = await run("health", "--timeout", "2", "-o", "json")
         assert (code, json.loads(out)["healthy"]) == (3, False)
