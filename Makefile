@@ -39,17 +39,18 @@ help:
 	@echo "  make browser-deps     install Chromium for the browser tests"
 	@echo "  make bench-deps       install the benchmarks' peers and tools, such as etcd, PostgreSQL, Patroni and django-oscar"
 
-# Installs the store and the dependency groups named in $(1). pip's output is shown only when it fails.
+# Installs the store, the shop and the dependency groups named in $(1). pip's output is shown only when it fails.
 # The pinned pip is installed first, because the one that comes with Python 3.11 does not support --group.
 # pysyncobj is distributed as source and built in an isolated environment, hence --build-constraint.
 # pip would spend half its time byte-compiling on one core. compileall uses every core, and skips large directories that
 # are rarely imported.
 PIP := sh deploy/venv.sh install $(VENV) --constraint constraints.txt --no-compile
+PACKAGES := --editable '.[server]' --editable deploy/kvstore-shop
 UNCOMPILED := /(tests?|geodata|carrierdata|typeshed|pip|mypyc?|stripe|fontTools|setuptools)/
 REPEAT = $(subst ','\'',$(strip $(MAKECMDGOALS) $(filter-out PYTHON=%,$(MAKEOVERRIDES))))
 define install
 	@echo "Installing the store and the dependencies of $(1) into $(VENV)"
-	@{ $(PIP) pip && $(PIP) --build-constraint constraints.txt --editable '.[server]' $(addprefix --group=,$(1)); } \
+	@{ $(PIP) pip && $(PIP) --build-constraint constraints.txt $(PACKAGES) $(addprefix --group=,$(1)); } \
 	    > $(VENV)/pip.log 2>&1 || { cat $(VENV)/pip.log; sh deploy/venv.sh explain $(VENV) '$(REPEAT)'; exit 1; }
 	@$(BIN)/python -W ignore -m compileall -qq -j 0 -x '$(UNCOMPILED)' $(VENV)/lib
 	@touch $@
@@ -67,10 +68,11 @@ $(VENV)/python-version: _always
 	    || { echo "$(PROTECTED) belongs to another user. Run this command as that user, without sudo." >&2; exit 1; }
 	@sh deploy/venv.sh prepare $(VENV) $(if $(findstring command line,$(origin PYTHON)),"$$PYTHON")
 
-$(VENV)/installed-to-run: pyproject.toml constraints.txt $(VENV)/python-version
+REQUIREMENTS := pyproject.toml deploy/kvstore-shop/pyproject.toml constraints.txt
+$(VENV)/installed-to-run: $(REQUIREMENTS) $(VENV)/python-version
 	$(call install,shop)
 
-$(VENV)/installed-to-test: pyproject.toml constraints.txt $(VENV)/python-version
+$(VENV)/installed-to-test: $(REQUIREMENTS) $(VENV)/python-version
 	$(call install,shop traces test docs bench)
 	@touch $(VENV)/installed-to-run
 
@@ -84,8 +86,10 @@ $(VENV)/installed-for-peers: $(VENV)/installed-to-test
 	$(call install,oscar)
 
 # `exec` lets a SIGTERM sent to make reach the shop. Otherwise only the shell would exit, orphaning its children.
+# The variable makes the shop's messages suggest make's targets instead of `kvstore-shop`.
+SHOP := SHOP_RUN_BY_MAKE=1 exec $(BIN)/python -m services
 run: $(VENV)/installed-to-run
-	@PATH="$$PWD/$(BIN):$$PATH" exec $(BIN)/python -m demo run --stores $(or $(STORES),1)
+	@$(SHOP) demo --stores $(or $(STORES),1)
 
 # An override counts only on the command line, so that an exported variable cannot repeat it unnoticed.
 ONLY_COPY :=
@@ -94,7 +98,7 @@ shop: $(VENV)/installed-to-run
 ifneq ($(filter-out 1,$(TRIAL)),)
 	@echo "TRIAL must be 1. Omit it to run the real shop" >&2; exit 2
 else ifeq ($(origin RESTORE),command line)
-	@$(if $(SUDO_USER),PYTHONDONTWRITEBYTECODE=1) exec $(BIN)/python -m services.admin.own_shop.restore --from "$$RESTORE" \
+	@$(if $(SUDO_USER),PYTHONDONTWRITEBYTECODE=1) $(SHOP) restore --from "$$RESTORE" \
 	    --keys "$${KEYS:-my-shop/backup-keys}" $(if $(AT),--at "$$AT") $(if $(REVISION),--revision "$$REVISION") \
 	    $(if $(filter 1,$(ALLOW_UNAUTHENTICATED)),--allow-unauthenticated) \
 	    $(if $(filter 1,$(ALLOW_DATA_LOSS)),--allow-data-loss) \
@@ -103,11 +107,11 @@ else ifeq ($(origin RESTORE),command line)
 else ifeq ($(origin TRIAL),command line)
 	@echo "TRIAL=1 requires RESTORE=DIR. To start a trial that is already restored, run: make shop" >&2; exit 2
 else
-	@exec $(BIN)/python -m services.admin.own_shop --email "$$EMAIL" $(ONLY_COPY_OPTION)
+	@$(SHOP) start --email "$$EMAIL" $(ONLY_COPY_OPTION)
 endif
 
 move: $(VENV)/installed-to-run
-	@exec $(BIN)/python -m services.admin.own_shop.moving
+	@$(SHOP) move
 
 lint: _ruff _mypy
 

@@ -1,4 +1,4 @@
-# Start with `make run`, or with any Procfile runner in the activated .venv. See demo/launch.py for the shared setup.
+# Start with `kvstore-shop demo`, `make run`, or any Procfile runner in the activated .venv. See demo/launch.py for the shared setup.
 store: python -m demo.launch kvstore dev --nodes 3 --data-dir data --base-port 7411 --restart-after 5 --admin-key data/access/admin --clients-lock data/clients.lock
 users-store: python -m demo.launch --if-two-stores kvstore dev --nodes 3 --data-dir data/users-store --base-port 7511 --restart-after 5 --admin-key data/users-store/access/admin --clients-lock data/clients.lock
 redis: python -m demo.launch kvstore redis --listen 127.0.0.1:6380 --endpoints "kvstore://ENDPOINTS?secret_file=data/access/redis"

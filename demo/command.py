@@ -1,4 +1,4 @@
-"""The `python -m demo` command line. Most commands import their code lazily."""
+"""The command line of `kvstore-shop demo`, or `python -m demo`. Most commands import their code lazily."""
 
 from __future__ import annotations
 
@@ -10,21 +10,30 @@ from typing import Any
 import click
 import uvloop
 
-from demo.run import run
+from demo.launch import stores_option
+from demo.run import find_procfile, run_procfile
 from demo.sandbox import SANDBOX_PORT, SANDBOX_URL
 from demo.scenario.flash_sale_command import flash_sale
-from services.shared.command_line import INSECURE_HELP, Command, endpoints_option, users_endpoints_option
+from services.shared.command_line import INSECURE_HELP, ServiceCommand, endpoints_option, users_endpoints_option
 from services.shared.local_shop import ORDERS_URL, USERS_URL
 from services.shared.store.owners import Service
 
 
-@click.group(context_settings={"help_option_names": ["-h", "--help"]})
-def main() -> None:
-    """Demo and test tools for the shop. Never run them against a production shop."""
+@click.group(cls=ServiceCommand, invoke_without_command=True, context_settings={"help_option_names": ["-h", "--help"]})
+@stores_option
+@click.option(
+    "--procfile", type=click.Path(exists=True, dir_okay=False, path_type=Path), default=find_procfile(),
+    show_default=True, help="The processes to run.",
+)  # fmt: skip
+def main(stores: int, procfile: Path) -> None:
+    """Run three nodes and a demo shop until you press Ctrl-C.
+
+    The shop is at http://127.0.0.1:8000, and its data is in ./data. The commands below are test tools. Never run them
+    against a production shop.
+    """
+    run_procfile(procfile, stores)
 
 
-main.command_class = Command
-main.add_command(run)
 main.add_command(flash_sale)
 
 
@@ -107,11 +116,11 @@ def scenario(
     stay: bool,
     as_json: bool,
 ) -> None:
-    """Run the walkthrough shown by `make run`.
+    """Run the walkthrough that the demo prints.
 
     Places an order, kills the store's leader and places another. Then takes an order through payment, shipping, a
-    partial refund and a return. Requires the processes that `make run` starts, and reads the store addresses and access
-    keys from --data-dir.
+    partial refund and a return. Requires the demo's processes, and reads the store addresses and access keys from
+    --data-dir.
     """
     from demo.scenario.scenario import run_demo
 

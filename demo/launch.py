@@ -21,14 +21,18 @@ import click
 import kvstore
 from demo.sandbox import PROVIDERS
 from kvstore.unstable import make_private_directory, private_opener
-from services.admin.own_shop.layout import SERVER_DIR
-from services.admin.supervisor import LOGS, process_environment
+from services.admin.own_shop.advice import format_option
+from services.admin.own_shop.layout import KVSTORE_COMMAND, SERVER_DIR, SETTINGS
+from services.admin.supervisor import process_environment
 from services.shared.local_shop import CLUSTER_FILE, MAIN_STORE, SEPARATE_USERS_STORE, LocalStore
 from services.shared.private_files import ADMIN, access_key, replace_file
 
 # Records how many stores the shop in ./data uses. It is absent from the data of older, incompatible versions.
 _STORES_FILE: Final = MAIN_STORE.directory / "stores"
 _CLIENTS_LOCK: Final = MAIN_STORE.directory / "clients.lock"
+# What the services' own commands create in ./data, possibly before the demo first runs.
+_SERVICE_FILES: Final = {"secrets", "sandbox-psp", "mail", "erased-accounts"}
+_PROGRAMS: Final = {"python": (sys.executable,), "kvstore": KVSTORE_COMMAND}  # the PATH may lead to others
 _POLL_INTERVAL_S: Final = 0.05
 _STORE_TIMEOUT_S: Final = 120.0  # a store publishes its addresses within seconds, even on a busy machine
 _DEFAULT_VARIABLES: Final = {
@@ -63,8 +67,9 @@ def launch(stores: int, if_two_stores: bool, command: tuple[str, ...]) -> None:
             _wait_for_addresses(local_stores)
             _hold_clients_lock()
         endpoints = MAIN_STORE.with_current_nodes().endpoints
-        arguments = [argument.replace("ENDPOINTS", endpoints) for argument in command]
-        os.execvpe(command[0], arguments, process_environment(_DEFAULT_VARIABLES | os.environ))  # noqa: S606
+        program = _PROGRAMS.get(command[0], command[:1])
+        arguments = [*program, *(argument.replace("ENDPOINTS", endpoints) for argument in command[1:])]
+        os.execvpe(program[0], arguments, process_environment(_DEFAULT_VARIABLES | os.environ))  # noqa: S606
     except (kvstore.StartupError, OSError) as error:
         sys.exit(f"Cannot start {command[0]}: {error}")
 
@@ -74,7 +79,7 @@ def _wait_for_addresses(stores: tuple[LocalStore, ...]) -> None:
     deadline_s = time.monotonic() + _STORE_TIMEOUT_S
     while not all((store.directory / CLUSTER_FILE).exists() for store in stores):
         if time.monotonic() > deadline_s:
-            raise kvstore.StartupError("the demo's store is not running: start all processes, as `make run` does")
+            raise kvstore.StartupError("the demo's store is not running: start all processes of the Procfile")
         time.sleep(_POLL_INTERVAL_S)
 
 
@@ -89,17 +94,22 @@ def claim_data_directory(stores: int) -> None:
     """Record the number of stores in ./data. Exit with an explanation if the demo would conflict with another shop."""
     if SERVER_DIR.exists():
         sys.exit(f"The demo would use the public ports of the shop in {SERVER_DIR}. Run it on another machine.")
+    if SETTINGS.exists():
+        sys.exit("This is the directory of your own shop. Run the demo in another one.")
     backup_name = next(name for number in count(1) if not os.path.lexists(name := f"data.old{number}"))
     advice = f"move it aside with `mv data {backup_name}`"
     make_private_directory(MAIN_STORE.directory)
-    with open(MAIN_STORE.directory / "launch.lock", "wb", opener=private_opener) as lock:
-        fcntl.flock(lock, fcntl.LOCK_EX)
+    descriptor = os.open(MAIN_STORE.directory, os.O_RDONLY)
+    try:
+        fcntl.flock(descriptor, fcntl.LOCK_EX)
         if not _STORES_FILE.exists():
-            if LOGS.exists() or (MAIN_STORE.directory / "cluster-id").exists():
-                sys.exit(f"./data was created by an older, incompatible version of the shop: {advice}.")
+            if {path.name for path in MAIN_STORE.directory.glob("[!.]*")} - _SERVICE_FILES:
+                sys.exit(f"./data holds files that this demo did not create: run it in another directory, or {advice}.")
             replace_file(_STORES_FILE, b"%d\n" % stores)
+    finally:
+        os.close(descriptor)
     if (recorded_stores := _STORES_FILE.read_text().strip()) != str(stores):
-        sys.exit(f"./data was created with STORES={recorded_stores}: use that setting again, or {advice}.")
+        sys.exit(f"./data was created with {format_option('stores', recorded_stores)}: use that again, or {advice}.")
 
 
 if __name__ == "__main__":

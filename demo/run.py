@@ -1,26 +1,36 @@
-"""`make run`: a Procfile runner that shows only the scenario's output, and stops the stores last."""
+"""`kvstore-shop demo`: a Procfile runner that shows only the scenario's output, and stops the stores last."""
 
 from __future__ import annotations
 
 import os
+import shlex
 import sys
 from pathlib import Path
 
 import click
 from honcho.environ import parse_procfile
 
-from demo.launch import claim_data_directory, stores_option
+from demo.launch import claim_data_directory
 from services.admin.supervisor import supervise
 
 
-@click.command()
-@stores_option
-def run(stores: int) -> None:
-    """Run the Procfile until Ctrl-C, or until a process exits."""
+def find_procfile() -> Path:
+    """Return the Procfile, which is inside this package in a wheel, and next to it in a checkout."""
+    packaged = Path(__file__).with_name("Procfile")
+    return packaged if packaged.exists() else packaged.parents[1] / "Procfile"
+
+
+def run_procfile(procfile: Path, stores: int) -> None:
+    """Run the processes until Ctrl-C, or until one of them exits."""
     claim_data_directory(stores)  # before writing logs into it
     click.echo("Starting the demo. Data is in ./data and logs are in ./data/logs. Press Ctrl-C to stop.")
-    processes = parse_procfile(Path("Procfile").read_text()).processes
-    if code := supervise(processes, os.environ | {"STORES": str(stores)}, foreground="demo"):
+    # Use this Python even if it is not on the PATH, and never import the user's files from the working directory.
+    launcher = f"{shlex.quote(sys.executable)} -m demo.launch"
+    variables = os.environ | {"STORES": str(stores), "PYTHONSAFEPATH": "1"}
+    commands = {
+        name: command.replace("python -m demo.launch", launcher)
+        for name, command in parse_procfile(procfile.read_text(encoding="utf-8")).processes.items()
+    }
+    if code := supervise(commands, variables, foreground="demo"):
         sys.exit(code)
-    command = "make run" if stores == 1 else f"make run STORES={stores}"
-    click.echo(f"\nStopped. `{command}` continues with the same data. `rm -r data` deletes it.")
+    click.echo("\nStopped. The same command continues with the same data. `rm -r data` deletes it.")

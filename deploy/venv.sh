@@ -33,7 +33,7 @@ is_intact() {
 
 # Succeeds if the editable installation names another directory, as it does after the checkout was renamed or copied.
 serves_other_checkout() {
-    set -- "$venv"/lib/python*/site-packages/kvstore.pth  # conda has two names for this directory
+    set -- "$venv"/lib/python*/site-packages/*kvstore*.pth  # conda has two names for this directory
     test -e "$1" && ! test "$(cat "$1")" -ef "$checkout"
 }
 

@@ -73,10 +73,9 @@ def instrument(kv: Client | SyncClient, tracer_provider: TracerProvider | None =
     try:
         from kvstore.client.spans import Spans
     except ModuleNotFoundError as error:
-        raise ModuleNotFoundError(
-            "kvstore.instrument requires OpenTelemetry: run `pip install 'kvstore-raft[otel]'`, "
-            "or `pip install '.[otel]'` in a checkout",
-            name=error.name,
-        ) from error
+        from kvstore.system.installed import install_command
+
+        message = f"kvstore.instrument requires OpenTelemetry. Run: {install_command('otel')}"
+        raise ModuleNotFoundError(message, name=error.name) from error
     kv._tracing.spans = spans = Spans(tracer_provider, __version__)
     kv.around_request = spans.request

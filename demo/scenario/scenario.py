@@ -42,6 +42,8 @@ from demo.seed.drawings import image_for
 from demo.shoppers.accounts import Account, order_body
 from demo.shoppers.client import Refused, RetryTimeout, ServiceClient, UnexpectedResponse
 from demo.shoppers.tally import Tally
+from services.admin.own_shop.advice import format_command
+from services.admin.own_shop.layout import DEFAULT_DIR
 from services.admin.permissions import EXAMPLES_PREFIX, PROGRAMS_BY_SERVICE
 from services.admin.upgrades import approve_upgrades
 from services.shared.local_shop import EXAMPLES_KEY, LocalStore
@@ -120,7 +122,8 @@ async def run_demo(
     if stay:
         report.print_markup("The shop is still running. Press Ctrl-C to stop it.")
     if pages_url:
-        report.print_markup("To set up your own shop, stop this one and follow docs/shop/start.md.")
+        start = format_command("start", DEFAULT_DIR.resolve(), email="you@example.com")
+        report.print_plain(f"To set up your own shop, stop this one and run: {start}")
         report.print_markup(f"For the back office, sign in as {STAFF_EMAIL} with the password {escape(staff_password)}")
         report.print_markup()
         report.print_markup(f"[bold]Open the shop, its back office and the demo:  {escape(pages_url)}[/]")

@@ -27,7 +27,7 @@ groups=--group=shop
 test "$*" != store || groups=
 
 mkdir -p "$version"
-cp -r README.md LICENSE pyproject.toml constraints.txt kvstore services deploy "$version"
+cp -r README.md CHANGELOG.md LICENSE pyproject.toml constraints.txt kvstore services deploy docs "$version"
 chmod -R go+rX "$version"  # the checkout may not be world-readable
 find "$version/deploy" -name '*.sh' -exec chmod 755 {} +  # the units run them, and a ZIP may have lost their modes
 python3 -m venv "$version/.venv"

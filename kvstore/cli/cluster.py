@@ -128,13 +128,13 @@ async def _survey(client: Client, timeout_s: float, *, digest: bool = False) -> 
     if foreign:
         return nodes, (
             f"the endpoints belong to different clusters ({'; '.join(foreign)}). Stop the programs that write, and see "
-            '"Endpoints belong to different clusters" in docs/operate/operations.md'
+            '"Endpoints belong to different clusters" in `kvstore docs operate/operations`'
         )
     statuses = [*endpoints, *(response for _, response in nodes if not isinstance(response, KvError))]
     if leaders := _false_leaders(statuses):
         return nodes, (
             f"{' or '.join(leaders)} leads a cluster of its own, so writes to it may be lost. "
-            'See "Logs conflict" in docs/operate/operations.md'
+            'See "Logs conflict" in `kvstore docs operate/operations`'
         )
     return nodes, ""
 

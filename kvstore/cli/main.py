@@ -82,6 +82,7 @@ COMMANDS = {
     "redis": ("redis", "redis"),
     "console": ("console", "console"),
     "bench": ("bench", "bench"),
+    "docs": ("docs", "docs"),
     "backup": ("backup", "backup"),
     "restore": ("backup", "restore"),
     "verify": ("backup", "verify"),

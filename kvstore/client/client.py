@@ -603,7 +603,7 @@ class Client(Traceable):
         A holder that was paused or disconnected may have lost its lock without noticing. The store then rejects this
         client's writes in the block, which raise `ConditionFailed`. A `txn` whose `compare` includes `lock.held` takes
         its `failure` branch instead. Other systems need the fencing token `lock.token`: see
-        `docs/store/consistency.md`.
+        `kvstore docs store/consistency`.
 
         A task or thread that requests a lock that it holds raises `RuntimeError`, or `LockHeld` if it passes `wait_s`.
 

@@ -21,7 +21,7 @@ ADVICE = {
     "not repaired: check its log and do not restart the node. Otherwise check its disk and delete state/damaged-*",
     REPLICAS_DIFFER: "its data differs, or differed, from another replica's, so acknowledged writes may be missing. "
     "Run `kvstore verify`, and make a new full backup once the replicas are the same. After a repair, the alarm lasts "
-    'until you move its state/diverged-* away. See "When replicas differ" in docs/operate/operations.md',
+    'until you move its state/diverged-* away. See "When replicas differ" in `kvstore docs operate/operations`',
     FOLLOWER_STALLED: "it is not acknowledging new entries; check that it is running, is reachable and has a working "
     "disk",
     ENTRIES_LOST: "it lost acknowledged entries, which are being resent; check that its disk honours fsync",
@@ -40,5 +40,5 @@ def damage_advice(data_dir: str) -> str:
         "voters is intact, replace this node (`kvstore leave`, then `kvstore join`). Otherwise stop all nodes, and run "
         "`kvstore recover --replay` on one intact node, which may be a learner. Restore the backup if no node is "
         'intact, or if `kvstore backup --check` shows a later revision than the recovery. See "Damaged data" in '
-        "docs/operate/operations.md"
+        "`kvstore docs operate/operations`"
     )

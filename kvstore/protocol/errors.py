@@ -163,7 +163,7 @@ class LockHeld(Unavailable):
 
 class OutcomeUnknown(KvError):
     """The request may have taken effect, or may still do so. Retrying could apply it twice, so add a condition that
-    holds only the first time, as docs/store/guide.md shows."""
+    holds only the first time, as `kvstore docs store/guide` shows."""
 
     default_code = "outcome_unknown"
 

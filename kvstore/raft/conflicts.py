@@ -62,7 +62,7 @@ class Conflicts:
             self.stop_node(reason)
 
     def exclude(self, peer: str, reason: str) -> None:
-        advice = 'Before you stop either node, see "Logs conflict" in docs/operate/operations.md'
+        advice = 'Before you stop either node, see "Logs conflict" in `kvstore docs operate/operations`'
         self._peers.roster.exclude(peer, f"the logs of {self._config.name} and {peer} conflict. {advice}")
         self._log.error("disconnecting a peer whose log conflicts", peer=peer, reason=reason, advice=advice)
         self._peers.update_connections()

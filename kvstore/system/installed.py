@@ -6,6 +6,10 @@ files need the `server` extra. The distribution is named kvstore-raft, because k
 
 from __future__ import annotations
 
+import shlex
+import sys
+from pathlib import Path
+
 from kvstore.protocol.errors import StartupError
 
 
@@ -17,6 +21,13 @@ def version() -> str:
         return metadata.version("kvstore-raft")
     except metadata.PackageNotFoundError:
         return ""
+
+
+def install_command(extra: str) -> str:
+    """Return the shell command that adds an extra to the running installation, without changing its version."""
+    installed = version()
+    requirement = f"kvstore-raft[{extra}]=={installed}" if installed else f"{Path(__file__).parents[2]}[{extra}]"
+    return shlex.join([sys.executable, "-m", "pip", "install", requirement])
 
 
 def missing_dependency_error(missing: ModuleNotFoundError) -> StartupError | None:
@@ -31,7 +42,6 @@ def missing_dependency_error(missing: ModuleNotFoundError) -> StartupError | Non
     if package in ("", "kvstore"):
         return None
     return StartupError(
-        f"this feature requires the package {package}, which is not installed. Run: pip install "
-        "'kvstore-raft[server]'. In a checkout, run: pip install '.[server]'",
+        f"this feature requires the package {package}, which is not installed. Run: {install_command('server')}",
         code="not_installed",
     )

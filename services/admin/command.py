@@ -268,7 +268,7 @@ def export_tables(
     """Export the shop's data as tables for DuckDB and PostgreSQL.
 
     DIRECTORY must not exist, and appears only when the export is complete. The shop can stay open. The command needs
-    the access key and the master key of each service, and is recorded in both audit logs. See docs/shop/sql.md
+    the access key and the master key of each service, and is recorded in both audit logs. See `kvstore docs shop/sql`
     for where to run it and how to load the files.
     """
     from services.admin.sql_export.command import run_export

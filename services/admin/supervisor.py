@@ -1,4 +1,4 @@
-"""Supervises a shop's local processes, for `make run` and `make shop`.
+"""Supervises the processes of a shop that runs in a terminal.
 
 One process writes to the terminal. The others log to `data/logs/NAME.log`, which is rotated to `NAME.log.1` on the next
 run or when it is full. If a process exits unexpectedly, the tail of its log is printed. On shutdown, the services stop

@@ -1,4 +1,4 @@
-"""Finishes upgrades for `make shop`, `server.sh` and `make run`, which restart all of a shop's processes together."""
+"""Finishes upgrades for shops on one machine, which restart all of their processes together."""
 
 from __future__ import annotations
 

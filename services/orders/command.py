@@ -40,7 +40,7 @@ def provider_options(command: F) -> F:
         "providers",
         envvar="PAYMENT_PROVIDERS",
         multiple=True,
-        help="A built-in payment provider (see docs/shop/payments.md), or module:function for a custom one. May "
+        help="A built-in payment provider (see `kvstore docs shop/payments`), or module:function for a custom one. May "
         "be repeated. The service and its workers must use the same providers. Default: bank_transfer, if "
         "BANK_TRANSFER_INSTRUCTIONS is set.",
     )(command)
@@ -102,14 +102,14 @@ def main(
     """Run the order service.
 
     It serves products, stock, carts, orders, payments, shipments and returns. It needs a store, a `worker`, and a
-    payment provider. It accepts the user service's tokens, and keeps working while that service is unavailable. To
-    try it, type `make run`, and open http://127.0.0.1:8002/docs.
+    payment provider. It accepts the user service's tokens, and keeps working while that service is unavailable. Its
+    API is described at /docs.
 
     \b
     Variables:
       KVSTORE_URL                  this service's store
       KVSTORE_CLUSTER_FILE         a file that records the store's cluster id
-      MAIL_URL                     the SMTP server and the sender: see docs/shop/emails.md
+      MAIL_URL                     the SMTP server and the sender: see `kvstore docs shop/emails`
       ORDERS_MASTER_KEY            protects personal data. Default: a new file in data/secrets
       ORDERS_KEY_SERVICE           module:function of a key management service to use instead
       USERS_EVENTS_SECRET          verifies the user service's events. Default: a file in data/secrets

@@ -28,7 +28,7 @@ from services.shared.serving.serve import CannotServe, check_service_url, is_loo
 )  # fmt: skip
 @click.option(
     "--file-cache", type=Path, envvar="PAGES_FILE_CACHE", show_envvar=True, metavar="DIRECTORY",
-    help="Copy images and the stylesheet to this tmpfs, for the proxy to serve. See docs/shop/pages.md.",
+    help="Copy images and the stylesheet to this tmpfs, for the proxy to serve. See `kvstore docs shop/pages`.",
 )  # fmt: skip
 @click.option(
     "--extension", default="", metavar="MODULE:FUNCTION",
@@ -47,7 +47,7 @@ def main(
 ) -> None:
     """Run the storefront and the back office.
 
-    Requires the user and order services. The store is only queried for its status. To try it, use `make run`.
+    Requires the user and order services. The store is only queried for its status.
 
     \b
     Variables:

@@ -54,8 +54,8 @@ def describe_error(error: BaseException) -> str:
     summary = "The store is unavailable."
     ctx = click.get_current_context(silent=True)
     if ctx is not None and _IS_LOCAL in ctx.meta and CALLER_DIRECTORY not in ctx.meta:
-        summary += " Check that `make run` is running in this folder, or pass --endpoints."
-        summary += " Operators' commands reach your own shop with `python -m services --shop DIR`."
+        summary += " Check that the store in ./data is running, or pass --endpoints."
+        summary += " To reach your own shop, put `--shop DIR` before the name of an operator's command."
     return f"{summary}\nCause: {error}"
 
 
@@ -82,7 +82,7 @@ class ServiceCommand(Command, click.Group):
 
 overlay_option = click.option(
     "--overlay", envvar="SHOP_OVERLAY", default="", metavar="FOLDER",
-    help="Directory of custom templates, styles and translations. See docs/shop/overlay.md.",
+    help="Directory of custom templates, styles and translations. See `kvstore docs shop/overlay`.",
 )  # fmt: skip
 
 
@@ -108,7 +108,7 @@ def endpoints_option(key: str, service: Service = Service.ORDERS, *, offline_fla
     return click.option(
         "--endpoints",
         envvar=["KVSTORE_URL", "KVSTORE_ENDPOINTS"],
-        show_default="the `make run` store",
+        show_default="the store in ./data",
         callback=resolve_endpoints,
         is_eager=True,
         help="Store nodes (host:port,host:port) or URL (kvstore://host:port,host:port). Can also be set with "

@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import gc
+import os
+import pkgutil
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import Final
+from pathlib import Path
+from typing import Any, Final
 
 # With the default thresholds, the collector ran every 18 orders and took a tenth of the service's time, although
 # requests create few cycles.
@@ -21,11 +24,20 @@ def explain_missing_packages() -> Iterator[None]:
     except ModuleNotFoundError as error:
         if (error.name or "").partition(".")[0] in ("kvstore", "services"):
             raise
-        sys.exit(
-            f"error [not_installed]: the package {error.name} is not installed for {sys.executable}. Install it with "
-            "`make run` or `make shop`, and use: .venv/bin/python -m services. For another Python, run in the checkout "
-            "(with pip 25.1 or newer): pip install --editable . --group shop"
-        )
+        root = Path(__file__).parents[2]
+        if (root / "Makefile").exists():
+            advice = f"Run `make run` or `make shop` once, and then use {root}/.venv/bin/python"
+        else:
+            advice = "Install the shop again, with its dependencies"
+        sys.exit(f"error [not_installed]: the package {error.name} is not installed for {sys.executable}. {advice}")
+
+
+def import_object(name: str) -> Any:
+    """Import `module:name`, which may be in the working directory. Raises ImportError, AttributeError or ValueError."""
+    # `python -m` puts that directory on the path unless -P forbids it, but an installed command does not.
+    if not sys.flags.safe_path and os.getcwd() not in sys.path:
+        sys.path.append(os.getcwd())
+    return pkgutil.resolve_name(name)
 
 
 @contextmanager

@@ -1,6 +1,6 @@
 """The overlay: a directory of the owner's files that override the built-in ones. See docs/shop/overlay.md.
 
-An error in the overlay never takes the shop down. `make shop` and `check-overlay` are interactive, so they report it
+An error in the overlay never takes the shop down. `start` and `check-overlay` are interactive, so they report it
 and exit. A service may be restarting unattended, so it warns and falls back to the built-in files. Everything except
 static files is loaded at startup, so customers never see a half-edited template.
 

@@ -98,7 +98,7 @@ def main(
     Variables:
       KVSTORE_URL           this service's store
       KVSTORE_CLUSTER_FILE  a file that records that store's cluster id
-      MAIL_URL              the SMTP server and the sender: see docs/shop/emails.md
+      MAIL_URL              the SMTP server and the sender: see `kvstore docs shop/emails`
       SHOP_LANGUAGE         the default language, such as de. Must match across processes. Default: en
       USERS_MASTER_KEY      protects personal data. Default: a new file in data/secrets
       USERS_KEY_SERVICE     module:function of a key management service to use instead

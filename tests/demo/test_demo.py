@@ -9,7 +9,7 @@ import shutil
 import signal
 import sys
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, chdir
 from pathlib import Path
 
 import aiohttp
@@ -24,6 +24,7 @@ from bench.rig.shop import (
     WorkerProcess,
     sandbox_variables,
 )
+from demo.launch import claim_data_directory
 from demo.page.local_cluster import DemoFailed, LocalCluster, _is_kvstore_process
 from services.shared.local_shop import USERS_STORE, LocalStore
 from services.shared.private_files import ADMIN, access_key
@@ -165,7 +166,7 @@ def test_invalid_cluster_file_is_an_error(tmp_path: Path, content: str | None) -
 async def running_procfile(path: Path, procfile: str, *arguments: str) -> AsyncIterator[asyncio.subprocess.Process]:
     (path / "Procfile").write_text(procfile)
     process = await asyncio.create_subprocess_exec(
-        sys.executable, "-m", "demo", "run", *arguments,
+        sys.executable, "-m", "demo", "--procfile=Procfile", *arguments,
         cwd=path, env=os.environ | {"PYTHONPATH": str(ROOT)},
         stdin=asyncio.subprocess.DEVNULL, stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.PIPE,
     )  # fmt: skip
@@ -188,7 +189,7 @@ async def test_only_the_demo_writes_to_the_terminal_until_ctrl_c(tmp_path: Path)
         process.send_signal(signal.SIGINT)
         rest = await process.stdout.read()  # EOF arrives once every process has exited
         assert await process.wait() == 0
-    assert rest.decode().strip() == "Stopped. `make run` continues with the same data. `rm -r data` deletes it."
+    assert rest.decode().strip() == "Stopped. The same command continues with the same data. `rm -r data` deletes it."
 
 
 async def test_first_process_to_exit_is_reported_with_its_log_tail(tmp_path: Path) -> None:
@@ -214,6 +215,21 @@ async def test_incompatible_data_directory_gives_one_line_error(tmp_path: Path) 
     assert await startup_error(2) == ""
     (tmp_path / "data.old1").mkdir()
     hint = "move it aside with `mv data data.old2`.\n"
-    assert await startup_error(1) == f"./data was created with STORES=2: use that setting again, or {hint}"
+    assert await startup_error(1) == f"./data was created with --stores 2: use that again, or {hint}"
     (tmp_path / "data/stores").unlink()
-    assert await startup_error(2) == f"./data was created by an older, incompatible version of the shop: {hint}"
+    assert (
+        await startup_error(2)
+        == f"./data holds files that this demo did not create: run it in another directory, or {hint}"
+    )
+
+
+@pytest.mark.parametrize(
+    ("file", "message"), [("data/sales.csv", "did not create"), ("settings.env", "directory of your own shop")]
+)
+def test_demo_leaves_other_files_alone(tmp_path: Path, file: str, message: str) -> None:
+    """It would end with the advice to delete ./data."""
+    (tmp_path / "data").mkdir()
+    (tmp_path / file).touch()
+    with chdir(tmp_path), pytest.raises(SystemExit, match=message):
+        claim_data_directory(1)
+    assert set(tmp_path.rglob("*")) == {tmp_path / "data", tmp_path / file}

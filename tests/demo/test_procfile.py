@@ -83,13 +83,13 @@ def test_honcho_sells_with_new_and_existing_data(tmp_path: Path) -> None:
 def test_demo_restarts_with_any_members(tmp_path: Path) -> None:
     output = tmp_path / "output.txt"
     with isolated_shell(tmp_path) as shell:
-        run_scenario(shell, "python -m demo run", output)
+        run_scenario(shell, "kvstore-shop demo", output)
         run(shell, "for node in n1 n2 n3; do kvstore join --dev data; kvstore leave $node --dev data; done", output)
         assert output.read_text().endswith("n3 has left; members: n4, n5, n6\n")
         run(shell, "kill $pid; wait", output)
-        assert "kill the store's leader" in run_scenario(shell, "python -m demo run", output)
+        assert "kill the store's leader" in run_scenario(shell, "kvstore-shop demo", output)
         run(shell, "kvstore leave n4 --dev data; kill $pid; wait", output)
-        assert "would not form a majority" in run_scenario(shell, "python -m demo run", output)
+        assert "would not form a majority" in run_scenario(shell, "kvstore-shop demo", output)
 
 
 @pytest.mark.slow
@@ -101,7 +101,7 @@ def test_scenario_passes_with_optional_features_enabled(tmp_path: Path) -> None:
     with isolated_shell(tmp_path) as shell:
         run(shell, "python -m tests.support.fakes.collector &", spans)
         run(shell, "mkdir overlay file-cache; python -m bench.sale.mail_server 2525 >&2 &", output)
-        run_scenario(shell, f"env {variables} python -m demo run", output)
+        run_scenario(shell, f"env {variables} kvstore-shop demo", output)
         wait_until("the worker's spans", lambda: "job payment" in spans.read_text(), [shell])
         wait_until("an email", lambda: int(run(shell, count_emails, output)), [shell])
     assert (tmp_path / "data/users-store/n1").is_dir()

@@ -38,7 +38,7 @@ def test_translation_has_same_commands_and_code_spans() -> None:
 def test_commands_print_documented_output(tmp_path: Path) -> None:
     output = tmp_path / "output.txt"
     with isolated_shell(tmp_path, "curl", "jq") as shell:
-        run(shell, "python -m demo run >&2 &", output)  # the recipe of `make run`
+        run(shell, "kvstore-shop demo >&2 &", output)
         wait_until("the demo", lambda: shell.has_logged("Open the shop"), [shell], within_s=5 * PATIENCE_S)
         for commands, expected in examples(PAGE):
             pattern = re.escape(expected.strip()).replace("…", ".+")

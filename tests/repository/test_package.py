@@ -62,9 +62,9 @@ def package_names(requirements: Iterable[str]) -> set[str]:
 def test_wheel_contains_only_kvstore(tmp_path: Path) -> None:
     source = tmp_path / "source"
     out = tmp_path / "out"
-    for name in ("kvstore", "services"):
+    for name in ("kvstore", "services", "docs"):
         shutil.copytree(ROOT / name, source / name, ignore=shutil.ignore_patterns("__pycache__"))
-    for name in ("pyproject.toml", "LICENSE"):
+    for name in ("pyproject.toml", "CHANGELOG.md", "LICENSE"):
         shutil.copy(ROOT / name, source / name)
     for stale_file in ("services/__init__.py", "kvstore/gone.py"):  # left over from an earlier build
         path = source / "build" / "lib" / stale_file
@@ -77,7 +77,11 @@ def test_wheel_contains_only_kvstore(tmp_path: Path) -> None:
     with zipfile.ZipFile(wheel) as archive:
         names = archive.namelist()
         info = Parser().parsestr(archive.read(next(name for name in names if name.endswith("/METADATA"))).decode())
-    assert {name.partition("/")[0] for name in names} == {"kvstore", f"kvstore_raft-{info['Version']}.dist-info"}
+    assert {name.partition("/")[0] for name in names} == {
+        "kvstore",
+        "kvstore-manual",
+        f"kvstore_raft-{info['Version']}.dist-info",
+    }
     assert info["Version"] == kvstore.__version__
     assert info.get_all("Provides-Extra") == ["otel", "server"], (
         "code outside the wheel should use a dependency group, not an extra"
@@ -90,7 +94,7 @@ def test_wheel_contains_only_kvstore(tmp_path: Path) -> None:
     }
     requirements = info.get_all("Requires-Dist", [])
     assert package_names(spec for spec in requirements if "extra ==" not in spec) == CLIENT_DEPENDENCIES
-    assert f'pysyncobj=={PYSYNCOBJ_VERSION} ; extra == "server"' in requirements
+    assert f"pysyncobj=={PYSYNCOBJ_VERSION}; extra == 'server'" in requirements
 
 
 def test_example_in_package_description_runs(tmp_path: Path) -> None:
@@ -104,6 +108,7 @@ def test_example_in_package_description_runs(tmp_path: Path) -> None:
 def test_services_and_deploy_files_do_not_mention_the_demo() -> None:
     command = ["git", "grep", "-IinE", "(^|[^a-z])demo([^a-z]|$)|sandbox", "--", "services", "deploy", ".dockerignore"]
     command.append(":!services/shared/overlay.py")  # mentions Jinja's sandbox, not the payment provider
+    command.append(":!deploy/kvstore-shop")  # the distribution, which no server installs
     result = subprocess.run(command, cwd=ROOT, capture_output=True, text=True)
     assert (result.stdout, result.returncode) == ("", 1)
 
@@ -138,7 +143,11 @@ def test_every_runtime_dependency_has_a_lower_bound() -> None:
 
 @pytest.mark.parametrize(
     ("directory", "requirements"),
-    [("kvstore", EXTRAS["server"] + EXTRAS["otel"]), ("services", GROUPS["shop"] + GROUPS["traces"])],
+    [
+        ("kvstore", EXTRAS["server"] + EXTRAS["otel"]),
+        ("services", GROUPS["shop"] + GROUPS["traces"]),
+        ("demo", GROUPS["shop"]),
+    ],
 )
 def test_each_imported_package_is_a_declared_dependency(directory: str, requirements: list[str]) -> None:
     declared = package_names([*PROJECT["dependencies"], *requirements])
@@ -146,7 +155,7 @@ def test_each_imported_package_is_a_declared_dependency(directory: str, requirem
     for path in sources(directory):
         for module in imports(path):
             name = top_package(module)
-            if name in sys.stdlib_module_names or name in {"kvstore", "services"} or name not in distributions:
+            if name in sys.stdlib_module_names or name in {"kvstore", "services", "demo"} or name not in distributions:
                 continue
             assert package_names(distributions[name]) & declared, (
                 f"{relative_path(path)} imports {name}, which is not declared"
@@ -195,9 +204,7 @@ print(run(["dev", "--data-dir", "d"]), run(["backup", "file"]), run(["inspect", 
     first, *_, serve, others = result.stdout.splitlines()
     assert (first, serve, others) == ("not_installed", "5", "5 5 5"), result.stderr
     assert result.stderr.count("error [not_installed]") == 4
-    assert (
-        result.stderr.count("pip install '.[server]'") == result.stderr.count("pip install 'kvstore-raft[server]'") == 4
-    )
+    assert result.stderr.count(f" -m pip install 'kvstore-raft[server]=={metadata.version('kvstore-raft')}'") == 4
     assert list(tmp_path.iterdir()) == [], "no file should have been created"
 
 
@@ -227,7 +234,7 @@ def test_services_report_missing_dependencies(tmp_path: Path) -> None:
     result = run_without_extras('import runpy\nrunpy.run_module("services", run_name="__main__")', tmp_path)
     assert result.returncode == 1
     assert result.stderr.startswith("error [not_installed]: the package ")
-    assert "pip install --editable . --group shop" in result.stderr
+    assert f"{ROOT}/.venv/bin/python" in result.stderr
 
 
 @pytest.mark.parametrize(

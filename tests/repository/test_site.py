@@ -47,7 +47,7 @@ def anchors(page: Path) -> set[str]:
 
 
 def test_code_mentions_only_existing_pages_and_sections() -> None:
-    """Messages, templates and deploy/ name a section as `PAGE#anchor`, or as `"Heading" in PAGE`."""
+    """Comments and deploy/ name a section as `PAGE#anchor`, or as `"Heading" in PAGE`."""
     lines = git(ROOT, "grep", "-I", "--no-color", r"docs/.*\.md", "--", ":!*.md").splitlines()
     assert lines
     broken = []

@@ -66,7 +66,7 @@ def lock(name: str, command: tuple[str, ...], ttl: float, wait: float | None, co
     If the lock is lost while COMMAND runs, COMMAND receives SIGTERM, and SIGKILL 10 seconds later. The exit code is
     then 3. A COMMAND that was paused may lose the lock without noticing, so it gets a fencing token in
     KVSTORE_LOCK_TOKEN: a number that increases with each holder. Pass it to other systems, which should reject
-    smaller ones. See docs/store/consistency.md.
+    smaller ones. See `kvstore docs store/consistency`.
 
     SIGTERM and SIGHUP are forwarded to COMMAND. If it does not exit within 10 seconds, it is killed. Then the lock is
     released. If this process is killed, Linux also kills COMMAND, but not the processes that COMMAND has started.

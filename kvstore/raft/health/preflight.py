@@ -45,7 +45,7 @@ def _conflict_error(data_dir: str, reason: str) -> StartupError:
     return StartupError(
         f"{reason}. Most likely, disks were rolled back or copied, and this directory may hold the only copy of "
         f'acknowledged writes. Keep it with `cp -a {data_dir} {data_dir}.conflict`, then see "Logs conflict" in '
-        "docs/operate/operations.md",
+        "`kvstore docs operate/operations`",
         code="log_conflict",
     )
 

@@ -107,7 +107,7 @@ class Bootstrap:
         return (
             f"{self._own.name} has no cluster yet and is waiting for {', '.join(sorted(missing))}: a new cluster "
             "forms only when all its initial members are running and none already belongs to a cluster. If this "
-            'node has lost its disk, see "Nodes have lost their disks" in docs/operate/operations.md'
+            'node has lost its disk, see "Nodes have lost their disks" in `kvstore docs operate/operations`'
         )
 
     def on_cluster_mismatch(self, identity: Identity) -> None:

@@ -123,7 +123,7 @@ class Repair:
                 "(`kvstore backup --follow`, which a shop on one machine runs), because it is usually the newest. "
                 "The damage may have stalled it, so check where it ends: a restore loses all later writes. "
                 f'First preserve the damaged directory with `mv {data_dir} {data_dir}.damaged`. See "Damaged data" in '
-                "docs/operate/operations.md"
+                "`kvstore docs operate/operations`"
             )
         elif failed_entry:
             self._advice += (
@@ -263,7 +263,7 @@ def recurrence_advice(directory: StateDirectory) -> str:
     if directory.has_diverged:
         return (
             f"This node has already been repaired {REPAIRS_MAX} times, which suggests a bug or faulty memory. Move "
-            f'{paths} away to allow another repair, and see "When replicas differ" in docs/operate/operations.md'
+            f'{paths} away to allow another repair, and see "When replicas differ" in `kvstore docs operate/operations`'
         )
     return (
         f"The damage recurs after {REPAIRS_MAX} repairs, so the disk or the memory is probably faulty. Replace the "

@@ -1,1 +1,1 @@
-"""`make shop` and `deploy/server.sh`: run, back up and restore a shop on one machine. See docs/shop/start.md."""
+"""`kvstore-shop start` and `deploy/server.sh`: run, back up and restore a shop on one machine (docs/shop/start.md)."""

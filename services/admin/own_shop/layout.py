@@ -6,9 +6,9 @@
 | `overlay/` | the owner's templates, styles and translations |
 | `backup-keys` | the backup encryption keys (`archive.py`) |
 | `trial` | an empty file that marks a trial restore, which must not act as the real shop |
-| `origin`, `retired` | where the shop first ran, and where `make move` retired it (`moving.py`) |
+| `origin`, `retired` | where the shop first ran, and where `move` retired it (`moving.py`) |
 | `.git/` | an empty repository, which keeps `git clean` out |
-| `data/` | the store, its access keys, the secrets and the logs, as for `make run` |
+| `data/` | the store, its access keys, the secrets and the logs |
 | `data/admin` | an empty file that records that the first admin account has been created |
 | `data/rollback/` | the markers of the check for a rolled-back server (`rollback.py`) |
 """
@@ -31,6 +31,7 @@ from kvstore.unstable import make_private_directory, private_opener
 from services.shared.local_shop import MAIN_STORE, STORE_VARIABLES
 from services.shared.private_files import create_private_file, replace_file
 
+DEFAULT_DIR: Final = Path("my-shop")
 SETTINGS: Final = Path("settings.env")
 KEYS_FILE: Final = Path("backup-keys")
 FIRST_ADMIN_MARKER: Final = MAIN_STORE.directory / "admin"
@@ -42,14 +43,14 @@ MOVED_MARKER: Final = Path("moved-to-server")
 ORIGIN_FILE: Final = Path("origin")
 RETIRED_MARKER: Final = Path("retired")
 TRIAL_MARKER: Final = Path("trial")
-KVSTORE_COMMAND: Final = (sys.executable, "-m", "kvstore.cli.main")
+KVSTORE_COMMAND: Final = (sys.executable, "-P", "-m", "kvstore.cli.main")
 CLIENT_PORT_OFFSET: Final = 10  # `kvstore dev` listens for clients this far above its base port
 # These override both the settings file and the environment. SHOP_IS_TRIAL disables webhooks (services/shared/events).
 _TRIAL_OVERRIDES: Final = {"MAIL_URL": "", "PAYMENT_PROVIDERS": "", "SHOP_IS_TRIAL": "1"}
 # A comment or a shell word, which may span lines. `shlex` splits the same way, but does not report positions.
 _TOKEN: Final = re.compile(r"""#[^\n]*|(?:[^ \t\n#'"\\]|\\.|'[^']*'|"(?:[^"\\]|\\.)*")+""", re.DOTALL)
 _SETTINGS_TEMPLATE: Final = """\
-# Your shop's settings, explained in docs/shop/start.md. This file will contain passwords, so keep it private.
+# Your shop's settings, explained in `kvstore docs shop/start`. This file will contain passwords, so keep it private.
 # To enable a setting, remove its leading # and keep the quotes. Then restart the shop.
 
 # Your account details for bank transfers. To accept cards as well, enable the other three lines.
@@ -95,6 +96,7 @@ _SETTINGS_TEMPLATE: Final = """\
 #SHOP_TRUSTED_PROXIES='192.0.2.0/24 2001:db8::/32'
 """
 _TEMPLATE_NAMES: Final = re.findall(r"(?m)^#?([A-Z_]+)=", _SETTINGS_TEMPLATE)
+_PREPARED_NAMES: Final = {"overlay", "data", "lost+found"}  # may be there before the first run
 _MISSPELLING_SIMILARITY: Final = 0.9  # above that of two real settings, BANK_TRANSFER_MAX and BANK_TRANSFER_IMAGE
 
 
@@ -165,7 +167,7 @@ def enter_shop(shop_dir: Path) -> None:
     if shop_dir.resolve() == SERVER_DIR and (os.geteuid() == 0 or not os.access(SERVER_DIR, os.R_OK)):
         raise kvstore.StartupError(f"{shop_dir} is installed on this server: use `sudo deploy/server.sh run COMMAND`")
     if not (shop_dir / SETTINGS).exists():
-        raise kvstore.StartupError(f"{shop_dir / SETTINGS} does not exist: name the directory that `make shop` created")
+        raise kvstore.StartupError(f"{shop_dir / SETTINGS} does not exist: name the directory of an existing shop")
     exit_if_root_in_users_shop(shop_dir)
     os.chdir(shop_dir)
     apply_settings()
@@ -238,8 +240,16 @@ def exit_if_store_missing(shop_dir: Path) -> None:
     if (was_used or has_old_keys) and not any((shop_dir / MAIN_STORE.directory).glob("n1/*")):
         sys.exit(
             f"The shop's data is missing from {shop_dir / MAIN_STORE.directory}. Mount its disk, or restore the shop:"
-            f" see docs/shop/start.md. To start a new shop, first move {shop_dir} away."
+            f" see `kvstore docs shop/start`. To start a new shop, first move {shop_dir} away."
         )
+
+
+def exit_if_not_a_shop(shop_dir: Path) -> None:
+    """Exit if a directory holds other files, which a shop would back up and a restore would move away."""
+    if not shop_dir.is_dir() or any((shop_dir / name).exists() for name in (SETTINGS, KEYS_FILE, ORIGIN_FILE)):
+        return
+    if {path.name for path in shop_dir.glob("[!.]*")} - _PREPARED_NAMES:
+        sys.exit(f"{shop_dir.resolve()} contains other files, and no {SETTINGS}. Give the shop a directory of its own.")
 
 
 def as_user(user: str, *, may_read_all: bool) -> list[str]:

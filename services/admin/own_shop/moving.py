@@ -1,13 +1,13 @@
-"""`make move`: retires a shop before it is copied to a server, because two copies would both send emails and refunds.
+"""`kvstore-shop move`: retires a shop before it is copied to a server, or both copies would send emails and refunds.
 
 The server cannot reach the old machine, so it demands proof. A shop's directory records the *place* (the machine and
-the path) where it first ran, and `make move` records the place where it was retired. `install` accepts a shop that
+the path) where it first ran, and `move` records the place where it was retired. `install` accepts a shop that
 started here, whose only copy it then moves, or one that was retired somewhere else.
 
-`make move` also marks the backups, whose restore would bring the old copy back. That mark names their last moment, so
+`move` also marks the backups, whose restore would bring the old copy back. That mark names their last moment, so
 it expires as soon as the shop writes to them again, from either machine.
 
-`ONLY_COPY=1` and `--only-copy` override all of this. With them, the owner declares that no other copy will ever run.
+`--only-copy` overrides all of this. With it, the owner declares that no other copy will ever run.
 """
 
 from __future__ import annotations
@@ -22,9 +22,11 @@ import click
 
 import kvstore
 from kvstore.unstable import sync_directory
+from services.admin.own_shop.advice import format_command, format_option
 from services.admin.own_shop.archive import Generation, Keys, read_untrusted
 from services.admin.own_shop.comparison import is_hanging
 from services.admin.own_shop.layout import (
+    DEFAULT_DIR,
     FIRST_ADMIN_MARKER,
     KEYS_FILE,
     ORIGIN_FILE,
@@ -80,12 +82,12 @@ def adopt(shop_dir: Path) -> None:
 
 
 def require_not_retired(shop_dir: Path) -> None:
-    """Raise `kvstore.StartupError` if `make move` has retired this shop."""
+    """Raise `kvstore.StartupError` if `move` has retired this shop."""
     if (shop_dir / RETIRED_MARKER).exists():
         raise kvstore.StartupError(
-            "this copy of the shop was retired by `make move`, and would send outdated emails and refunds. Use the "
-            "shop on your server. If you have abandoned the move, delete the copy there, and add ONLY_COPY=1 to this "
-            "command",
+            "this copy of the shop was retired for a move, and would send outdated emails and refunds. Use the "
+            "shop on your server. If you have abandoned the move, delete the copy there, and add "
+            f"{format_option('only_copy')} to this command",
             code="shop_retired",
         )
 
@@ -98,8 +100,8 @@ def require_no_other_copy(shop_dir: Path) -> None:
         return
     raise kvstore.StartupError(
         f"{shop_dir} is a copy of a shop that could still start, and both would send emails and refunds. Run "
-        "`make move` where you used to run `make shop`, delete this copy, and copy the shop again. To move from "
-        "another server, use `restore` instead. If the original no longer exists, add --only-copy",
+        "`kvstore-shop move` or `make move` where you used to start it, delete this copy, and copy the shop again. To "
+        "move from another server, use `restore` instead. If the original no longer exists, add --only-copy",
         code="shop_not_retired",
     )
 
@@ -109,9 +111,9 @@ def require_backups_not_retired(backups: Path) -> None:
     marker = backups / RETIRED_MARKER
     if marker.exists() and read_untrusted(marker) == _fingerprint(backups):
         raise kvstore.StartupError(
-            f"the backups in {backups} end where `make move` retired the shop, so they lack everything since. Restore "
+            f"the backups in {backups} end where a move retired the shop, so they lack everything since. Restore "
             "from the server's backups. If the shop never ran there, or the server and its backups are gone, add "
-            "ONLY_COPY=1 (on a server: --only-copy)",
+            f"{format_option('only_copy')}",
             code="shop_retired",
         )
 
@@ -144,23 +146,22 @@ def _retire_backups(shop_dir: Path) -> None:
 
 
 @click.command(cls=Command)
-@click.option("--directory", type=Path, default="my-shop", show_default=True)
+@click.option("--directory", type=Path, default=DEFAULT_DIR, show_default=True)
 def main(directory: Path) -> None:
     """Retire the shop on this machine, so that a copy of it can be installed on a server."""
     exit_if_installed(directory)
     exit_if_root_in_users_shop(directory)
     exit_if_store_missing(directory)
     if not (directory / FIRST_ADMIN_MARKER).exists() or (directory / TRIAL_MARKER).exists():
-        sys.exit(f"{directory} has no shop to move. Run this command where you run `make shop`.")
+        sys.exit(f"{directory} has no shop to move. Run this command where you start your shop.")
     shop_dir = directory.resolve()
     lock_and_record_origin(shop_dir)
     protect_from_git_clean(shop_dir)
     _retire_backups(shop_dir)
     if not (shop_dir / RETIRED_MARKER).exists():  # a copy must keep the place where its original was retired
         replace_file(shop_dir / RETIRED_MARKER, _place(shop_dir))
-    click.echo(f"The shop is retired, and no longer starts here. Copy {directory} into the clone on your server.")
-    click.echo("Then run `sudo deploy/server.sh install` there. To abandon the move, run `make shop ONLY_COPY=1`.")
-
-
-if __name__ == "__main__":
-    main()
+    click.echo(
+        f"The shop is retired, and no longer starts here. Clone the repository on your server, copy {directory} into "
+        f"the clone as {DEFAULT_DIR}, and run `sudo deploy/server.sh install` there.\n"
+        f"To abandon the move, run: {format_command('start', shop_dir, only_copy=True)}"
+    )

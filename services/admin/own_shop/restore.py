@@ -1,4 +1,4 @@
-"""`make shop RESTORE=…`: rebuilds a shop directory from its backups (`archive.py`) and the owner's copy of the keys.
+"""`kvstore-shop restore`: rebuilds a shop directory from its backups (`archive.py`) and the owner's copy of the keys.
 
 It never modifies the backups or deletes shop data. The new directory is renamed into place only once it is complete, so
 the command can safely be killed and run again.
@@ -28,6 +28,7 @@ import click
 
 import kvstore
 from kvstore.unstable import format_time, make_private_directory, parse_time, sync_directory
+from services.admin.own_shop.advice import format_command, format_option, restore_command
 from services.admin.own_shop.archive import (
     ERASURES,
     MASTER_KEYS,
@@ -47,12 +48,14 @@ from services.admin.own_shop.histories import merge_by_cluster, select_history
 from services.admin.own_shop.later_states import save_chain, save_node
 from services.admin.own_shop.layout import (
     CLIENT_PORT_OFFSET,
+    DEFAULT_DIR,
     KEYS_FILE,
     KVSTORE_COMMAND,
     SETTINGS,
     TOKEN_FILE,
     TRIAL_MARKER,
     exit_if_installed,
+    exit_if_not_a_shop,
     exit_if_root_in_users_shop,
     find_values,
     local_backups,
@@ -63,7 +66,7 @@ from services.admin.own_shop.layout import (
     set_setting,
 )
 from services.admin.own_shop.moving import only_copy_option, require_backups_not_retired, require_not_retired
-from services.admin.own_shop.rollback import read_rollback, restore_command
+from services.admin.own_shop.rollback import read_rollback
 from services.shared.command_line import Command
 from services.shared.private_files import SECRETS, replace_file
 from services.shared.store.master_keys import KEY_CHARS_MIN
@@ -109,7 +112,7 @@ _TRIAL_SETTINGS = (
 )
 @only_copy_option
 @click.option("--trial", is_flag=True, help="Restore a copy with emails, webhooks, payments and backups disabled.")
-@click.option("--directory", type=Path, default="my-shop", show_default=True)
+@click.option("--directory", type=Path, default=DEFAULT_DIR, show_default=True)
 @click.option("--store-port", type=click.IntRange(1024, 65000), default=7411, show_default=True)
 @click.option("--draft-only", is_flag=True, hidden=True)  # for `server.py`, which runs this without privileges
 def main(directory: Path, draft_only: bool, **options: Any) -> None:
@@ -119,6 +122,7 @@ def main(directory: Path, draft_only: bool, **options: Any) -> None:
         return
     exit_if_installed(directory)
     exit_if_root_in_users_shop(directory)
+    exit_if_not_a_shop(directory)
     with replace_shop_dir(directory.resolve()):
         _restore_to_staging(directory, **options)
 
@@ -158,8 +162,10 @@ def _restore_to_staging(
     try:
         keys = Keys(keys_file)
     except OSError as error:
-        message = f"cannot read {keys_file}: {error.strerror}. Pass a readable copy of {KEYS_FILE} as KEYS=FILE"
-        raise kvstore.StartupError(f"{message} (on a server: --keys FILE)", code="key_unusable") from None
+        advice = f"Pass a readable copy of {KEYS_FILE} as {format_option('keys', 'FILE')}"
+        raise kvstore.StartupError(
+            f"cannot read {keys_file}: {error.strerror}. {advice}", code="key_unusable"
+        ) from None
     source, shop_dir = source.resolve(), directory.resolve()
     if source.is_relative_to(shop_dir):
         raise kvstore.StartupError(f"restoring will replace {directory}: move the backups out of it first")
@@ -210,7 +216,7 @@ def _restore_to_staging(
     if saved_ms < _min_archive_time_ms(restore_info) and not allow_older_files:
         raise kvstore.StartupError(
             f"{archives[0]} is not the newest archive that the shop saved. Recover the newest from another copy, or "
-            "pass --allow-older-files, which may bring back rotated secrets and erased customers",
+            f"add {format_option('allow_older_files')}, which may bring back rotated secrets and erased customers",
             code="backup_damaged",
         )
     is_point_chosen = at is not None or revision is not None or is_base
@@ -218,7 +224,8 @@ def _restore_to_staging(
         for name in _NODE_DIRS:
             _require_current_backup(shop_dir / name, restore_info)
     _save_later_states(shop_dir, all_generations, Path(restore_args[0]).parent, parse_time(restore_info["time"]))
-    next_step = "Run `make shop` to start this trial" if trial else f"New backups will be written to {source}"
+    start = format_command("start", shop_dir)
+    next_step = f"Run `{start}` to start this trial" if trial else f"New backups will be written to {source}"
     click.echo(f"Restored {directory} to its state at {restore_info['time']}. {next_step}.")
     _describe_restored_shop(restore_info["backup_end"], saved_ms, has_kept_files=keep_current_files)
 
@@ -227,7 +234,7 @@ def _require_no_second_shop(directory: Path, backups: Path, *, trial: bool, only
     """Raise `kvstore.StartupError` if the result would run alongside the real shop, or a trial would replace it."""
     if trial:
         if directory.exists() and not (directory / TRIAL_MARKER).exists():
-            raise kvstore.StartupError(f"a trial must not replace the shop in {directory}: use another clone")
+            raise kvstore.StartupError(f"a trial must not replace the shop in {directory}: run it in another directory")
         return
     if not only_copy:
         require_not_retired(directory.resolve())
@@ -276,8 +283,8 @@ def _command_with(**changes: object) -> str:
     context = click.get_current_context()
     options = {name: value for name, value in context.params.items() if context.get_parameter_source(name) is _GIVEN}
     shop_dir = context.params["directory"].resolve()
-    if options.pop("draft_only", False):
-        del options["directory"]  # added by `server.py`
+    options.pop("directory", None)
+    options.pop("draft_only", None)  # added by `server.py`
     return restore_command(shop_dir, options.pop("source").resolve(), options.pop("keys_file"), **options | changes)
 
 
@@ -334,8 +341,7 @@ def _require_current_backup(node_dir: Path, restore_info: dict[str, Any]) -> Non
         f"the backups end at {restore_info['time']}, but the shop ran until {written_at}. Restoring would lose all "
         "orders and changes in between, including paid orders, so nothing was changed. The review will list them "
         'for you to handle by hand, unless the database is damaged (see "Damaged database" in '
-        "docs/shop/troubleshooting.md). To continue, add ALLOW_DATA_LOSS=1 "
-        "(on a server: --allow-data-loss)",
+        f"`kvstore docs shop/troubleshooting`). To continue, add {format_option('allow_data_loss')}",
         code="backup_incomplete",
     )
 
@@ -431,7 +437,7 @@ def _require_stopped(backups: Path) -> None:
     time.sleep(_WATCH_DURATION_S)
     if hash_manifests() - before:
         message = f"the shop is still running and writing to {backups}. A copy would duplicate emails and refunds"
-        raise kvstore.StartupError(f"{message}: stop it, or test the restore with `make shop RESTORE=… TRIAL=1`")
+        raise kvstore.StartupError(f"{message}: stop it, or add {format_option('trial')} to test the restore")
 
 
 def _convert_to_trial(shop_dir: Path, settings: dict[str, str]) -> None:
@@ -468,7 +474,7 @@ def _read_current_files(shop_dir: Path) -> dict[str, bytes]:
     if not (shop_dir / SETTINGS).exists() or (shop_dir / TRIAL_MARKER).exists():  # a trial's files are from a backup
         raise kvstore.StartupError(
             f"{shop_dir} has no shop whose files could be kept. Go back to a snapshot of the server, or see "
-            '"After a break-in" in docs/operate/security.md for how to check the backed-up files before they run',
+            '"After a break-in" in `kvstore docs operate/security` to check the backed-up files before they run',
             code="no_current_shop",
         )
     return {str(path.relative_to(shop_dir)): read_shop_file(shop_dir, path) for path in files_to_save(shop_dir)}

@@ -22,7 +22,6 @@ import shlex
 import sys
 import time
 from contextlib import suppress
-from datetime import datetime
 from pathlib import Path
 from typing import Annotated, Final
 
@@ -33,6 +32,7 @@ from msgspec.structs import replace
 import kvstore
 from kvstore import unstable
 from kvstore.unstable import make_private_directory, sync_directory
+from services.admin.own_shop.advice import format_command, restore_command
 from services.admin.own_shop.archive import Keys
 from services.admin.own_shop.comparison import Comparer, Comparison, describe_start
 from services.admin.own_shop.later_states import copy_later_states, list_later_states
@@ -88,26 +88,6 @@ def read_rollback(shop_dir: Path) -> Rollback | None:
         sys.exit(f"{marker} says that the server was rolled back, but is damaged. Delete it, and restore the shop.")
 
 
-def restore_command(shop_dir: Path, backups: Path, keys_file: Path, **options: object) -> str:
-    """Return the command with which the owner restores a shop. `options` are those of `restore.py`."""
-    flags = ["--from", str(backups), "--keys", str(keys_file)]
-    variables = [f"RESTORE={backups}", f"KEYS={keys_file}"]
-    for name, value in options.items():
-        flag = f"--{name.replace('_', '-')}"
-        text = value.isoformat() if isinstance(value, datetime) else str(value)
-        if value is True:
-            flags.append(flag)
-            variables.append(f"{name.upper()}=1")
-        elif value:
-            flags += [flag, text]
-            variables.append(f"{name.upper()}={text}")
-    if shop_dir == SERVER_DIR:
-        return shlex.join(["sudo", "deploy/server.sh", "restore", *flags])
-    if options.keys() & {"directory", "store_port"}:  # the Makefile has no variables for these
-        return shlex.join([sys.executable, "-m", "services.admin.own_shop.restore", *flags])
-    return shlex.join(["make", "shop", *variables]).replace("$", "$$") + " && make shop"  # make expands a single $
-
-
 def exit_if_rolled_back(shop_dir: Path) -> None:
     """Exit with instructions for the owner if a rollback keeps the shop closed. Raises OSError."""
     if (rollback := read_rollback(shop_dir)) is None:
@@ -115,7 +95,7 @@ def exit_if_rolled_back(shop_dir: Path) -> None:
     disarm(shop_dir)
     paths = shop_dir, Path(rollback.backups), shop_dir / KEYS_FILE
     remove = shlex.join(["rm", str(shop_dir / CLOSED_MARKER)])
-    reopen = f"sudo {remove} && sudo deploy/server.sh install" if shop_dir == SERVER_DIR else f"{remove} && make shop"
+    reopen = f"{'sudo ' if shop_dir == SERVER_DIR else ''}{remove} && {format_command('start', shop_dir)}"
     reason = (
         "a restore has replaced this copy of it [shop_replaced]. If the shop has moved to another server, switch this "
         "one off, and ignore the rest of this message."
@@ -126,11 +106,11 @@ def exit_if_rolled_back(shop_dir: Path) -> None:
         f"The shop stays closed, because {reason}\n"
         f"That copy was last backed up at {unstable.format_time(rollback.database_ms)}, but the backups continue until "
         f"{unstable.format_time(rollback.backups_ms)}.\n"
-        "To bring back everything that was backed up, run this in your clone. It also installs the newest settings, "
-        "secrets, modules and overlay, including any that an intruder has changed:\n"
+        "To bring back everything that was backed up, run this where you start the shop. It also installs the newest "
+        "settings, secrets, modules and overlay, including any that an intruder has changed:\n"
         f"    {restore_command(*paths)}\n"
         "If you wanted an earlier state, this keeps those files as they are now, and lets you review what was lost. "
-        'After a break-in, first read "After a break-in" in docs/operate/security.md:\n'
+        'After a break-in, first read "After a break-in" in `kvstore docs operate/security`:\n'
         f"    {restore_command(*paths, at=unstable.format_time(rollback.database_ms), keep_current_files=True)}\n"
         "Opening anyway loses the later orders, and pauses shipping until you have reviewed them. A "
         "restore can then no longer keep all orders. To do that nevertheless:\n"

@@ -345,7 +345,7 @@ def _is_valid_backup_dir(backups: str) -> bool:
 def move_shop(link: Path, target: Path, *, may_be_outdated: bool = False) -> None:
     """Move a shop directory and its local backups, possibly across file systems, and leave a symlink behind.
 
-    `MOVED_MARKER` locks out `make shop`, and its random content identifies the directory that `target` was copied
+    `MOVED_MARKER` locks out `start.py`, and its random content identifies the directory that `target` was copied
     from. Raises `kvstore.StartupError` if the shop is running or `target` is a different shop. May also raise OSError.
     """
     source = link.resolve()

@@ -1,4 +1,4 @@
-"""The foreground process of `make shop`: provisions access keys, creates the first admin, and reports readiness."""
+"""The foreground process of `start.py`: provisions access keys, creates the first admin, and reports readiness."""
 
 from __future__ import annotations
 

@@ -29,7 +29,7 @@ Some providers have no record of a payment until the customer acts, such as Alip
 `authorise` has returned `RequiresAction`, `find` must return `RequiresAction` for such a payment, because None would
 leave its outcome unknown and keep the order from expiring.
 
-Amounts are integers in minor units, such as cents. See docs/shop/payments.md for how to write an adapter.
+Amounts are integers in minor units, such as cents. See `kvstore docs shop/payments` for how to write an adapter.
 """
 
 from __future__ import annotations

@@ -86,7 +86,7 @@ INITIAL_PAYMENT_SEQ: Final = 2  # only if the order was placed with a payment
 class Attention(StrEnum):
     """A reason for staff to review an order. Unlike a `HoldReason`, it does not put the order on hold.
 
-    docs/shop/orders.md explains each reason.
+    `kvstore docs shop/orders` explains each reason.
     """
 
     LATE_CAPTURE = "late_capture"

@@ -230,11 +230,11 @@ STORE_ALARMS: Final = {
     ),
     "replicas_differ": N_(
         "The copies of the database differ or have differed, so recent orders or changes may be missing. Follow "
-        "“When replicas differ” in docs/operate/operations.md today."
+        "“When replicas differ” in `kvstore docs operate/operations` today."
     ),
     "certificate_expires": N_(
         "A certificate of the database expires within 30 days, or has expired. The shop stops without it. Follow "
-        "“Renew” in docs/operate/certificates.md."
+        "“Renew” in `kvstore docs operate/certificates`."
     ),
     **dict.fromkeys(BACKUP_ALARMS, ALERTS["backup_failed"]),
 }

@@ -64,7 +64,7 @@ def configure_email(
     if shop_url and not re.fullmatch(r"https?://[^\s/?#][^\s?#]*", shop_url):
         raise CannotServe("startup_failed", f"SHOP_URL must look like https://shop.example, not {shop_url!r}")
     if read_env("MAIL_TEMPLATES"):
-        raise CannotServe("startup_failed", "SHOP_OVERLAY has replaced MAIL_TEMPLATES: see docs/shop/overlay.md")
+        raise CannotServe("startup_failed", "SHOP_OVERLAY has replaced MAIL_TEMPLATES: see `kvstore docs shop/overlay`")
     overlay = Overlay(Path(overlay_path)) if overlay_path else NO_OVERLAY
     templates = Templates(name, shop_url or SHOP_URL, overlay)
     templates.check(examples)

@@ -16,7 +16,6 @@ import errno
 import gc
 import ipaddress
 import os
-import pkgutil
 import re
 import signal
 from collections.abc import AsyncIterator, Callable
@@ -33,7 +32,7 @@ from services.shared.http.client_addresses import PROXIES, Proxies
 from services.shared.http.connections import BoundedRunner, raise_descriptor_limit
 from services.shared.http.in_flight import STATE
 from services.shared.http.limits import Limit
-from services.shared.imports import GC_THRESHOLDS
+from services.shared.imports import GC_THRESHOLDS, import_object
 from services.shared.incidents.certificates import CERTIFICATES
 from services.shared.serving.app import METRICS, REQUIRED_STORE, create_monitoring_app
 from services.shared.serving.runner import ServiceRunner
@@ -63,7 +62,7 @@ class CannotServe(Exception):
 def load_function(name: str) -> Callable[..., Any]:
     """Import a function given as `module:function`. Raises `CannotServe`."""
     try:
-        function = pkgutil.resolve_name(name)
+        function = import_object(name)
     except (ImportError, AttributeError, ValueError) as error:
         raise CannotServe("no_such_function", f"cannot load {name!r} (expected module:function): {error}") from None
     if not callable(function):

@@ -14,12 +14,12 @@ that returns a `MasterKey`. It is normally called only at startup.
 from __future__ import annotations
 
 import hashlib
-import pkgutil
 import secrets
 from pathlib import Path
 from typing import Final, Protocol, cast
 
 import kvstore
+from services.shared.imports import import_object
 from services.shared.private_files import load_secret, read_env, replace_file, secret_file
 from services.shared.store.owners import Service
 from services.shared.store.sealing import DataKey, DecryptionError
@@ -118,7 +118,7 @@ def load_master_key(service: Service, *, create: bool) -> MasterKey:
             raise _master_key_error(service, f"cannot decrypt personal data because {name} is missing")
         return SecretMasterKey(service, load_secret(name))
     try:
-        return cast(MasterKey, pkgutil.resolve_name(function)())
+        return cast(MasterKey, import_object(function)())
     except (ImportError, AttributeError, ValueError) as error:
         raise kvstore.StartupError(
             f"cannot load {function!r} from {KEY_SERVICE[service]} (expected module:function): {error}",

@@ -18,6 +18,8 @@ messages, which may contain secrets or personal data. Traces are not exposed in 
 from __future__ import annotations
 
 import re
+import shlex
+import sys
 from collections.abc import Mapping
 from contextlib import AbstractContextManager, nullcontext
 from contextvars import ContextVar
@@ -100,8 +102,8 @@ def start_recording(service: str) -> None:
         from services.shared.telemetry.otlp import Recorder
     except ModuleNotFoundError as error:
         raise kvstore.StartupError(
-            f"an OTLP endpoint is set, but {error.name} is not installed: run `pip install --group traces` in the "
-            "repository, or unset OTEL_EXPORTER_OTLP_ENDPOINT"
+            f"an OTLP endpoint is set, but {error.name} is not installed. Unset OTEL_EXPORTER_OTLP_ENDPOINT, or run: "
+            f"{shlex.quote(sys.executable)} -m pip install opentelemetry-sdk opentelemetry-exporter-otlp-proto-http"
         ) from None
     _recorder = Recorder(service, _admit_store_span)
 

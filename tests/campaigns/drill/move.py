@@ -80,7 +80,7 @@ class Move:
         (directory / "overlay/static").mkdir(parents=True)
         (directory / "overlay/static/own.css").write_text(_OVERLAY_CONTENT)
         (directory / "settings.env").write_text(f"BANK_TRANSFER_INSTRUCTIONS='{_BANK_DETAILS}'\n")
-        shop = Program(first, "shop", "services.admin.own_shop", f"--directory={directory}", f"--email={_OWNER_EMAIL}")
+        shop = Program(first, "shop", "services", "start", f"--directory={directory}", f"--email={_OWNER_EMAIL}")
         first.units["kvstore-node"] = shop.start()
         first.units["nginx"].start()
 

@@ -46,8 +46,8 @@ SHOP_TRUSTED_PROXIES='198.51.100.0/24 2001:db8::/32'
 SHOP_REDIRECT_HOSTS=www.{HOST}
 """
 # Equivalent to `make shop`, but avoids spending minutes on a second virtual environment.
-_MAKE_SHOP = f"env PYTHONPATH=$PWD /opt/kvstore/.venv/bin/python -m services.admin.own_shop --email {OWNER_EMAIL}"
-_MAKE_MOVE = "env PYTHONPATH=$PWD /opt/kvstore/.venv/bin/python -m services.admin.own_shop.moving"
+_MAKE_SHOP = f"env PYTHONPATH=$PWD /opt/kvstore/.venv/bin/python -m services start --email {OWNER_EMAIL}"
+_MAKE_MOVE = "env PYTHONPATH=$PWD /opt/kvstore/.venv/bin/python -m services move"
 _OLD_COPY = "../laptop/my-shop"
 _CHANGE_CHECKOUT = "sed -i 's/<body/<body data-upgraded/' services/pages/templates/base.html"
 _CHECK_PROVIDER = "sudo deploy/server.sh run check-provider fake:open_stripe"

@@ -16,7 +16,7 @@ OWNER = "owner@example.com"
 def own_shop(path: Path, port: int, store_port: int) -> Iterator[str]:
     """Run the equivalent of `make shop`, and yield its output once it is ready."""
     options = ["--email", OWNER, "--port", str(port), "--store-port", str(store_port)]
-    process = Process(path / "terminal.txt", python("services.admin.own_shop", *options), directory=path).start()
+    process = Process(path / "terminal.txt", python("services", "start", *options), directory=path).start()
     try:
         process.wait_for_log("Your shop is running")
         yield process.log()

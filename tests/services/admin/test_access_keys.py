@@ -79,8 +79,8 @@ def test_command_says_plainly_that_the_store_is_down(
 
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(kvstore, "connect", Mock(side_effect=kvstore.Unavailable("nothing is listening")))
-    assert "Check that `make run` is running in this folder" in output()
-    assert "make run" not in output("--endpoints", "127.0.0.1:1")
+    assert "Check that the store in ./data is running" in output()
+    assert "./data" not in output("--endpoints", "127.0.0.1:1")
 
 
 async def test_examples_key_cannot_access_shop_records(tmp_path: Path) -> None:

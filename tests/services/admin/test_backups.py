@@ -26,7 +26,6 @@ from bench.rig.patience import PATIENCE_S, until
 from kvstore.backup.directory import DirectoryWriter
 from kvstore.backup.encryption import Identity
 from services.admin.own_shop import backup, restore, server
-from services.admin.own_shop.__main__ import _build_commands, load_settings, main
 from services.admin.own_shop.archive import (
     ERASURES,
     MASTER_KEYS,
@@ -44,6 +43,7 @@ from services.admin.own_shop.layout import (
     read_settings,
     replaced_directories,
 )
+from services.admin.own_shop.start import _build_commands, load_settings, main
 from services.admin.permissions import SHOP_BACKUP
 from services.contracts.shop import AlertKind
 from services.orders.records import backups
@@ -233,7 +233,7 @@ def test_restore_rejects_backups_inside_the_shop_directory(machine: Machine) -> 
 
 
 def test_restore_without_keys_explains_how_to_pass_them(machine: Machine) -> None:
-    assert "KEYS=FILE" in machine.restore("--keys", str(machine.path / "missing"), code=1)
+    assert "--keys FILE" in machine.restore("--keys", str(machine.path / "missing"), code=1)
 
 
 def test_server_restore_unsets_backup_dir_inaccessible_to_systemd(

@@ -14,8 +14,8 @@ import pytest
 from click.testing import CliRunner, Result
 
 from bench.rig.environment import ROOT
-from services.admin.own_shop import __main__ as make_shop
 from services.admin.own_shop import layout, restore, rollback, server
+from services.admin.own_shop import start as make_shop
 from services.admin.own_shop.archive import MASTER_KEYS, Keys
 from services.admin.own_shop.backup import Backup
 from tests.services.admin.backup_machine import FIRST_KEY, write_manifest

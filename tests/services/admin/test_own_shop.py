@@ -21,8 +21,8 @@ from bench.rig.environment import ROOT
 from bench.rig.patience import PATIENCE_S, block_until
 from bench.rig.process import Process, python
 from demo.sandbox import PROVIDERS
-from services.admin.own_shop.__main__ import _build_commands, check_payments
 from services.admin.own_shop.layout import CLIENT_PORT_OFFSET, read_settings
+from services.admin.own_shop.start import _build_commands, check_payments
 from services.orders.migrations import MIGRATIONS
 from services.orders.records.backups import read_backup
 from services.orders.records.software_releases import RELEASE_4_0
@@ -135,7 +135,7 @@ def test_new_shop_that_is_restored_from_its_backup_still_sells_nothing_undecided
         assert not delivers()
         asyncio.run(wait_for_backup())
     options = ["--from", "my-shop-backups", "--keys", "my-shop/backup-keys", "--store-port", str(store_port)]
-    restore = Process(tmp_path / "restore.txt", python("services.admin.own_shop.restore", *options), directory=tmp_path)
+    restore = Process(tmp_path / "restore.txt", python("services", "restore", *options), directory=tmp_path)
     assert restore.start().reap() == 0, restore.log()
     (tmp_path / "terminal.txt").unlink()
     with own_shop(tmp_path, port, store_port):

@@ -382,14 +382,14 @@ def test_following_the_message_of_make_shop_brings_back_the_whole_day(tmp_path: 
         return [path.read_bytes() for path in sorted(tmp_path.glob("my-shop-backups/**/*")) if path.is_file()]
 
     backups = read_backups()
-    make_shop = python("services.admin.own_shop", f"--port={port}", f"--store-port={store_port}")
+    make_shop = python("services", "start", f"--port={port}", f"--store-port={store_port}")
     for _ in range(2):
         refusal = subprocess.run(make_shop, cwd=tmp_path, capture_output=True, text=True, timeout=PATIENCE_S)
         assert refusal.returncode == 1
     assert read_backups() == backups
     assert not (shop_dir / "data/logs/worker.log.1").exists(), "a service was started"
 
-    source, keys = re.findall(r"RESTORE=(\S+) KEYS=(\S+)", refusal.stdout)[0]
+    source, keys = re.findall(r"--from (\S+) --keys (\S+)", refusal.stdout)[0]
     options = f"--from={source}", f"--keys={keys}", f"--store-port={store_port}"
     subprocess.run(python(restore.__name__, *options), cwd=tmp_path, check=True)
     with own_shop(tmp_path, port, store_port):

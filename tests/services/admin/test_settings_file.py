@@ -9,8 +9,8 @@ from unittest.mock import patch
 
 import pytest
 
-from services.admin.own_shop.__main__ import load_settings
 from services.admin.own_shop.layout import SETTINGS, read_settings, set_setting
+from services.admin.own_shop.start import load_settings
 
 
 def test_repeated_setting_is_reported_once_without_values(

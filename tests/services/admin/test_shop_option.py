@@ -16,8 +16,8 @@ from click.testing import CliRunner, Result
 
 import kvstore
 from services.__main__ import main
-from services.admin.own_shop import __main__ as own_shop
 from services.admin.own_shop import restore
+from services.admin.own_shop import start as own_shop
 from services.shared.private_files import ADMIN, access_key
 from tests.services.admin.backup_machine import Machine, machine
 

@@ -61,7 +61,7 @@ async def test_restore_reports_the_loss_after_the_backup_of_an_intact_store_stop
     async with machine.run():
         timestamp = await machine.wait_for_backup()
     write_log_an_hour_later()
-    assert "ALLOW_DATA_LOSS=1" in machine.restore(code=1)
+    assert "--allow-data-loss" in machine.restore(code=1)
     machine.restore("--at", timestamp)
     write_log_an_hour_later()
     machine.restore()  # the restored store has never run, so repeating the command loses nothing

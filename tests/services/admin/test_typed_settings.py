@@ -11,8 +11,8 @@ from click.testing import CliRunner
 
 import kvstore
 from services.admin.own_shop import restore
-from services.admin.own_shop.__main__ import validate_environment
 from services.admin.own_shop.layout import warn_of_ignored_settings
+from services.admin.own_shop.start import validate_environment
 from services.orders.command import main as orders
 from services.shared.command_line import serve
 from services.shared.language import check_shop_language, shop_language_tag

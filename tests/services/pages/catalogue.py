@@ -62,6 +62,12 @@ _PREVIOUS_MESSAGES = {
     "payment.": "order-payment-due.txt",
     "The server was rolled back to an earlier copy, so orders are missing and invoice numbers may repeat. Stop "
     "shipping, and restore a backup today.": "owner-summary.txt",
+    "A certificate of the database expires within 30 days, or has expired. The shop stops without it. Follow “Renew” "
+    "in docs/operate/certificates.md.": "owner-summary.txt",
+    "The copies of the database differ or have differed, so recent orders or changes may be missing. Follow “When "
+    "replicas differ” in docs/operate/operations.md today.": "owner-summary.txt",
+    "See “Database alarms” in docs/shop/troubleshooting.md.": "owner-summary.txt",
+    "See “Incidents” in docs/shop/troubleshooting.md.": "owner-summary.txt",
 }
 
 

@@ -6,7 +6,6 @@ import os
 import re
 import signal
 import subprocess
-import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -50,8 +49,7 @@ class RunningShop:
 def run_shop(path: Path) -> Iterator[RunningShop]:
     """Run the project's Procfile in `path`, wait for the demo to finish, and launch the browser."""
     (path / "Procfile").write_text(_procfile(path))
-    environment = {"PATH": f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"}
-    process = Process(path / "terminal.txt", python("demo", "run"), environment=environment, directory=path).start()
+    process = Process(path / "terminal.txt", python("demo", "--procfile=Procfile"), directory=path).start()
     try:
         process.wait_for_log("Open the shop")
         output = process.log()

@@ -118,7 +118,7 @@ def test_invalid_variable_prevents_startup(record: StartRecording, variables: di
 def test_missing_dependency_prevents_startup(record: StartRecording, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delitem(sys.modules, "services.shared.telemetry.otlp", raising=False)
     monkeypatch.setitem(sys.modules, "opentelemetry", None)
-    with pytest.raises(kvstore.StartupError, match="pip install --group traces"):
+    with pytest.raises(kvstore.StartupError, match="-m pip install opentelemetry-sdk"):
         record()
 
 

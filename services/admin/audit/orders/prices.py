@@ -44,7 +44,7 @@ def _apportion(amount: int, weights: Sequence[int]) -> list[int]:
 @ORDER_CHECKS("order_total")
 def order_total(case: OrderRecords) -> Iterator[Difference]:
     """An order has exactly one line per product. Its discounts, taxes, shipping costs and totals follow from its unit
-    prices and tax rates, as specified in docs/shop/prices.md."""
+    prices and tax rates, as specified in `kvstore docs shop/prices`."""
     quote = case.order.quote
     lines = case.order.lines
     skus = [line.sku for line in lines]

@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 import segno
 
-from services.admin.own_shop.__main__ import validate_environment
 from services.admin.own_shop.server import build_environments
+from services.admin.own_shop.start import validate_environment
 from services.pages.app import load_site
 from services.shared.overlay import Overlay
 from services.shared.serving.serve import CannotServe

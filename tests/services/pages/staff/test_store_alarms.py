@@ -78,7 +78,7 @@ async def test_overview_shows_known_and_unknown_alarms(pages: Pages, monkeypatch
 async def test_overview_names_the_node_whose_certificate_expires(pages: Pages, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(RaftNode, "_alarms", lambda _: ("certificate_expires:n2",))
     attention = (await pages.staff()).text("#attention")
-    assert "“Renew” in docs/operate/certificates.md" in attention
+    assert "“Renew” in `kvstore docs operate/certificates`" in attention
     assert "certificate_expires:n2" in attention
 
 

@@ -55,7 +55,7 @@ async def test_owner_is_emailed_about_a_nodes_certificate(
     async with Shop(store, orders_settings=Settings(mailer=outbox)):
         owner = await owner_write(store, StoredOwner("owner@example.com"))
         await store.txn(success=[owner, put_store_alarm("certificate_expires")])
-        assert "“Renew” in docs/operate/certificates.md" in (await outbox.next("owner-summary")).text
+        assert "“Renew” in `kvstore docs operate/certificates`" in (await outbox.next("owner-summary")).text
 
 
 async def test_each_kind_is_emailed_once_however_many_processes_report_it(store: kvstore.Client) -> None:

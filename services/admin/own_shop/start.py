@@ -1,4 +1,4 @@
-"""`make shop`: runs a single-node store, both services, a worker, the storefront and the backup process."""
+"""`kvstore-shop start`: runs a single-node store, both services, a worker, the storefront and the backup process."""
 
 from __future__ import annotations
 
@@ -19,11 +19,13 @@ import click
 import kvstore
 from kvstore.unstable import make_private_directory, private_opener
 from services.admin.check_overlay import validate_overlay
+from services.admin.own_shop.advice import format_option
 from services.admin.own_shop.archive import ERASURES, ensure_keys
 from services.admin.own_shop.backup import require_disk
 from services.admin.own_shop.comparison import is_hanging
 from services.admin.own_shop.layout import (
     CLIENT_PORT_OFFSET,
+    DEFAULT_DIR,
     FIRST_ADMIN_MARKER,
     KEYS_FILE,
     SERVER_DIR,
@@ -31,6 +33,7 @@ from services.admin.own_shop.layout import (
     TRIAL_MARKER,
     apply_settings,
     exit_if_installed,
+    exit_if_not_a_shop,
     exit_if_root_in_users_shop,
     exit_if_store_missing,
     local_backups,
@@ -59,7 +62,7 @@ _ROLLBACK_PROCESS: Final = "rollback-check"
 
 @click.command()
 @click.option("--email", default="", help="The first admin's email address. Required only on the first run.")
-@click.option("--directory", type=Path, default="my-shop", show_default=True)
+@click.option("--directory", type=Path, default=DEFAULT_DIR, show_default=True)
 @click.option(
     "--port", type=click.IntRange(1024, 65000), default=8000, show_default=True,
     help="The storefront's port. The services use the next two ports.",
@@ -70,13 +73,17 @@ def main(email: str, directory: Path, port: int, store_port: int, only_copy: boo
     """Run your own shop until you press Ctrl-C. The first run creates an empty shop."""
     exit_if_installed(directory)
     exit_if_root_in_users_shop(directory)
+    exit_if_not_a_shop(directory)
     exit_if_store_missing(directory)
     if (directory / TRIAL_MARKER).exists() and SERVER_DIR.exists():
         sys.exit("This server's proxy would expose the trial to your customers. Run it on another machine.")
     if (directory / FIRST_ADMIN_MARKER).exists():
         email = ""
     elif email_or_none(email) is None:
-        sys.exit("An email address is required to create your admin account: make shop EMAIL=you@example.com")
+        sys.exit(
+            f"There is no shop in {directory.resolve()} yet. To create one, give an email address for your admin "
+            f"account: add {format_option('email', 'you@example.com')}"
+        )
     check_ports(port, store_port)
     try:
         make_private_directory(directory)
@@ -90,7 +97,7 @@ def main(email: str, directory: Path, port: int, store_port: int, only_copy: boo
         require_not_retired(shop_dir)
         variables = load_settings()
         backups = Path(os.path.abspath(variables.get("BACKUP_DIRECTORY", "")))
-        if shop_dir.parent in backups.parents and not is_hanging(backups):  # in the clone
+        if shop_dir.parent in backups.parents and not is_hanging(backups):  # possibly in a clone
             protect_from_git_clean(shop_dir, backups)
         processes = _build_commands(variables, email, port, store_port)
         prepare_backups(directory, variables.get("BACKUP_DIRECTORY", ""))
@@ -104,14 +111,14 @@ def main(email: str, directory: Path, port: int, store_port: int, only_copy: boo
     variables = defaults | variables
     if code := supervise(processes, variables, _WELCOME_PROCESS, directory, auto_restart=True, gate=_ROLLBACK_PROCESS):
         sys.exit(code)
-    click.echo("\nStopped. Run `make shop` to resume with the same data.")
+    click.echo("\nStopped. Run the same command in this directory to resume with the same data.")
 
 
 def check_ports(port: int, store_port: int) -> None:
     for required_port in (*range(port, port + 3), store_port, store_port + CLIENT_PORT_OFFSET):
         with socket.socket() as probe:
             if probe.connect_ex(("127.0.0.1", required_port)) == 0:
-                sys.exit(f"Port {required_port} is in use. If `make run` or `make shop` is running, stop it first.")
+                sys.exit(f"Port {required_port} is in use. If another shop is running, stop it first.")
 
 
 def load_settings() -> dict[str, str]:
@@ -157,7 +164,7 @@ def validate_environment() -> dict[str, str]:
 def prepare_backups(directory: Path, target: str) -> None:
     """Create the backup keys, and print advice for the owner. A missing backup disk only causes a warning."""
     if TRIAL_MARKER.exists():
-        click.echo("This is a trial, without emails, webhooks, payments or backups. Delete this clone afterwards.")
+        click.echo(f"This is a trial, without emails, webhooks, payments or backups. Delete {directory} afterwards.")
         return
     ensure_keys(Path())
     # Backups require the list of erased accounts. Create it only on the first run, because recreating it later would
@@ -237,7 +244,3 @@ def _build_commands(variables: dict[str, str], email: str, port: int, store_port
     if TRIAL_MARKER.exists():
         del commands["worker"], commands["backup"]
     return {name: f"{shlex.quote(sys.executable)} -m {command}" for name, command in commands.items()}
-
-
-if __name__ == "__main__":
-    main()
