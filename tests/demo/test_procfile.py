@@ -4,6 +4,7 @@ import os
 import re
 import shlex
 import subprocess
+from contextlib import chdir
 from pathlib import Path
 
 import pytest
@@ -49,8 +50,10 @@ def test_every_process_uses_the_launcher() -> None:
 
 def test_launcher_provides_keys_and_defaults_and_unsets_store_url(tmp_path: Path) -> None:
     variables = {"PYTHONPATH": str(ROOT), "STORES": "2", "KVSTORE_URL": "other:1", "PAYMENT_PROVIDERS": "stripe"}
+    with chdir(tmp_path):
+        launch.claim_data_directory(2)
     for directory in (tmp_path / "data", tmp_path / "data/users-store"):
-        directory.mkdir()
+        directory.mkdir(exist_ok=True)
         (directory / "cluster.json").write_text('{"endpoints": "127.0.0.1:7424"}')
     script = 'echo "ENDPOINTS ${KVSTORE_URL-unset} $PAYMENT_PROVIDERS $BANK_TRANSFER_INSTRUCTIONS"'
     command = python("demo.launch", "--if-two-stores", "sh", "-c", script)

@@ -145,7 +145,7 @@ def test_services_have_peer_urls_and_require_second_factor() -> None:
     ]
     assert len(invocations) == 3 * len(required)  # systemd, containers, Kubernetes
     assert all(required[service] <= options for service, options in invocations)
-    assert not [path for path in DEPLOY.rglob("*.*") if path.is_file() and "no-second-factor" in path.read_text()]
+    assert not [path for path in DEPLOY.rglob("*.*") if path.is_file() and b"no-second-factor" in path.read_bytes()]
 
 
 def test_node_that_refused_to_start_is_not_restarted() -> None:

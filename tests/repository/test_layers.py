@@ -46,7 +46,7 @@ KVSTORE_LAYERS = {
     | {"backup.authentication", "backup.key_file", "backup.times", "system.tls.certificates", "system.tls.https"}
     | {"system.files.disk", "system.files.private"},
     "api": {"protocol", "client", "embedded"},
-    "": {"api", "client"},
+    "": {"api", "client", "system.installed"},
 }
 COMMON_PACKAGES = {"shared", "contracts"}
 SERVICE_LAYERS = {

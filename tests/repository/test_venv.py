@@ -133,8 +133,8 @@ def test_make_does_not_execute_the_folders_name() -> None:
     Path.cwd().rename(f"../{_ODD_NAME}")
     assert "The installation failed" in install(f"RESTORE={Path.cwd()}/backups")
     Path(".venv/installed-to-run").touch()
-    Path("demo.py").write_text("import os; print(os.environ['PATH'])")
-    assert install(goal="run").startswith(f"{Path.cwd()}/.venv/bin:")
+    Path("services.py").write_text("import sys; print(sys.prefix)")
+    assert install(goal="run") == f"{Path.cwd()}/.venv\n"
     assert not Path("executed").exists()
 
 

@@ -36,13 +36,6 @@ from kvstore.unstable import make_private_directory
 from services.admin.access_keys import DEFAULT_PROGRAMS
 from services.admin.own_shop import restore as restoring
 from services.admin.own_shop import shares
-from services.admin.own_shop.__main__ import (
-    check_paths,
-    check_ports,
-    find_test_providers,
-    prepare_backups,
-    validate_environment,
-)
 from services.admin.own_shop.archive import ERASURES, MASTER_KEYS, Keys
 from services.admin.own_shop.comparison import is_hanging
 from services.admin.own_shop.layout import (
@@ -66,6 +59,13 @@ from services.admin.own_shop.layout import (
 from services.admin.own_shop.moving import only_copy_option, require_no_other_copy
 from services.admin.own_shop.rollback import disarm, exit_if_rolled_back
 from services.admin.own_shop.sizing import node_variables, process_count
+from services.admin.own_shop.start import (
+    check_paths,
+    check_ports,
+    find_test_providers,
+    prepare_backups,
+    validate_environment,
+)
 from services.admin.permissions import SHOP_BACKUP
 from services.contracts.email_addresses import email_or_none
 from services.orders.records.backups import read_backup

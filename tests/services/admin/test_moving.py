@@ -44,7 +44,7 @@ class Clone:
             return CliRunner().invoke(command, options, catch_exceptions=False)
 
     def start(self, *options: str) -> Result:
-        return self.run("__main__", "--email=owner@example.com", *options)
+        return self.run("start", "--email=owner@example.com", *options)
 
     def install(self, *options: str) -> Result:
         return self.run("server", "install", f"--my-shop={self.shop}", "--host=a.example", "--backups=", *options)

@@ -17,7 +17,7 @@ from click.testing import CliRunner
 
 from bench.rig.environment import ROOT
 from kvstore.unstable import format_time
-from services.admin.own_shop import restore, rollback, server
+from services.admin.own_shop import advice, restore, server
 from services.admin.own_shop.archive import ERASURES, MASTER_KEYS
 from services.admin.own_shop.layout import SETTINGS, read_settings, replaced_directories
 from services.shared.store.ids import now_ms
@@ -115,14 +115,19 @@ def test_printed_commands_pass_every_option_on(machine: Machine, monkeypatch: py
     options = [f"--from={machine.disk}", f"--keys={keys}", "--keep-current-files", at(3)]
     expected = restore.main.make_context("", [*options, "--history=new"]).params
 
-    make = printed_commands(CliRunner().invoke(restore.main, options).output)[0]
+    package = printed_commands(CliRunner().invoke(restore.main, options).output)[0]
+    program, name, *arguments = package[: package.index("&&")]
+    assert (Path(program).name, name) == ("kvstore-shop", "restore")
+    assert restore.main.make_context("", arguments).params == expected
+
+    make = printed_commands(CliRunner().invoke(restore.main, options, env={"SHOP_RUN_BY_MAKE": "1"}).output)[0]
     (python := machine.path / "python").write_text('#!/bin/sh\nprintf "%s\\n" "$@"')
     python.chmod(0o700)
     command = [*make[: make.index("&&")], "-s", "-f", str(ROOT / "Makefile"), "-o", ".venv/installed-to-run", "BIN=."]
     arguments = subprocess.check_output([*command, "--no-print-directory"], text=True).splitlines()
-    assert restore.main.make_context("", arguments[2:]).params == expected
+    assert restore.main.make_context("", arguments[3:]).params == expected
 
-    monkeypatch.setattr(rollback, "SERVER_DIR", machine.shop_dir)
+    monkeypatch.setattr(advice, "SERVER_DIR", machine.shop_dir)
     refusal = CliRunner().invoke(restore.main, [*options, "--draft-only", f"--directory={machine.shop_dir}"])
     sudo = printed_commands(refusal.output)[0]
     assert sudo[:3] == ["sudo", "deploy/server.sh", "restore"]

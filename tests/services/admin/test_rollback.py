@@ -85,13 +85,13 @@ async def test_shop_stays_closed_until_it_is_restored(machine: Machine) -> None:
     await roll_back(machine)
     refusal = await start(machine)
     assert refusal.exit_code == 1
-    assert f"RESTORE={machine.disk}" in refusal.output
-    everything, earlier_state = re.findall(r"^    make shop .+", refusal.output, re.M)
-    assert ("KEEP_CURRENT_FILES=1" in everything, "KEEP_CURRENT_FILES=1" in earlier_state) == (False, True)
+    assert f"--from {machine.disk}" in refusal.output
+    everything, earlier_state = re.findall(r"^    \S*kvstore-shop restore .+", refusal.output, re.M)
+    assert ("--keep-current-files" in everything, "--keep-current-files" in earlier_state) == (False, True)
     assert (await check(machine)).output == refusal.output
     for segment in machine.shop_dir.glob("data/n1/wal/*.wal"):
         os.utime(segment, (0, time.time() + 5 * 3600))
-    assert "ALLOW_DATA_LOSS" in machine.restore("--from", str(machine.path / "old-disk"), code=1)
+    assert "--allow-data-loss" in machine.restore("--from", str(machine.path / "old-disk"), code=1)
     machine.restore()
     assert (await start(machine)).exit_code == 0
     assert await orders(machine) == {"yesterday", "today"}
