@@ -1,4 +1,4 @@
-# Builds the package and publishes it on PyPI when a version tag is pushed. CONTRIBUTING.md describes the setup.
+# Builds both distributions and publishes them on PyPI when a version tag is pushed. CONTRIBUTING.md describes the setup.
 # This workflow has not yet run on GitHub.
 name: Release
 
@@ -23,19 +23,20 @@ jobs:
           python-version: "3.11"
       - name: Build with the pinned backend
         run: |
-          python -m pip install --constraint constraints.txt flit_core
-          mkdir dist
-          python -c 'from flit_core import buildapi; buildapi.build_sdist("dist"); buildapi.build_wheel("dist")'
+          python -m pip install --constraint constraints.txt build hatchling
+          python -m build --no-isolation --outdir dist .
+          python -m build --no-isolation --outdir dist deploy/kvstore-shop
       - name: Check that the tag matches the version
         run: |
           if ! test -f "dist/kvstore_raft-${GITHUB_REF_NAME#v}.tar.gz"; then
               echo "::error::$GITHUB_REF_NAME does not match __version__ in kvstore/__init__.py. Fix one, and tag again"
               exit 1
           fi
-      - name: Check that the wheel installs and starts
+      - name: Check that the wheels install and start
         run: |
           python -m pip install --constraint constraints.txt dist/*.whl
           kvstore --help
+          kvstore-shop --help
       - uses: actions/upload-artifact@v4
         with:
           name: dist
