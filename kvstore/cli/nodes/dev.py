@@ -4,6 +4,9 @@ It starts one child process per member (`dev_members.py`), prefixes each line of
 optionally restarts dead nodes. It publishes process ids and addresses in `DATA/cluster.json`, which is replaced
 atomically on every change. A lock on `DATA/dev.lock` keeps a second supervisor out of the directory.
 
+With `--restart-after`, a node stays down while the file `DATA/nK.stopped` exists. The supervisor creates it for a node
+that was stopped deliberately or cannot start, and the demo creates it before it kills a node.
+
 Each child runs in its own session, so that Ctrl-C reaches only the supervisor. It also watches a pipe from the
 supervisor, so that it exits even if the supervisor is killed.
 """
@@ -80,6 +83,7 @@ class _Node:
         self.client_address = f"{HOST}:{peer_port + CLIENT_PORT_OFFSET}"
         self.http_address = f"{HOST}:{peer_port + HTTP_PORT_OFFSET}"
         self.data_dir = data_dir / name
+        self.stop_file = data_dir / f"{name}.stopped"
         self.is_joining = join_request(data_dir, name).exists()
         self.process: Process | None = None
         self.start_count = 0
@@ -237,6 +241,7 @@ class Supervisor:
         join_request(self._path, node.name).unlink(missing_ok=True)
 
     async def _supervise(self, node: _Node) -> None:
+        node.stop_file.unlink(missing_ok=True)  # left by an earlier run
         while node in self._nodes and not self._stopping.is_set():
             code = await self._run_once(node)
             if node not in self._nodes or self._stopping.is_set():
@@ -248,21 +253,32 @@ class Supervisor:
                 if node.name not in self._membership.members:
                     self._nodes.remove(node)
                 self._fail_join(node, node.last_error or _describe_exit(code))
-                return
-            if code == 0:
-                return  # stopped deliberately, or removed from the cluster
-            if code == STARTUP and node.start_count == 1:
+            elif code == STARTUP and node.start_count == 1:
                 # Retrying would not help: a port is in use, for example, or the data belongs to another cluster.
                 self._exit_code = STARTUP
                 self._failed_node = self._failed_node or node
                 self._stopping.set()
                 return
-            if self._options.restart_after_s is None or code == STARTUP:
+            elif code == 0:
+                pass  # stopped deliberately, or removed from the cluster
+            elif self._options.restart_after_s is None or code == STARTUP:
                 self._exit_code = 1
+            elif not node.stop_file.exists():
+                self._log(f"restarting {node.name} in {self._options.restart_after_s:g} s")
+                with contextlib.suppress(TimeoutError):
+                    await asyncio.wait_for(self._stopping.wait(), self._options.restart_after_s)
+                continue
+            # A fixed cluster exits instead, because the shop's own supervisor then restarts it.
+            if self._options.restart_after_s is None or self._options.is_fixed or node not in self._nodes:
                 return
-            self._log(f"restarting {node.name} in {self._options.restart_after_s:g} s")
-            with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(self._stopping.wait(), self._options.restart_after_s)
+            await self._wait_while_stopped(node)
+
+    async def _wait_while_stopped(self, node: _Node) -> None:
+        node.stop_file.touch(0o600)
+        self._log(f"to start {node.name} again, delete {node.stop_file}")
+        while node.stop_file.exists() and node in self._nodes and not self._stopping.is_set():  # noqa: ASYNC110
+            await asyncio.sleep(_POLL_INTERVAL_S)
+        node.stop_file.unlink(missing_ok=True)
 
     async def _run_once(self, node: _Node) -> int:
         """Run a node and return its exit code, or the negated signal number if it was killed."""
