@@ -28,7 +28,6 @@ from demo.sandbox.records import (
     Charge,
     ChargeStatus,
     Event,
-    Mode,
     Operation,
     OperationBody,
     OperationKind,
@@ -125,7 +124,7 @@ class Acquirer:
             created_ms=now_ms(),
             # Must be unguessable, because anyone with the URL can approve the payment.
             action=secrets.token_urlsafe(24) if status is ChargeStatus.REQUIRES_ACTION else "",
-            return_url="" if body.mode is Mode.QR else body.return_url,  # the code is scanned on another device
+            return_url=body.return_url,
             mode=body.mode,
             captures_at_once=body.capture,
         )

@@ -27,7 +27,7 @@ If `mode` is `page` or `qr`, the token is empty and the customer pays at the cha
 
 The first five endpoints require an `Idempotency-Key`, and replay the original response to a duplicate, with
 `Idempotent-Replayed: true`. All requests except the browser's require the API key as `Authorization: Bearer`. Errors
-have the form `{"error": {"code", "message"}}`.
+have the form `{"error": {"code", "message"}}`, except under `/actions/`, where they are pages.
 
 The sandbox deliberately avoids the shop's own API framework (`services/shared/api/endpoints.py`), so that the adapter
 has to cope with different conventions, as it would with a real provider.
@@ -69,18 +69,20 @@ def create_app(
     acquirer: Acquirer,
     webhooks: Webhooks | None,
     api_key: Reloadable[str],
-    public_url: str = "",
+    public_url: str,
+    shop_url: str,
 ) -> web.Application:
     """Create the application. The caller is responsible for closing the components it passes in.
 
-    `public_url` is the customer-facing URL, if different from the API URL.
+    `public_url` is the customer-facing URL, if different from the API URL. The bank's pages link to `shop_url` unless
+    the payment has a `return_url`.
     """
     faults = ConnectionFaults()
     operations = Operations(books, failures, acquirer, faults, public_url)
     read_endpoints = ReadEndpoints(books, operations)
-    customer = CustomerEndpoints(books, acquirer)
+    customer = CustomerEndpoints(books, acquirer, shop_url)
     control = ControlEndpoints(books, failures, acquirer, webhooks, operations)
-    middlewares = [*tracing.server_middlewares(), _create_middleware(books, api_key)]
+    middlewares = [*tracing.server_middlewares(), _create_middleware(books, api_key, customer)]
     app = web.Application(middlewares=middlewares, client_max_size=BODY_BYTES_MAX)
     app.add_routes(
         [
@@ -117,8 +119,12 @@ def create_app(
     return app
 
 
-def _create_middleware(books: Books, api_key: Reloadable[str]) -> Middleware:
-    """Create middleware that checks the API key, renders errors as JSON and syncs the journal before responding."""
+def _create_middleware(books: Books, api_key: Reloadable[str], customer: CustomerEndpoints) -> Middleware:
+    """Create middleware that checks the API key, renders errors and syncs the journal before responding."""
+
+    def render_error(request: web.Request, refusal: Refusal) -> web.Response:
+        is_page = request.path.startswith("/actions/")
+        return customer.render_error(refusal) if is_page else json_response(refusal.body, refusal.http_status)
 
     @web.middleware
     async def middleware(request: web.Request, handler: Handler) -> web.StreamResponse:
@@ -132,14 +138,14 @@ def _create_middleware(books: Books, api_key: Reloadable[str]) -> Middleware:
             finally:
                 await books.synced()
         except Refusal as refusal:
-            return json_response(refusal.body, refusal.http_status)
+            return render_error(request, refusal)
         except web.HTTPRedirection:
             raise
         except web.HTTPException as error:
-            return json_response(Refusal(error.status, "http", error.reason).body, error.status)
+            return render_error(request, Refusal(error.status, "http", error.reason))
         except Exception as error:
             log.error("unexpected error", method=request.method, path=request.path, exc_info=error)
-            return json_response(Refusal(500, "internal", "Internal error; see the sandbox's log").body, 500)
+            return render_error(request, Refusal(500, "internal", "Internal error; see the sandbox's log"))
 
     return middleware
 

@@ -12,7 +12,7 @@ from demo.sandbox.acquirer import Acquirer
 from demo.sandbox.bodies import CardBody, json_response, read_body
 from demo.sandbox.books import Books
 from demo.sandbox.failures import CARDS
-from demo.sandbox.records import Charge, ChargeStatus, encode
+from demo.sandbox.records import Charge, ChargeStatus, Mode, encode
 from demo.sandbox.rules import Refusal
 from services.contracts.currencies import format_amount
 
@@ -30,9 +30,10 @@ button { font: inherit; padding: .55rem 1.4rem; border: 1px solid #888; border-r
 
 
 class CustomerEndpoints:
-    def __init__(self, books: Books, acquirer: Acquirer) -> None:
+    def __init__(self, books: Books, acquirer: Acquirer, shop_url: str) -> None:
         self._books = books
         self._acquirer = acquirer
+        self._shop_url = shop_url
 
     async def create_token(self, request: web.Request) -> web.Response:
         body = await read_body(request, CardBody)
@@ -42,7 +43,7 @@ class CustomerEndpoints:
         return json_response(encode({"token": token}), 201)
 
     async def show_action(self, request: web.Request) -> web.Response:
-        return _render_page(self._books.charge_for_action(request.match_info["action"]))
+        return self._render_charge(self._books.charge_for_action(request.match_info["action"]))
 
     async def decide_action(self, request: web.Request) -> web.Response:
         """Approve or refuse a payment. Only the first decision counts; a second click shows its result."""
@@ -51,19 +52,30 @@ class CustomerEndpoints:
             raise Refusal(422, "invalid_body", "decision must be approve or refuse")
         charge = self._acquirer.decide_action(request.match_info["action"], decision == "approve")
         await self._books.synced()
-        if charge.return_url:
+        if charge.return_url and charge.mode is not Mode.QR:  # a code is usually scanned on another device
             raise web.HTTPSeeOther(charge.return_url)
-        return _render_page(charge)
+        return self._render_charge(charge)
+
+    def render_error(self, refusal: Refusal) -> web.Response:
+        if refusal.http_status == 404:
+            text = "This payment link is not valid. Open your order in the shop to pay for it."
+        else:
+            text = f"The bank could not handle this request: {escape(refusal.message)}."
+        return _render_page(f"<p>{text}</p>", self._shop_url, refusal.http_status)
+
+    def _render_charge(self, charge: Charge) -> web.Response:
+        text = f"<strong>{format_amount(charge.amount, charge.currency)}</strong> for {escape(charge.reference)}"
+        buttons = (
+            "<p>Do you want to make this payment? No real money moves.</p>"
+            '<form method="post"><button name="decision" value="approve">Approve</button> '
+            '<button name="decision" value="refuse">Refuse</button></form>'
+            if charge.status is ChargeStatus.REQUIRES_ACTION
+            else f"<p>This payment is {charge.status}.</p>"
+        )
+        return _render_page(f"<p>{text}</p>{buttons}", charge.return_url or self._shop_url)
 
 
-def _render_page(charge: Charge) -> web.Response:
-    text = f"<strong>{format_amount(charge.amount, charge.currency)}</strong> for {escape(charge.reference)}"
-    buttons = (
-        "<p>Do you want to make this payment? No real money moves.</p>"
-        '<form method="post"><button name="decision" value="approve">Approve</button> '
-        '<button name="decision" value="refuse">Refuse</button></form>'
-        if charge.status is ChargeStatus.REQUIRES_ACTION
-        else f"<p>This payment is {charge.status}.</p>"
-    )
-    html = f"{_HEAD}<main><h1>Sandbox bank</h1><p>{text}</p>{buttons}</main></html>"
-    return web.Response(text=html, content_type="text/html", headers={"Cache-Control": "no-store"})
+def _render_page(content: str, back_url: str, status: int = 200) -> web.Response:
+    link = f'<p><a href="{escape(back_url)}">Back to the shop</a></p>'
+    html = f"{_HEAD}<main><h1>Sandbox bank</h1>{content}{link}</main></html>"
+    return web.Response(text=html, status=status, content_type="text/html", headers={"Cache-Control": "no-store"})

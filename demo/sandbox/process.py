@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import os
 from collections.abc import AsyncIterator, Sequence
 from pathlib import Path
 from typing import Any, Final
@@ -26,6 +27,7 @@ from demo.sandbox.books import Books
 from demo.sandbox.failures import Failures, Settings
 from demo.sandbox.journal import JournalDamaged
 from demo.sandbox.webhooks import CONCURRENCY_MAX, Webhooks
+from services.shared.emails.rendering import SHOP_URL
 from services.shared.http.connections import BoundedRunner, create_connector, raise_descriptor_limit
 from services.shared.private_files import Reloadable
 from services.shared.serving.serve import CannotServe, check_host, install_stop_signals, listening, tune_gc
@@ -51,12 +53,14 @@ class Options(Struct, frozen=True, kw_only=True):
     webhook_url: str = ""
     webhook_secrets: Reloadable[Sequence[str]]
     public_url: str = ""
+    shop_url: str = SHOP_URL
     settings: Settings = Settings()
 
 
 def run_command(*, seed: int, rates: tuple[str, ...], **options: Any) -> None:
     configure_logs("sandbox-psp")
-    run(Options(**sandbox_secrets()._asdict(), settings=parse_settings(seed, rates), **options))
+    shop_url = os.environ.get("SHOP_URL") or SHOP_URL
+    run(Options(**sandbox_secrets()._asdict(), settings=parse_settings(seed, rates), shop_url=shop_url, **options))
 
 
 def parse_settings(seed: int, rates: tuple[str, ...]) -> Settings:
@@ -98,7 +102,7 @@ async def sandbox(options: Options) -> AsyncIterator[web.Application]:
         acquirer = Acquirer(books, failures, webhooks)
         stack.callback(acquirer.close)
         acquirer.start()
-        yield create_app(books, failures, acquirer, webhooks, options.api_key, options.public_url)
+        yield create_app(books, failures, acquirer, webhooks, options.api_key, options.public_url, options.shop_url)
 
 
 async def _serve(options: Options) -> None:

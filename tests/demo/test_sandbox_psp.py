@@ -27,6 +27,7 @@ from services.orders.providers.provider import (
     Succeeded,
     Void,
 )
+from services.shared.emails.rendering import SHOP_URL
 from tests.support.shop.psp import API_KEY, Psp, operation_key, payment_request, wait_for_result
 
 EUR = {"amount": 100, "currency": "EUR"}
@@ -164,8 +165,26 @@ async def test_action_page_redirects_to_return_url(tmp_path: Path) -> None:
                 assert rejection.status == 422
         async with psp.session.post(url, data={"decision": "approve"}, allow_redirects=False) as redirect:
             assert (redirect.status, redirect.headers["Location"]) == (303, "https://shop.test/back?o=1")
-        async with psp.session.get(f"{psp.url}/actions/guess") as guess:
-            assert guess.status == 404
+
+
+@pytest.mark.parametrize("decision", ["approve", "refuse"])
+async def test_bank_pages_link_back_to_the_shop(tmp_path: Path, decision: str) -> None:
+    async def assert_links_to(target: str, status: int, method: str, url: str) -> None:
+        async with psp.session.request(method, url, data={"decision": decision}, allow_redirects=False) as page:
+            assert (page.status, page.content_type) == (status, "text/html")
+            assert f'<a href="{target}">Back to the shop</a>' in await page.text()
+
+    async with Psp(tmp_path) as psp:
+        for mode, return_url, target in (
+            ("qr", 'https://shop.test/"', "https://shop.test/&quot;"),
+            ("page", "", SHOP_URL),
+        ):
+            body = {**EUR, "token": "", "reference": "r", "mode": mode, "return_url": return_url}
+            _, response = await psp.request("POST", "/v1/charges", json=body, headers={"Idempotency-Key": mode})
+            for method in ("GET", "POST", "GET"):
+                await assert_links_to(target, 200, method, response["charge"]["action_url"])
+        for method, path in (("GET", "guess"), ("POST", "guess"), ("GET", ""), ("GET", "a/b")):
+            await assert_links_to(SHOP_URL, 404, method, f"{psp.url}/actions/{path}")
 
 
 async def test_duplicate_requests_create_one_charge(tmp_path: Path) -> None:
