@@ -1,1 +1,1 @@
-"""The `/demo` page of `make run`, where visitors can kill a node and start a flash sale."""
+"""The `/demo` page, where visitors can kill and start nodes, and run a flash sale."""

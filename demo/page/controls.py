@@ -1,4 +1,4 @@
-"""Actions on the `/demo` page: killing a node and starting a flash sale.
+"""The state behind the `/demo` page: the cluster, the flash sale and the emails.
 
 The sale runs in a child process (`python -m demo flash-sale`), so that its buyers do not slow down the storefront and
 only the child reads the user service's access key. The child exits when its stdin pipe closes, so it cannot outlive
@@ -17,15 +17,14 @@ from pathlib import Path
 from typing import Final
 
 import msgspec
-from msgspec.structs import replace
 
 import kvstore
-from demo.page.local_cluster import DemoFailed, DevNode, LocalCluster, dev_store
-from demo.page.state import ControlRefused, Node, Sale
-from kvstore import unstable
+from demo.page.local_cluster import DemoFailed, LocalCluster, dev_store
+from demo.page.state import ControlRefused, Sale
 from services.shared.emails.mailers import EmailMessage, FileMailer
 
 _SALE_ACCESS_KEY: Final = "users"  # the sale needs to create a staff account
+_SALE_RETRY_TIMEOUT_S: Final = 600  # buyers wait while the visitor explores a cluster without a majority
 
 _decode_sale = msgspec.json.Decoder(Sale).decode
 
@@ -40,32 +39,21 @@ class DemoControls:
         self, store: kvstore.Client, data_dir: str, users_url: str, orders_url: str, sale_options: Sequence[str] = ()
     ) -> None:
         self._data_dir = data_dir
-        self._cluster = LocalCluster(store, data_dir)
+        self.cluster = LocalCluster(store, data_dir)
         self._sale_options = ("--users-url", users_url, "--orders-url", orders_url, *sale_options)
-        self._kill_lock = asyncio.Lock()
         self._sale: Sale | None = None
         self._sale_task: asyncio.Task[None] | None = None
-
-    async def nodes(self) -> list[Node]:
-        try:
-            cluster = self._cluster.read()
-        except DemoFailed:
-            return []
-        statuses = await self._cluster.healthy_nodes(cluster)
-        return [_describe(node, statuses.get(node.name)) for node in cluster.nodes]
-
-    async def kill(self, name: str) -> None:
-        """Send SIGKILL to a node. Raises `ControlRefused`."""
-        async with self._kill_lock:  # otherwise two concurrent kills could both pass the quorum check
-            await self._cluster.kill(name)
 
     async def start_sale(self, crowd_url: str = "") -> None:
         """Start a flash sale in the background. Raises `ControlRefused`.
 
         If `crowd_url` is given, the storefront at that URL is flooded with visitors first.
         """
+        has_leader = any(node.state == "leader" for node in await self.cluster.describe())
         if self._sale is not None and not self._sale.is_over:
             raise ControlRefused("sale_running")
+        if not has_leader:
+            raise ControlRefused("no_leader")
         self._sale = Sale()
         self._sale_task = asyncio.create_task(self._run_sale(crowd_url))
 
@@ -99,20 +87,15 @@ class DemoControls:
         except (DemoFailed, kvstore.StartupError, OSError, msgspec.MsgspecError) as error:
             failure = str(error)
         finally:
-            self._sale = sale if sale.is_over else replace(sale, state="failed", failure=failure)
+            self._sale = sale if sale.is_over else sale.aborted(failure)
 
     async def _start_child(self, crowd_url: str) -> Process:
         url = dev_store(self._data_dir, for_users=True).url(_SALE_ACCESS_KEY)
         return await asyncio.create_subprocess_exec(
             sys.executable, "-m", "demo", "flash-sale", "--with-parent", "--crowd-url", crowd_url, *self._sale_options,
+            "--retry-timeout", str(_SALE_RETRY_TIMEOUT_S),
             env=os.environ | {"KVSTORE_URL": url, "KVSTORE_USERS_URL": url}, stdin=PIPE, stdout=PIPE,
         )  # fmt: skip
-
-
-def _describe(node: DevNode, status: unstable.NodeStatus | None) -> Node:
-    if status is None:
-        return Node(node.name, "down")
-    return Node(node.name, "leader" if status.role == "leader" else "follower", status.term, node.is_supervised)
 
 
 async def _kill_child(child: Process) -> None:

@@ -1,23 +1,28 @@
-"""Inspects the demo's local cluster and kills its nodes.
+"""Inspects the demo's local cluster and kills and starts its nodes.
 
 `kvstore dev` writes its nodes' PIDs to `cluster.json`. Because PIDs are reused, the demo kills a process only after
 checking that the file describes the running cluster and that the process's command line is kvstore's.
+
+`kvstore dev` restarts a killed node after a few seconds, unless the file `nK.stopped` exists.
 """
 
 from __future__ import annotations
 
 import asyncio
+import fcntl
 import os
 import signal
 import subprocess
 import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
 import msgspec
 from msgspec import Struct
 
 import kvstore
-from demo.page.state import ControlRefused
+from demo.page.state import ControlRefused, Node, NodeState
 from kvstore import unstable
 from services.shared.local_shop import CLUSTER_FILE, USERS_STORE, LocalStore
 
@@ -71,7 +76,7 @@ def _read_cluster_file(path: Path) -> DevCluster:
     try:
         return msgspec.json.decode(path.read_bytes(), type=DevCluster)
     except OSError as error:
-        advice = "Start the store with `make run`, or with `kvstore dev` in this data directory"
+        advice = "Start the demo, or run `kvstore dev` in this data directory"
         raise DemoFailed(f"{path}: {error.strerror}. {advice}") from None
     except msgspec.MsgspecError as error:
         raise DemoFailed(f"{path} was not written by `kvstore dev`: {error}") from None
@@ -81,6 +86,7 @@ class LocalCluster:
     def __init__(self, store: kvstore.Client, data_dir: str) -> None:
         self._store = store
         self._path = _absolute(data_dir) / CLUSTER_FILE
+        self._scenario_lock = self._path.with_name("scenario.lock")
 
     def read(self) -> DevCluster:
         return _read_cluster_file(self._path)
@@ -117,8 +123,8 @@ class LocalCluster:
 
         async def probe(node: DevNode) -> unstable.NodeStatus | None:
             try:
-                may_be_running = _is_kvstore_process(node.pid) or not node.is_supervised
-                status = await self.status(node) if may_be_running else None
+                may_respond = not node.is_supervised or (_is_kvstore_process(node.pid) and not _is_paused(node.pid))
+                status = await self.status(node) if may_respond else None
             except kvstore.KvError:
                 return None
             is_ours = status is not None and (status.cluster_id, status.name) == (cluster.cluster_id, node.name)
@@ -127,8 +133,87 @@ class LocalCluster:
         statuses = await asyncio.gather(*map(probe, cluster.nodes))
         return {status.name: status for status in statuses if status is not None and not status.storage_error}
 
+    async def describe(self) -> list[Node]:
+        """Return the members and any joining node, or an empty list if `kvstore dev` is not running."""
+        try:
+            cluster = self.read()
+        except DemoFailed:
+            return []
+        statuses = await self.healthy_nodes(cluster)
+        newest = max(statuses.values(), key=lambda status: (status.term, status.last_index), default=None)
+        members = {member.name: member.voter for member in newest.members} if newest else {}
+        voters = {name for name, is_voter in members.items() if is_voter}
+        leader = _confirmed_leader(statuses, voters)
+
+        def state_of(node: DevNode) -> NodeState:
+            is_joining = self._path.with_name(f"{node.name}.joining").exists() and node.name not in voters
+            if node.is_supervised and not _is_kvstore_process(node.pid):
+                return "stopped" if self._stop_file(node).exists() else "restarting"
+            if node.name not in statuses and _is_paused(node.pid):
+                return "paused"
+            if is_joining:
+                return "joining"
+            if node.name not in statuses:
+                return "unavailable"
+            if node.name not in voters:
+                return "learner"
+            return "leader" if node.name == leader else "follower" if leader else "leaderless"
+
+        nodes = []
+        for node in cluster.nodes:
+            term = statuses[node.name].term if node.name in statuses else 0
+            nodes.append(Node(node.name, state_of(node), term, node.name in voters, node.is_supervised))
+        # The file lists a node for a moment after it has left.
+        return [node for node in nodes if node.name in members or node.state != "learner"]
+
     async def kill(self, name: str) -> DevNode:
         """Send SIGKILL to a node and return it, if the others keep a quorum. Raises `ControlRefused`."""
+        cluster, node = self._find_supervised(name)
+        healthy_nodes = await self.healthy_nodes(cluster)
+        if name not in healthy_nodes:
+            raise ControlRefused("node_down")
+        voters = {member.name for member in healthy_nodes[name].members if member.voter}
+        if len(voters & (healthy_nodes.keys() - {name})) <= len(voters) // 2:
+            raise ControlRefused("would_lose_quorum")
+        _send_signal(node, signal.SIGKILL)
+        return node
+
+    def stop(self, name: str) -> None:
+        """Send SIGKILL to a node, and keep it down until `start`, even without a quorum. Raises `ControlRefused`."""
+        _, node = self._find_supervised(name)
+        if self.is_reserved():
+            raise ControlRefused("still_loading")
+        if self._stop_file(node).exists() or not _is_kvstore_process(node.pid):
+            raise ControlRefused("node_down")
+        self._stop_file(node).touch(0o600)
+        _send_signal(node, signal.SIGKILL)
+
+    def start(self, name: str) -> None:
+        """Start a stopped node, or resume a paused one. Raises `ControlRefused`."""
+        _, node = self._find_supervised(name)
+        if self._stop_file(node).exists():
+            self._stop_file(node).unlink(missing_ok=True)
+        elif _is_paused(node.pid):
+            _send_signal(node, signal.SIGCONT)
+        else:
+            raise ControlRefused("node_not_stopped")
+
+    @contextmanager
+    def reserved(self) -> Iterator[None]:
+        """Make `stop` refuse in all processes, because the demo exits if its scenario loses the majority."""
+        with open(self._scenario_lock, "wb", opener=unstable.private_opener) as lock:
+            fcntl.flock(lock, fcntl.LOCK_EX)
+            yield
+
+    def is_reserved(self) -> bool:
+        try:
+            with self._scenario_lock.open("rb") as lock:
+                fcntl.flock(lock, fcntl.LOCK_SH | fcntl.LOCK_NB)
+        except (BlockingIOError, FileNotFoundError) as error:
+            return isinstance(error, BlockingIOError)
+        return False
+
+    def _find_supervised(self, name: str) -> tuple[DevCluster, DevNode]:
         try:
             cluster = self.read()
         except DemoFailed as error:
@@ -136,17 +221,10 @@ class LocalCluster:
         node = cluster.node(name)
         if node is None or not node.is_supervised:
             raise ControlRefused("unknown_node")
-        healthy_nodes = await self.healthy_nodes(cluster)
-        if name not in healthy_nodes or node.pid is None or not _is_kvstore_process(node.pid):
-            raise ControlRefused("node_down")
-        voters = {member.name for member in healthy_nodes[name].members if member.voter}
-        if len(voters & (healthy_nodes.keys() - {name})) <= len(voters) // 2:
-            raise ControlRefused("would_lose_quorum")
-        try:
-            os.kill(node.pid, signal.SIGKILL)
-        except OSError as error:
-            raise ControlRefused("node_down") from error
-        return node
+        return cluster, node
+
+    def _stop_file(self, node: DevNode) -> Path:
+        return self._path.with_name(f"{node.name}.stopped")
 
     async def check_caught_up(self, killed: DevNode) -> tuple[DevNode, int]:
         """Return the restarted node and its applied index.
@@ -163,16 +241,43 @@ class LocalCluster:
         return restarted, applied_index
 
 
-def _is_kvstore_process(pid: int | None) -> bool:
+def _confirmed_leader(statuses: dict[str, unstable.NodeStatus], voters: set[str]) -> str:
+    """Return the leader that a majority follows, or "". A leader takes a second to notice that it has lost them."""
+    followed = [status.leader for name, status in statuses.items() if name in voters]
+    leaders = (name for name, status in statuses.items() if status.role == "leader")
+    return next((name for name in leaders if followed.count(name) > len(voters) // 2), "")
+
+
+def _send_signal(node: DevNode, signum: signal.Signals) -> None:
+    if node.pid is None or not _is_kvstore_process(node.pid):
+        raise ControlRefused("node_down")
+    try:
+        os.kill(node.pid, signum)
+    except OSError as error:
+        raise ControlRefused("node_down") from error
+
+
+def _inspect_process(pid: int | None, proc_file: str, ps_column: str) -> bytes:
+    """Return a property of a process, or b"" if it has exited."""
     if pid is None:
-        return False
+        return b""
     try:
         if sys.platform == "linux":  # minimal Linux images lack `ps`, and macOS lacks /proc
-            argv = Path(f"/proc/{pid}/cmdline").read_bytes().split(b"\0")
+            output = Path(f"/proc/{pid}/{proc_file}").read_bytes()
         else:
-            command = ["/bin/ps", "-ww", "-o", "args=", "-p", str(pid)]
-            argv = subprocess.run(command, capture_output=True, check=False).stdout.split()  # noqa: S603
+            command = ["/bin/ps", "-ww", "-o", f"{ps_column}=", "-p", str(pid)]
+            output = subprocess.run(command, capture_output=True, check=False).stdout  # noqa: S603
     except OSError:
-        return False
+        return b""
+    return output
+
+
+def _is_paused(pid: int | None) -> bool:
+    # In /proc, the state follows the parenthesised name.
+    return _inspect_process(pid, "stat", "state").rpartition(b")")[2].lstrip().startswith(b"T")
+
+
+def _is_kvstore_process(pid: int | None) -> bool:
+    argv = _inspect_process(pid, "cmdline", "args").split(b"\0" if sys.platform == "linux" else None)
     # Match `kvstore serve` or `python -m kvstore… serve`, ignoring later arguments.
     return any(os.path.basename(arg).split(b".")[0] == b"kvstore" for arg in argv[:4])

@@ -1,4 +1,4 @@
-"""The demo page, where any local visitor can kill a node, start a flash sale and read the shop's emails.
+"""The demo page, where any local visitor can kill and start nodes, run a flash sale and read the shop's emails.
 
 Load it with `python -m services pages --extension demo.page.page:open_demo`.
 """
@@ -34,7 +34,7 @@ _REFRESH_INTERVAL_S: Final = 0.5  # frequent enough to show an election, which t
 _PLOT_SPAN_MIN_S: Final = 15.0  # most sales are shorter
 _EMAIL_DISPLAY_LIMIT: Final = 30
 _EMAIL_SCAN_LIMIT: Final = 1000  # files read when filtering by recipient
-_KILL_MARKERS_MAX: Final = 20  # ample for one plot, since a killed node takes five seconds to restart
+_KILL_MARKERS_MAX: Final = 20  # ample for one plot
 _HERE: Final = Path(__file__).parent
 TEST_CARDS: Final = {
     CARD.name: (
@@ -47,17 +47,20 @@ TEST_CARDS: Final = {
 }
 _ERROR_MESSAGES: Final = {
     "wrong_host": N_("The demo is available only at 127.0.0.1 or localhost."),
-    "unknown_node": N_("The cluster has no such node."),
-    "node_down": N_("This node is already down."),
-    "would_lose_quorum": N_("The cluster would lose its majority, because too few other nodes are up."),
-    "sale_running": N_("A flash sale is already running."),
+    # These use the past tense, because they stay on the page for a few seconds while the cluster changes.
+    "unknown_node": N_("Nothing was done, because the demo does not run this node. It may have left the cluster."),
+    "node_down": N_("Nothing was done, because this node was already down."),
+    "node_not_stopped": N_("Nothing was done, because this node was already running or about to start."),
+    "still_loading": N_("Nothing was done, because the demo was still adding its data. Try again in a moment."),
+    "sale_running": N_("No sale was started, because one was already running."),
+    "no_leader": N_("No sale was started, because the cluster had no leader."),
 }
 
 
-class _Refusal(Refusal):
-    def __init__(self, code: str, status: int) -> None:
-        super().__init__(code, status)
-        self.text = _ERROR_MESSAGES[code]
+def _refusal(code: str, status: int) -> Refusal:
+    refusal = Refusal(code, status)  # the template sandbox would reject a subclass defined here
+    refusal.text = _ERROR_MESSAGES[code]
+    return refusal
 
 
 def open_demo(store: kvstore.Client, site: Site) -> Extension:
@@ -73,7 +76,7 @@ def _require_local_request(request: web.Request) -> None:
     # The Host check stops a malicious site from using the controls through DNS rebinding. Proxied requests to /demo are
     # rejected too, because they can spoof a local Host and the emails contain secret account and order links.
     if not has_loopback_host(request) or (request.path.startswith("/demo") and FORWARDED_FOR in request.headers):
-        raise _Refusal("wrong_host", 421)
+        raise _refusal("wrong_host", 421)
 
 
 class DemoPage:
@@ -82,7 +85,7 @@ class DemoPage:
         self._kill_times_s: deque[float] = deque(maxlen=_KILL_MARKERS_MAX)
 
     def pages(self) -> list[Page]:
-        actions = {"kill": self._kill, "sale": self._start_sale, "crowd": self._start_sale}
+        actions = dict.fromkeys(("kill", "start", "sale", "crowd"), self._act)
         return [
             Page("/demo", self._show, Access.ANYONE, actions, _refresh_ticks),
             Page("/demo/emails", self._show_emails),
@@ -96,9 +99,19 @@ class DemoPage:
         return View("demo_emails.html", emails=messages[:_EMAIL_DISPLAY_LIMIT], paragraphs_of=split_paragraphs)
 
     async def _show(self, visit: Visit) -> View:
-        nodes = await self._controls.nodes()
+        nodes = await self._controls.cluster.describe()
         sale = await self._controls.sale()
-        return View("demo.html", nodes=nodes, sale=sale, sale_plot=self._plot(sale) if sale and sale.stock else None)
+        if sale and not sale.is_over and not any(node.state == "leader" for node in nodes):
+            sale = sale.without_stock()  # orders in flight may or may not have been committed
+        return View(
+            "demo.html",
+            nodes=nodes,
+            is_loading=self._controls.cluster.is_reserved(),
+            sale=sale,
+            sale_plot=self._plot(sale) if sale and sale.stock else None,
+            users_url=visit.site.users_url,
+            orders_url=visit.site.orders_url,
+        )
 
     def _plot(self, sale: Sale) -> plots.Plot:
         start_s = sale.stock[0][0]
@@ -107,18 +120,18 @@ class DemoPage:
             sale.stock, start_s, max(end_s, start_s + _PLOT_SPAN_MIN_S), self._kill_times_s, top=sale.units
         )
 
-    async def _kill(self, visit: Visit) -> None:
+    async def _act(self, visit: Visit) -> None:
+        action = visit.text("do")
         try:
-            await self._controls.kill(visit.text("node"))
+            if action == "kill":
+                self._controls.cluster.stop(visit.text("node"))
+                self._kill_times_s.append(time.time())
+            elif action == "start":
+                self._controls.cluster.start(visit.text("node"))
+            else:
+                await self._controls.start_sale(visit.origin if action == "crowd" else "")
         except ControlRefused as error:
-            raise _Refusal(error.code, 409) from None
-        self._kill_times_s.append(time.time())
-
-    async def _start_sale(self, visit: Visit) -> None:
-        try:
-            await self._controls.start_sale(visit.origin if visit.text("do") == "crowd" else "")
-        except ControlRefused as error:
-            raise _Refusal(error.code, 409) from None
+            raise _refusal(error.code, 409) from None
 
 
 async def _refresh_ticks(visit: Visit) -> AsyncGenerator[None, None]:

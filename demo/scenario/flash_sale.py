@@ -15,7 +15,8 @@ from __future__ import annotations
 import asyncio
 import secrets
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from contextlib import asynccontextmanager
 from random import Random
 from typing import Any, Final
 
@@ -48,10 +49,10 @@ _UNITS_PER_ACCOUNT: Final = 25
 _ACCOUNTS_MAX: Final = 50
 _SIGN_IN_CONCURRENCY: Final = 4  # password hashing is CPU-bound, so more would only queue
 _IP_POOL_SIZE: Final = 50_000  # each sale picks new IP addresses to avoid being throttled
-_RETRY_TIMEOUT_S: Final = 30.0  # per request; far longer than an election plus a node restart
 _PAYMENT_TIMEOUT_S: Final = 90.0  # allows for retries after a lost lease or a provider failure
 _RETRY_DELAY_S: Final = (0.1, 0.4)  # buyers in a sale are impatient
 _POLL_INTERVAL_S: Final = 0.25  # twice per refresh of the demo page
+_STOCK_AGE_MAX_S: Final = 1.5  # outlasts an election; an older reading is not reported
 _STOCK_SAMPLES_MAX: Final = 240  # one minute of stock samples, after which every other sample is dropped
 _CROWD_DURATION_S: Final = 60.0  # enough for a person to get through the queue and the checkout
 _SOLD_OUT: Final = "insufficient_stock"
@@ -65,6 +66,7 @@ class SaleOptions(Struct, frozen=True, kw_only=True):
     orders_url: str
     units: int
     seconds: float
+    retry_timeout_s: float
     crowd_url: str = ""
 
 
@@ -85,7 +87,8 @@ class FlashSale:
         self._on_progress = on_progress
         self._rng = Random()
         self._sku = f"{SKU_PREFIX}{secrets.token_hex(4)}"
-        self._sale = Sale(self._sku, units=options.units, left=options.units)
+        self._sale = Sale(self._sku, units=options.units)
+        self._stock_read_at = 0.0
         self._buyers_tally = Tally()
         self._acknowledged: dict[int, int] = {}  # order id -> quantity
         self._created_at = ""  # the product's creation time, a lower bound for its orders
@@ -96,24 +99,22 @@ class FlashSale:
 
     async def run(self) -> Sale:
         """Run the sale and return its final state, `done` or `failed`."""
-        self._on_progress(self._sale)
         try:
-            await self._prepare()
-            if self._options.crowd_url:
-                self._update(state="crowded")
-                self._on_progress(self._sale)
-                await run_crowd(self._options.crowd_url, self._sku, _CROWD_DURATION_S)
-            async with asyncio.TaskGroup() as group:
-                poll_task = group.create_task(self._poll_forever())
-                await self._sell()
-                self._update(state="paying")
-                await self._archive(self._sku)
-                await self._wait_until_paid()
-                poll_task.cancel()
-            await self._check()
+            async with _in_background(self._report_progress):
+                await self._prepare()
+                if self._options.crowd_url:
+                    self._update(state="crowded")
+                    await run_crowd(self._options.crowd_url, self._sku, _CROWD_DURATION_S)
+                await self._read_stock()
+                async with _in_background(self._read_stock):
+                    await self._sell()
+                    self._update(state="paying")
+                    await self._archive(self._sku)
+                    await self._wait_until_paid()
+                await self._check()
         except* (DemoFailed, UnexpectedResponse, RetryTimeout, Problem, kvstore.KvError) as errors:
-            self._update(state="failed", failure=_first_error_message(errors))
-        self._on_progress(self._sale)
+            self._sale = self._sale.aborted(_first_error_message(errors))
+        await self._report_progress()
         return self._sale
 
     def _update(self, **fields: Any) -> None:
@@ -122,7 +123,7 @@ class FlashSale:
     def _create_account(self, email: str, password: str, tally: Tally) -> Account:
         """Create an `Account` whose order service requests are counted in `tally`."""
         users, orders = (
-            ServiceClient(self._session, [url], service_tally, self._rng, _RETRY_TIMEOUT_S, _RETRY_DELAY_S)
+            ServiceClient(self._session, [url], service_tally, self._rng, self._options.retry_timeout_s, _RETRY_DELAY_S)
             for url, service_tally in ((self._options.users_url, Tally()), (self._options.orders_url, tally))
         )
         return Account(self._rng.randrange(_IP_POOL_SIZE), email, password, users, orders, self._rng)
@@ -187,45 +188,43 @@ class FlashSale:
         else:
             self._acknowledged[order["id"]] = quantity
 
-    async def _poll_forever(self) -> None:
-        while True:
-            await self._poll()
-            await asyncio.sleep(_POLL_INTERVAL_S)
-
-    async def _poll(self) -> None:
+    async def _read_stock(self) -> None:
         stock = await self._staff.get("/v1/products/{}/stock", self._sku)
-        left = stock["on_hand"]
-        curve = self._sale.stock
-        sold = self._options.units - left
-        self._update(
-            left=left,
-            sold=sold,
-            paid=sold - stock["reserved"],
-            retries=sum(count for code, count in self._buyers_tally.problems().items() if code != _SOLD_OUT),
-            seconds=round(time.monotonic() - (self._started_at or time.monotonic()), 1),
-            stock=[*(curve if len(curve) < _STOCK_SAMPLES_MAX else curve[::2]), (round(time.time(), 2), left)],
-        )
-        self._on_progress(self._sale)
+        sold = self._options.units - stock["on_hand"]
+        self._update(left=stock["on_hand"], sold=sold, paid=sold - stock["reserved"])
+        self._stock_read_at = time.monotonic()
+
+    async def _report_progress(self) -> None:
+        """Call `on_progress`. This sends no request, so that it continues during an outage."""
+        is_current = self._sale.is_over or time.monotonic() - self._stock_read_at < _STOCK_AGE_MAX_S
+        if self._started_at is not None:
+            curve = self._sale.stock
+            sample = (round(time.time(), 2), self._sale.left if is_current else None)
+            self._update(
+                waiting=self._sale.buyers - self._sale.refused - len(self._acknowledged),
+                retries=sum(count for code, count in self._buyers_tally.problems().items() if code != _SOLD_OUT),
+                seconds=round(time.monotonic() - self._started_at, 1),
+                stock=[*(curve if len(curve) < _STOCK_SAMPLES_MAX else curve[::2]), sample],
+            )
+        self._on_progress(self._sale if is_current else self._sale.without_stock())
 
     async def _wait_until_paid(self) -> None:
-        deadline_s = time.monotonic() + _PAYMENT_TIMEOUT_S
-        while True:
+        # Count polls instead of setting a deadline, so that an outage does not use up the time.
+        for _ in range(round(_PAYMENT_TIMEOUT_S / _POLL_INTERVAL_S)):
             # Check `captured` rather than the state, because an order is confirmed shortly before capture.
             orders = [order for order in await self._orders() if order["id"] in self._acknowledged]
             unpaid_count = sum(not order["captured"] and order["state"] not in _RELEASED_STATES for order in orders)
             if not unpaid_count:
                 return
-            if time.monotonic() > deadline_s:
-                raise DemoFailed(
-                    f"{unpaid_count} orders are still unpaid after {_PAYMENT_TIMEOUT_S:g} s. Is a worker running?"
-                )
             await asyncio.sleep(_POLL_INTERVAL_S)
+        raise DemoFailed(f"{unpaid_count} orders were unpaid after {_PAYMENT_TIMEOUT_S:g} s. Is a worker running?")
 
     async def _check(self) -> None:
         self._update(state="checking")
-        await self._poll()
+        await self._read_stock()
         buyers = {account.user_id for account in self._accounts}
-        self._sale = reconcile(self._sale, await self._orders(), self._acknowledged, buyers)
+        orders = await self._orders()
+        self._sale = reconcile(self._sale, orders, self._acknowledged, buyers)
 
     async def _orders(self) -> list[Any]:
         return await self._fetch_all("/v1/orders", f"sku={self._sku}&placed_from={self._created_at}")
@@ -239,6 +238,21 @@ class FlashSale:
             if not page["next_cursor"]:
                 return items
             cursor = f"&starting_after={page['next_cursor']}"
+
+
+@asynccontextmanager
+async def _in_background(poll: Callable[[], Awaitable[None]]) -> AsyncIterator[None]:
+    """Call `poll` repeatedly while the block runs."""
+
+    async def repeat() -> None:
+        while True:
+            await poll()
+            await asyncio.sleep(_POLL_INTERVAL_S)
+
+    async with asyncio.TaskGroup() as group:
+        task = group.create_task(repeat())
+        yield
+        task.cancel()
 
 
 def reconcile(sale: Sale, orders: Sequence[Any], acknowledged: dict[int, int], buyers: set[int]) -> Sale:
@@ -257,6 +271,7 @@ def reconcile(sale: Sale, orders: Sequence[Any], acknowledged: dict[int, int], b
         if order["state"] not in _RELEASED_STATES
     ]
     sold = sum(units for _, units in active_orders)
+    assert sale.left is not None, "the stock must have been read"
     deducted = sale.units - sale.left
     paid = sum(units for order, units in active_orders if order["captured"])
     stored_quantities = {order["id"]: count_units(order) for order in orders if order["user_id"] in buyers}

@@ -31,12 +31,16 @@ _EXIT_INTERRUPTED = 130  # conventional exit code after SIGINT
     help="Target time to sell out, in seconds.",
 )  # fmt: skip
 @click.option("--crowd-url", default="", help="Storefront URL. If set, it is flooded with visitors for a minute first.")
+@click.option(
+    "--retry-timeout", "retry_timeout_s", type=click.FloatRange(1, 3600), default=30.0, show_default=True,
+    help="How long to retry each request, in seconds.",
+)  # fmt: skip
 @click.option("--with-parent", is_flag=True, hidden=True)
 def flash_sale(endpoints: str, users_endpoints: str, with_parent: bool, **options: Any) -> None:
     """Simulate a flash sale in which demand exceeds stock.
 
     Try killing the store's leader during the sale: no unit is sold twice and no order is lost. Progress is printed as
-    one JSON object per line, ending with the state "done" or "failed".
+    one JSON object per line, ending with the state "done" or "failed". A figure that is unknown is null.
 
     This creates accounts, a product and orders, so never run it against a production shop. Start the services with
     --trusted-proxy 127.0.0.1, or the buyers will share one IP address and their registrations will be throttled.

@@ -158,7 +158,7 @@ def test_unrelated_pid_is_not_recognised_as_kvstore() -> None:
 def test_invalid_cluster_file_is_an_error(tmp_path: Path, content: str | None) -> None:
     if content is not None:
         (tmp_path / "cluster.json").write_text(content)
-    with pytest.raises(DemoFailed, match="make run" if content is None else "was not written by"):
+    with pytest.raises(DemoFailed, match="Start the demo" if content is None else "was not written by"):
         LocalCluster(None, str(tmp_path)).read()  # type: ignore[arg-type]  # reading the file needs no store
 
 

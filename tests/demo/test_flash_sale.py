@@ -1,20 +1,17 @@
 from __future__ import annotations
 
-import asyncio
-import signal
 from pathlib import Path
 from typing import Any
 
-import msgspec
+import aiohttp
 import pytest
 
 import kvstore
-from bench.rig.cluster import Cluster, until
-from bench.rig.patience import PATIENCE_S
-from demo.page.controls import DemoControls
-from demo.page.local_cluster import DevCluster, DevNode
-from demo.page.state import ControlRefused, Sale
+from bench.rig.patience import until
+from demo.page.state import Sale
+from demo.scenario import flash_sale
 from demo.scenario.flash_sale import FlashSale, SaleOptions, reconcile
+from demo.shoppers.client import RetryTimeout
 from tests.support.shop.paid_shop import PaidShop
 
 
@@ -24,11 +21,12 @@ async def test_sale_sells_exactly_its_stock(store: kvstore.Client, tmp_path: Pat
         updates = list[Sale]()
         await shop.stock(paid_shop.staff, "flash-sale-interrupted", 5)
         urls = str(shop.users.make_url("")), str(shop.orders.make_url(""))
-        options = SaleOptions(users_url=urls[0], orders_url=urls[1], units=12, seconds=0.05)
+        options = SaleOptions(users_url=urls[0], orders_url=urls[1], units=12, seconds=0.05, retry_timeout_s=30)
         sale = await FlashSale(shop.users_store, paid_shop.session, options, updates.append).run()
 
         assert (sale.state, sale.failure) == ("done", "")
         assert (sale.sold, sale.paid, sale.left, sale.oversold) == (12, 12, 0, 0)
+        assert {update.oversold for update in updates[:-1]} == {None}
         assert 0 < sale.refused < sale.buyers
         assert (updates[0].state, updates[-1], sale.stock[-1][1]) == ("preparing", sale, 0)
         assert await shop.on_hand(sale.sku) == await shop.reserved(sale.sku) == 0
@@ -60,42 +58,29 @@ def test_sale_result_is_reconciled_with_orders(
     assert failure in sale.failure
 
 
-async def try_kill(controls: DemoControls, name: str) -> str:
-    try:
-        await controls.kill(name)
-    except ControlRefused as error:
-        return error.code
-    return ""
+async def test_sale_reports_no_stock_figures_during_an_outage_or_after_giving_up(
+    store: kvstore.Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(flash_sale, "_STOCK_AGE_MAX_S", 0.5)
+    updates = list[Sale]()
 
+    async def fail_once_selling(
+        request: aiohttp.ClientRequest, handler: aiohttp.ClientHandlerType
+    ) -> aiohttp.ClientResponse:
+        if any(update.sold for update in updates):
+            await until(lambda: updates[-1].left is None)
+            raise RetryTimeout("gave up")
+        return await handler(request)
 
-async def test_concurrent_kill_requests_kill_only_one_node(tmp_path: Path) -> None:
-    async with Cluster(tmp_path) as cluster, cluster.client() as store:
-        controls = DemoControls(store, str(tmp_path), "", "")
-        assert await try_kill(controls, "n1") == "unknown_node"
-        nodes = tuple(
-            DevNode(node.name, node.process.pid, node.client_address, starts=1)
-            for node in cluster.nodes.values()
-            if node.process is not None
-        )
-        (tmp_path / "cluster.json").write_bytes(msgspec.json.encode(DevCluster(cluster.cluster_id, nodes)))
-        codes = await asyncio.gather(*(try_kill(controls, name) for name in ("n1", "n2", "n1", "n4")))
-        assert codes == ["", "would_lose_quorum", "node_down", "unknown_node"]
-        assert cluster.nodes["n1"].reap() == -signal.SIGKILL
-        assert cluster.nodes["n2"].running
+    async with (
+        PaidShop(store, tmp_path, with_users=True) as paid_shop,
+        aiohttp.ClientSession(middlewares=[fail_once_selling]) as session,
+    ):
+        shop = paid_shop.shop
+        urls = str(shop.users.make_url("")), str(shop.orders.make_url(""))
+        options = SaleOptions(users_url=urls[0], orders_url=urls[1], units=12, seconds=300, retry_timeout_s=30)
+        sale = await FlashSale(shop.users_store, session, options, updates.append).run()
 
-
-async def test_sale_that_cannot_start_reports_the_reason(tmp_path: Path) -> None:
-    async with kvstore.connect("127.0.0.1:1") as store:
-        controls = DemoControls(store, str(tmp_path), "", "")
-        assert await controls.sale() is None
-        await controls.start_sale()
-        with pytest.raises(ControlRefused, match="sale_running"):
-            await controls.start_sale()
-
-        async def has_failed() -> bool:
-            sale = await controls.sale()
-            return sale is not None and sale.state == "failed" and "kvstore dev" in sale.failure
-
-        await until(has_failed, PATIENCE_S, "the sale to fail")
-        await controls.start_sale()
-        await controls.close()
+    assert (updates[-2].state, sale.state, sale.failure) == ("selling", "failed", "gave up")
+    for update in updates[-2:]:
+        assert (update.sold, update.left, update.paid, update.oversold, update.stock[-1][1]) == (None,) * 5

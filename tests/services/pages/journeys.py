@@ -192,6 +192,11 @@ def kill_leader_during_sale(visitor: Person) -> int:
     return term
 
 
+def start_killed_node(visitor: Person) -> None:
+    expect(visitor.page.locator("#health")).to_contain_text("has a majority")
+    visitor.press(f"Start {visitor.page.locator('.node.stopped h3').inner_text()}")
+
+
 def all_pages(shop: RunningShop, customer: Person, staff: Person) -> dict[str, tuple[Person | None, str]]:
     """Place sample orders, and map each page's name to its viewer (None if public) and its path."""
     register(customer)

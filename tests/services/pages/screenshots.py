@@ -56,6 +56,7 @@ def take_all(shop: RunningShop, directory: Path | None, locale: str) -> None:
         # The plots span one minute. Let them fill halfway before starting the sale.
         expect(console.locator(".curve").last).to_have_attribute("d", re.compile(r"^M[1-4]\d\d "), timeout=60_000)
         journeys.kill_leader_during_sale(Person(page))
+        journeys.start_killed_node(Person(page))
         expect(page.locator("#sale-state")).to_contain_text("The sale is over")
         take_screenshot(page, PICTURES / "cluster.webp", height=684)  # crop the footer
         expect(console.locator("#health")).to_contain_text("All nodes are up")

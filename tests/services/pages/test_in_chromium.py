@@ -353,12 +353,13 @@ def test_flash_sale_sells_out_exactly_when_the_leader_is_killed(shop: RunningSho
     page = shop.window()
     for _ in range(SALE_ATTEMPTS_MAX):
         term = journeys.kill_leader_during_sale(Person(page))
-        stock_after_kill = int(page.locator("#sale-left").inner_text())
+        is_sold_out = page.locator("#sale-left").inner_text() == "0"
+        journeys.start_killed_node(Person(page))
         assert page.get_by_role("alert").count() == 0
         expect(page.locator("#sale-state")).to_contain_text(re.compile("over|failed"))
         assert page.locator("#sale-state").inner_text() == "The sale is over: 500 sold, 0 left, 0 oversold."
         expect(page.locator("#health")).to_contain_text("All nodes are up")
-        if stock_after_kill and int(page.locator(".leader .term").inner_text()) > term:
+        if not is_sold_out and int(page.locator(".leader .term").inner_text()) > term:
             return
     pytest.fail("every sale ended without a change of leader")
 

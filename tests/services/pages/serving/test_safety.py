@@ -105,6 +105,7 @@ async def test_demo_controls_reject_non_local_requests(pages: Pages) -> None:
     guest = await pages.guest()
     assert "sale" in (await guest.open("/demo")).forms()
     assert (await guest.open("/demo", Host="rebound.example.com:8000")).status == 421
+    assert "only at 127.0.0.1 or localhost" in guest.text()
     assert (await guest.open("/demo/emails", **{"X-Forwarded-For": "192.0.2.1"})).status == 421
 
 
