@@ -142,12 +142,14 @@ async def _run_scenario(
 
     orders_store, users_store = await _wait_for(report, "the store", find_stores, _STARTUP_TIMEOUT_S)
     async with kvstore.connect(orders_store.url(ADMIN)) as store, aiohttp.ClientSession() as session:
-        scenario = _Scenario(report, session, LocalCluster(store, data_dir), orders_store, users_store)
-        await scenario.wait_until_ready(users_url, orders_url, *filter(None, [pages_url]))
-        await approve_upgrades(orders_store, users_store)
-        if pages_url:
-            report.print_markup(f"\n[bold]The storefront is up:  {escape(pages_url)}[/]    Adding demo data now.\n")
-        return await scenario.run(users_url, orders_url, psp_url, pages_url)
+        cluster = LocalCluster(store, data_dir)
+        scenario = _Scenario(report, session, cluster, orders_store, users_store)
+        with cluster.reserved():
+            await scenario.wait_until_ready(users_url, orders_url, *filter(None, [pages_url]))
+            await approve_upgrades(orders_store, users_store)
+            if pages_url:
+                report.print_markup(f"\n[bold]The storefront is up:  {escape(pages_url)}[/]    Adding demo data now.\n")
+            return await scenario.run(users_url, orders_url, psp_url, pages_url)
 
 
 class _Scenario:
