@@ -21,7 +21,7 @@ from kvstore.client.denials import explain_denial
 from kvstore.client.direct_reads import DirectReads
 from kvstore.client.fence import required_fences, write_fenced
 from kvstore.client.index_building import UniqueIndexes, explain_index_error, write_guarded
-from kvstore.client.refusals import find_rejected_key, is_unknown_request
+from kvstore.client.refusals import find_rejected_key, is_unknown_request, show_quoted_key
 from kvstore.client.staleness import Freshness
 from kvstore.client.tracing import Traceable
 from kvstore.client.transport.call import AdminCall, Call, ReadCall
@@ -288,6 +288,7 @@ class Submitter:
             raise
         except Refused as error:
             error.key = find_rejected_key(request, error)
+            show_quoted_key(error)
             explain_denial(request, error)
             explain_index_error(request, error)
             raise

@@ -35,6 +35,8 @@ from datetime import UTC, date, datetime
 from typing import NamedTuple
 from uuid import UUID
 
+from kvstore.protocol.text import escape_controls, unescape_text
+
 KEY_BYTES_MAX = 4 * 1024
 INTEGER_BYTES_MAX = 32  # enough for a UUID or a SHA-256 as a number
 # These cannot collide with collections, because no encoded tuple starts this way.
@@ -139,10 +141,16 @@ def part_end(key: bytes, start: int) -> int | None:
 def show_key(key: bytes) -> str:
     r"""Return a key as one line of printable text: `user/1`, `("user", 1)` or `b"\xff"`. `parse_key` reads it back."""
     if parts := _decode_tuple(key):
-        return f"({', '.join(map(_format_part, parts))}{',' if len(parts) == 1 else ''})"
+        return _format_tuple(parts, _show_part)
     text = key.decode("utf-8", "surrogateescape")
-    is_plain = text and text.isprintable() and text == text.strip() and not text.startswith(LITERAL_STARTS)
+    is_plain = text and text == escape_controls(text.strip()) and not text.startswith(LITERAL_STARTS)
     return text if is_plain else _format_part(key)
+
+
+def tuple_name(key: bytes) -> str:
+    """Return a tuple key as it is spelled in the keys of a lock or queue. It is stored, so it must never change."""
+    parts = _decode_tuple(key)
+    return _format_tuple(parts, _format_part) if parts else key.decode()  # a lone `Position` is plain text
 
 
 def parse_key(text: str) -> bytes:
@@ -160,7 +168,8 @@ def parse_key(text: str) -> bytes:
     if parts is not None and not is_tuple and len(parts) == 1 and isinstance(parts[0], bytes):
         return parts[0]
     raise ValueError(
-        f'{text[:100]!r} is not a key: write a tuple as ("user", 1), and text that starts with a bracket as b"(text"'
+        f'{unescape_text(repr(text[:100]))} is not a key: write a tuple as ("user", 1), and text that starts with a '
+        'bracket as b"(text"'
     )
 
 
@@ -236,6 +245,14 @@ def _decode_tuple(key: bytes) -> tuple[KeyPart, ...] | None:
         return tuple(parts) if key_bytes(tuple(parts)) == key else None
     except (ValueError, IndexError):
         return None
+
+
+def _format_tuple(parts: tuple[KeyPart, ...], format_part: Callable[[KeyPart], str]) -> str:
+    return f"({', '.join(map(format_part, parts))}{',' if len(parts) == 1 else ''})"
+
+
+def _show_part(part: KeyPart) -> str:
+    return unescape_text(_format_part(part)) if isinstance(part, str) else _format_part(part)
 
 
 def _format_part(part: KeyPart) -> str:

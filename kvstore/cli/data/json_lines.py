@@ -18,13 +18,14 @@ import msgspec
 from msgspec import Raw, Struct
 
 from kvstore.backup.times import format_time, parse_time
-from kvstore.cli.shared.output import escape_controls, escape_json
+from kvstore.cli.shared.output import escape_json
 from kvstore.cli.shared.text import to_text
 from kvstore.protocol.errors import Refused
 from kvstore.protocol.indexes import is_nested_deeper
 from kvstore.protocol.keys import parse_key, show_key
 from kvstore.protocol.limits import check_mutation
 from kvstore.protocol.model import VALUE_BYTES_MAX, Put, Record
+from kvstore.protocol.text import escape_controls
 
 # Escaping turns a byte into at most six.
 _LINE_BYTES_MAX = 7 * VALUE_BYTES_MAX

@@ -16,12 +16,9 @@ from typing import Any, BinaryIO, Protocol
 
 import click
 
-# Unicode categories to escape: control and format characters (Cc, Cf), including escape sequences and bidirectional
-# overrides; line separators (Zl, Zp); and surrogates (Cs), which represent undecodable bytes. The two joiners are
-# exempt, because Persian, Hindi and emoji need them.
-_UNSAFE_CATEGORIES = frozenset({"Cc", "Cf", "Cs", "Zl", "Zp"})
-_JOINERS = "\u200c\u200d"
-_NOT_PRINTABLE_ASCII = re.compile(r"[^ -~]")
+from kvstore.protocol.text import escape_controls
+
+_ZERO_WIDTH_CATEGORIES = ("Mn", "Me", "Cf")  # combining marks, variation selectors and joiners
 _ERASE_LINE = "\r\x1b[K"
 # The exit codes.
 REFUSED = 1
@@ -69,20 +66,6 @@ def binary_output() -> BinaryIO:
     return sys.stdout.buffer
 
 
-def escape_controls(text: str, keep: str = "") -> str:
-    r"""Replace terminal control characters with escapes such as \x1b or \n, except for those in `keep`."""
-
-    def escape(match: re.Match[str]) -> str:
-        character = match[0]
-        if character in keep or character in _JOINERS or unicodedata.category(character) not in _UNSAFE_CATEGORIES:
-            return character
-        return character.encode("unicode_escape").decode()
-
-    if text.isprintable():
-        return text
-    return _NOT_PRINTABLE_ASCII.sub(escape, text)
-
-
 def echo(text: str, *, prefix: str = "", err: bool = False, keep: str = "") -> None:
     """Print `prefix` verbatim, so that it can be styled, followed by `escape_controls(text, keep)`.
 
@@ -114,14 +97,11 @@ def print_json(document: Any, *, compact: bool = False) -> None:
 def escape_json(text: str) -> str:
     """Replace the terminal control characters in a JSON document with JSON escapes."""
 
-    def escape(match: re.Match[str]) -> str:
-        character = match[0]
-        if character == "\n" or escape_controls(character) == character:
-            return character
+    def escape(character: str) -> str:
         utf16 = character.encode("utf-16-be", "surrogatepass").hex()
         return re.sub("(.{4})", r"\\u\1", utf16)
 
-    return text if text.isprintable() else _NOT_PRINTABLE_ASCII.sub(escape, text)
+    return escape_controls(text, keep="\n", escape=escape)
 
 
 def print_result(output: str, document: Any, *lines: str) -> None:
@@ -169,7 +149,7 @@ def _display_width(text: str) -> int:
     return sum(
         2 if unicodedata.east_asian_width(character) in "WF" else 1
         for character in text
-        if character not in _JOINERS and not unicodedata.combining(character)
+        if unicodedata.category(character) not in _ZERO_WIDTH_CATEGORIES
     )
 
 

@@ -50,7 +50,7 @@ from kvstore.client.fence import Fence
 from kvstore.client.transactions.inner_locks import InnerLock
 from kvstore.client.transactions.transaction import Transaction
 from kvstore.protocol.errors import KvError, Refused, Unavailable
-from kvstore.protocol.keys import LOCKS_PREFIX, Key, Value, key_bytes, show_key, value_bytes
+from kvstore.protocol.keys import LOCKS_PREFIX, Key, Value, key_bytes, tuple_name, value_bytes
 from kvstore.protocol.model import (
     Append,
     Compare,
@@ -104,7 +104,7 @@ class LockClient(LeaseClient, Protocol):
 def lock_prefix(name: Key) -> bytes:
     raw_name = key_bytes(name, "name")
     if raw_name and isinstance(name, tuple):
-        raw_name = show_key(raw_name).encode()  # encoded tuples contain NULs
+        raw_name = tuple_name(raw_name).encode()  # encoded tuples contain NULs
     if not raw_name or b"\x00" in raw_name:
         raise ValueError("a lock's name must not be empty, and must not contain a NUL")
     return LOCKS_PREFIX + raw_name + b"\x00"  # the NUL separates the lock "a" from the lock "ab"

@@ -30,7 +30,7 @@ from kvstore.client.queue.worker import LEASE_TTL_S, STOP_TIMEOUT_S, Worker
 from kvstore.client.tracing import Tracing
 from kvstore.client.transactions.transaction import Transaction, check_not_in_transaction
 from kvstore.protocol.errors import KvError, RecordMismatch
-from kvstore.protocol.keys import QUEUES_PREFIX, Key, KeyPart, key_bytes, key_parts, show_key
+from kvstore.protocol.keys import QUEUES_PREFIX, Key, KeyPart, key_bytes, key_parts, tuple_name
 from kvstore.protocol.model import VALUE_BYTES_MAX, Put, Record
 from kvstore.system.cancellation import clean_up
 
@@ -123,7 +123,7 @@ def queue_prefix(name: str | tuple[KeyPart, ...]) -> bytes:
         case (str(text),):
             escape_pattern = r"[%/]|^\("
         case _:
-            text = show_key(key)
+            text = tuple_name(key)
             escape_pattern = r"[%/]"
     return b"%b%b/" % (QUEUES_PREFIX, re.sub(escape_pattern, lambda match: f"%{ord(match[0]):02X}", text).encode())
 

@@ -41,6 +41,7 @@ from kvstore.client.queue.store import Store
 from kvstore.protocol.errors import ConditionFailed, KvError, OutcomeUnknown, Refused, Unavailable
 from kvstore.protocol.keys import show_key
 from kvstore.protocol.model import Compare, Operation, Put
+from kvstore.protocol.text import unescape_text
 from kvstore.system.cancellation import anyio_shield, clean_up
 
 # How long a dead worker's partitions stay unattended. Long enough to survive a leader election in the store.
@@ -203,7 +204,7 @@ class Worker:
     def describe(self, error: BaseException) -> str:
         """Format a handler's exception for its job or dead letter."""
         try:
-            return _sanitize("detail", repr(error))
+            return _sanitize("detail", unescape_text(repr(error)))
         except Exception:  # a broken `__repr__` must not prevent the attempt from being recorded
             return type(error).__name__
 

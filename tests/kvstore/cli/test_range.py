@@ -18,9 +18,9 @@ from kvstore import Client, Position, key_bytes, show_key
 from kvstore.cli.data import txn_text
 from kvstore.cli.main import run
 from kvstore.cli.shared.options import Connection
-from kvstore.cli.shared.output import escape_controls
 from kvstore.cli.shared.text import as_json, format_key, to_key
 from kvstore.protocol import model
+from kvstore.protocol.text import escape_controls
 
 KEYS = ["a/1", "a/2 'b' c", "a/3", "a/4"]
 Command = Callable[..., tuple[str, str]]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import io
 import json
 import os
 import re
@@ -16,12 +17,15 @@ import msgspec
 import pytest
 
 from kvstore.cli import cluster
+from kvstore.cli.data.json_lines import encode_record, read_entries
 from kvstore.cli.main import COMMANDS, cli, run, show_error
 from kvstore.cli.shared.options import Connection
-from kvstore.cli.shared.output import echo, escape_controls, print_json, print_table, progress
-from kvstore.cli.shared.text import print_records
+from kvstore.cli.shared.output import echo, print_json, print_table, progress
+from kvstore.cli.shared.text import as_json, print_records
 from kvstore.protocol import model
 from kvstore.protocol.errors import Refused
+from kvstore.protocol.keys import key_bytes
+from tests.kvstore.protocol.texts import DISGUISED_TEXTS, ORDINARY_TEXTS
 
 RED = "\x1b[31m"
 # Escape sequences (one using a C1 character), a window title, bidirectional controls, line separators, DEL and an
@@ -63,9 +67,22 @@ def test_json_output_round_trips(capsys: pytest.CaptureFixture[str]) -> None:
         assert out.encode()
 
 
-def test_ordinary_text_is_printed_unchanged() -> None:
-    for text in ("grüße", "Łóżko", "می\u200cخواهم", "12\u00a0€", "\U0001f468\u200d\U0001f469", "C:\\new"):
-        assert escape_controls(text) == text
+@pytest.mark.parametrize("text", ORDINARY_TEXTS)
+def test_ordinary_text_is_printed_unchanged(capsys: pytest.CaptureFixture[str], text: str) -> None:
+    records = [model.Record(key_bytes(key), text.encode(), 1, 1, 1) for key in (text, (text, 1))]
+    print_records(records, "utf8")
+    print_json(as_json(tuple(records)))
+    show_error(Refused(text))
+    output = capsys.readouterr()
+    assert (output.out + output.err).count(text) == 9
+
+
+@pytest.mark.parametrize("text", [*ORDINARY_TEXTS, *DISGUISED_TEXTS])
+def test_export_preserves_any_text(text: str) -> None:
+    for key, value in ((text, text), ((text,), json.dumps([text], ensure_ascii=False))):
+        record = model.Record(key_bytes(key), value.encode(), 1, 1, 1)
+        (entry,) = read_entries(io.BytesIO(encode_record(record, None)))
+        assert (entry.key, entry.value) == (record.key, record.value)
 
 
 class _Store:
@@ -123,8 +140,8 @@ def test_status_of_healthy_cluster_fits_80_columns(
 
 
 def test_columns_align_with_wide_and_combining_characters(capsys: pytest.CaptureFixture[str]) -> None:
-    print_table(("key", "value"), [("店", "x"), ("e\u0301", "x"), ("four", "x")])
-    assert capsys.readouterr().out == "key   value\n店    x\ne\u0301     x\nfour  x\n"
+    print_table(("key", "value"), [("店", "x"), ("e\u0301", "x"), ("葛\U000e0100", "x"), ("four", "x")])
+    assert capsys.readouterr().out == "key   value\n店    x\ne\u0301     x\n葛\U000e0100    x\nfour  x\n"
 
 
 def test_no_color_variable_disables_colour(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
