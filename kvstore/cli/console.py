@@ -5,14 +5,19 @@ from __future__ import annotations
 import asyncio
 import signal
 from contextlib import AbstractAsyncContextManager
+from functools import partial
+from pathlib import Path
+from urllib.parse import parse_qs
 
 import click
 
-from kvstore.cli.shared.options import AbsolutePath, dev_option, endpoints_option
+from kvstore.cli.shared.dev_cluster import DevCluster, read_dev_cluster
+from kvstore.cli.shared.options import AbsolutePath, endpoints_option, is_given
 from kvstore.cli.shared.output import echo
-from kvstore.client.transport.url import parse_cluster
+from kvstore.client.transport.url import Cluster, parse_cluster
 from kvstore.protocol import defaults
 from kvstore.protocol.addresses import is_loopback, split_address
+from kvstore.protocol.errors import Refused
 from kvstore.system.descriptors import raise_limit
 
 
@@ -25,7 +30,12 @@ from kvstore.system.descriptors import raise_limit
     help="The address to listen on for browsers.",
 )
 @endpoints_option
-@dev_option
+@click.option(
+    "--dev",
+    type=AbsolutePath(exists=True, file_okay=False),
+    metavar="DIR",
+    help="Show the `kvstore dev` in this directory, whichever nodes it has, instead of --endpoints.",
+)
 @click.option(
     "--certificate",
     type=AbsolutePath(exists=True, dir_okay=False),
@@ -51,6 +61,7 @@ from kvstore.system.descriptors import raise_limit
 def console(
     listen: str,
     endpoints: str,
+    dev: str | None,
     certificate: str | None,
     key: str | None,
     hosts: tuple[str, ...],
@@ -61,18 +72,22 @@ def console(
 
     \b
       kvstore console
+      kvstore console --dev data
       kvstore console --listen 0.0.0.0:7400 --certificate console.pem --allow-host ops.example
 
-    The console shows nodes, alarms, events, records, sizes and slow requests, and drops indexes. Each visitor signs in
-    with an access key and gets that key's permissions. An access key in --endpoints or --dev is ignored.
+    The console shows nodes, alarms, events, records, queues, sizes and slow requests, and drops indexes. Each visitor
+    signs in with an access key and gets that key's permissions. An access key in --endpoints or --dev is ignored.
     """
     from kvstore.console.app import serve_console  # slow to import, and `kvstore --help` does not need it
     from kvstore.console.sessions import Sessions
 
+    if dev and is_given("endpoints"):
+        raise click.UsageError("pass either --dev or --endpoints, not both")
+    read_members = partial(_dev_addresses, dev) if dev else None
     try:
-        cluster = parse_cluster(endpoints)
+        cluster = Cluster(addresses=()) if dev else parse_cluster(endpoints)
         is_private = is_loopback(split_address(listen, port_min=0)[0]) and not hosts
-        sessions = Sessions(cluster, share_certificate=share_certificate, insecure=insecure)
+        sessions = Sessions(cluster, read_members=read_members, share_certificate=share_certificate, insecure=insecure)
     except ValueError as error:
         raise click.UsageError(str(error)) from None
     if share_certificate and not (is_private and cluster.certificate):
@@ -84,7 +99,38 @@ def console(
     if any(":" in host or "/" in host for host in hosts):
         raise click.UsageError("--allow-host takes only a name, such as ops.example, without a scheme or port")
     raise_limit()
-    asyncio.run(_serve(serve_console(sessions, listen, hosts=hosts, certificate=certificate or "", key=key or "")))
+    server = serve_console(
+        sessions,
+        listen,
+        hosts=hosts,
+        certificate=certificate or "",
+        key=key or "",
+        find_key_file=partial(_dev_key_file, dev),
+    )
+    asyncio.run(_serve(server))
+
+
+def _dev_addresses(directory: str) -> list[str]:
+    """Return the client addresses of a running `kvstore dev`. Raises `Refused`."""
+    return [node.client_address for node in _read_dev(directory).nodes]
+
+
+def _dev_key_file(directory: str | None) -> str:
+    """Return the path of the admin key of a running `kvstore dev`, or "" if there is none."""
+    try:
+        url = _read_dev(directory).url if directory else ""
+    except Refused:  # the sign-in page reports this
+        return ""
+    return parse_qs(url.partition("?")[2]).get("secret_file", [""])[0]
+
+
+def _read_dev(directory: str) -> DevCluster:
+    try:
+        return read_dev_cluster(Path(directory))
+    except OSError as error:
+        raise Refused(
+            f"cannot use --dev: {error}. Run the console as the owner of {directory}", code="dev_not_running"
+        ) from None
 
 
 async def _serve(console: AbstractAsyncContextManager[str]) -> None:

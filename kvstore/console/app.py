@@ -29,7 +29,7 @@ from aiohttp.http import HttpProcessingError
 
 from kvstore.console import display
 from kvstore.console.pages import DROP_INDEX, PAGES, Page, Visit
-from kvstore.console.sessions import Session, Sessions
+from kvstore.console.sessions import CHECK_INTERVAL_S, GUEST_REJECTIONS, Session, Sessions
 from kvstore.protocol.addresses import is_loopback, listen_error, split_address
 from kvstore.protocol.alarms import ADVICE
 from kvstore.protocol.errors import KvError, Refused, StartupError
@@ -39,7 +39,6 @@ CONNECTIONS_MAX: Final = 384  # six per browser, for up to 64 sessions
 REQUESTS_PER_SESSION_MAX: Final = 8  # concurrent requests; bounds the memory that one visitor can use
 _FORM_BYTES_MAX: Final = 4096  # a name and a secret total at most 320 characters
 _LINE_BYTES_MAX: Final = 64 * 1024  # a URL may contain two 4 KiB keys, at up to 8 characters per byte
-_SWEEP_INTERVAL_S: Final = 60.0  # bounds how long an expired session's secret stays in memory
 _SHUTDOWN_TIMEOUT_S: Final = 1.0  # requests are safe to abort, because dropping an index can be resumed
 _COOKIE_NAME: Final = "kvstore-console"
 _PATH_TOKEN_LENGTH: Final = 16  # 96 bits of the token; the cookie holds the other 160
@@ -68,12 +67,21 @@ _log.addFilter(lambda record: not (record.exc_info and isinstance(record.exc_inf
 
 
 class _Console:
-    """The request handlers. `hosts` lists extra host names, and guests are visitors without an access key."""
+    """The request handlers. See `serve_console` for the arguments. Guests are visitors without an access key."""
 
-    def __init__(self, sessions: Sessions, hosts: Collection[str], *, allow_guests: bool, has_tls: bool) -> None:
+    def __init__(
+        self,
+        sessions: Sessions,
+        hosts: Collection[str],
+        find_key_file: Callable[[], str],
+        *,
+        is_local: bool,
+        has_tls: bool,
+    ) -> None:
         self._sessions = sessions
+        self._find_key_file = find_key_file
         self._hosts = {"localhost", *(host.lower() for host in hosts)}
-        self._allow_guests = allow_guests
+        self._is_local = is_local
         self._has_tls = has_tls
         self._templates = jinja2.Environment(
             loader=jinja2.FileSystemLoader(_PACKAGE_DIR / "templates"),
@@ -156,12 +164,20 @@ class _Console:
         return _redirect("/sign-in?ended")
 
     async def _show_sign_in(self, request: web.Request, error: KvError | None = None) -> web.Response:
-        has_ended = "ended" in request.query
-        return self._render("sign_in.html", error, session=None, has_guests=self._allow_guests, has_ended=has_ended)
+        guest_error = await self._sessions.check_guest() if self._is_local else None
+        return self._render(
+            "sign_in.html",
+            error,
+            session=None,
+            has_ended="ended" in request.query,
+            has_guests=self._is_local and guest_error is None,
+            cluster_error=guest_error if guest_error and guest_error.code not in GUEST_REJECTIONS else None,
+            key_file=self._find_key_file() if self._is_local else "",
+        )
 
     async def _sign_in(self, request: web.Request) -> web.Response:
         form = parse_qs((await request.read()).decode(errors="replace"))
-        key = None if self._allow_guests and "guest" in form else form.get("key", [""])[0]
+        key = None if self._is_local and "guest" in form else form.get("key", [""])[0]
         try:
             token = await self._sessions.sign_in(key, request.remote or "::")
         except KvError as error:
@@ -214,12 +230,19 @@ async def _add_headers(request: web.Request, response: web.StreamResponse) -> No
 
 @asynccontextmanager
 async def serve_console(
-    sessions: Sessions, listen: str, *, hosts: Collection[str] = (), certificate: str = "", key: str = ""
+    sessions: Sessions,
+    listen: str,
+    *,
+    hosts: Collection[str] = (),
+    certificate: str = "",
+    key: str = "",
+    find_key_file: Callable[[], str] = str,
 ) -> AsyncIterator[str]:
     """Serve the console and yield its URL, closing all sessions on exit.
 
     `hosts` are allowed in addition to `localhost` and the host in `listen`. Visitors without an access key are admitted
-    only if the console is local, meaning that `listen` is a loopback address and `hosts` is empty.
+    only if the console is local, meaning that `listen` is a loopback address and `hosts` is empty. Only then
+    does the sign-in page name the file with an access key, whose path `find_key_file` returns if it is known.
 
     Raises `ValueError` if `listen` is not `host:port`, and `StartupError` if it or the certificate cannot be used.
     """
@@ -230,7 +253,7 @@ async def serve_console(
             code="address_not_loopback",
         )
     console = _Console(
-        sessions, (host, *hosts), allow_guests=is_loopback(host) and not hosts, has_tls=bool(certificate)
+        sessions, (host, *hosts), find_key_file, is_local=is_loopback(host) and not hosts, has_tls=bool(certificate)
     )
     runner = web.AppRunner(
         console.application(),
@@ -266,6 +289,7 @@ async def serve_console(
             server.close()
     finally:
         sweep_task.cancel()
+        await asyncio.wait([sweep_task])
         await runner.cleanup()
         await sessions.close()
 
@@ -283,5 +307,6 @@ def _accept(server: web.Server) -> asyncio.Protocol:
 
 async def _sweep(sessions: Sessions) -> None:
     while True:
-        await asyncio.sleep(_SWEEP_INTERVAL_S)
         sessions.end_expired()
+        await sessions.follow_members()
+        await asyncio.sleep(CHECK_INTERVAL_S)

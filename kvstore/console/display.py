@@ -1,25 +1,35 @@
-"""Formatting of numbers, values and plots. The results are unescaped, so templates must escape them."""
+"""Formatting of numbers, values and plots. Only `isolate` returns HTML; templates escape the other results."""
 
 from __future__ import annotations
 
 import codecs
 import math
+import re
 import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from itertools import groupby
 from typing import Any, Final, NamedTuple
-from urllib.parse import urlencode
+from urllib.parse import unquote, urlencode
 
 import msgspec
+from markupsafe import Markup
 
 from kvstore.console.monitor import SAMPLE_WINDOW_S, ClusterView
-from kvstore.protocol.keys import show_key
+from kvstore.protocol.indexes import is_nested_deeper
+from kvstore.protocol.keys import QUEUES_PREFIX, parse_key, show_key
+from kvstore.protocol.text import escape_controls
 
-PREVIEW_BYTES: Final = 160  # about one table row
+PREVIEW_CHARS: Final = 160  # about one table row
 DISPLAY_BYTES_MAX: Final = 64 * 1024  # per value; larger ones can be downloaded
 _HEX_BYTES_MAX: Final = 4 * 1024  # 256 lines
-_JSON_GROWTH_MAX: Final = 4 * 1024 * 1024  # limits the worst-case indentation of deeply nested JSON
+_JSON_DEPTH_MAX: Final = 32  # indentation then adds at most about 4 MiB
+_TIME_MAX_S: Final = 253_402_300_799  # the end of the year 9999
+_RIGHT_TO_LEFT: Final = r"\u0590-\u08ff\ufb1d-\ufdff\ufe70-\ufefc\U00010800-\U00010fff\U0001e800-\U0001efff"
+# A phrase includes its numbers and punctuation, but not the quotes and slashes that separate the parts of a key.
+_RIGHT_TO_LEFT_PHRASE: Final = re.compile(
+    rf"""([{_RIGHT_TO_LEFT}](?:(?:[^"'/\nA-Za-z]|(?<=\d)/(?=\d))*[{_RIGHT_TO_LEFT}\d.!?])?)"""
+)
 _PLACEHOLDER: Final = "–"
 
 
@@ -41,18 +51,26 @@ def format_value(value: bytes) -> FormattedValue:
             for offset, row in rows
         )
         return FormattedValue("Bytes", "\n".join(lines), min(len(value), _HEX_BYTES_MAX))
-    depth_max = text.count("[") + text.count("{")
-    if len(value) <= DISPLAY_BYTES_MAX and text.startswith(("[", "{")) and depth_max * len(text) < _JSON_GROWTH_MAX:
-        with suppress(msgspec.DecodeError, RecursionError):  # fall back to plain text
-            return FormattedValue("JSON", printable(msgspec.json.format(text), keep="\n"), len(value))
-    return FormattedValue("Text", printable(text, keep="\n\t"), min(len(value), DISPLAY_BYTES_MAX))
+    kind = "JSON" if _is_json(value) else "Text"
+    if kind == "JSON" and len(value) <= DISPLAY_BYTES_MAX and not is_nested_deeper(value, _JSON_DEPTH_MAX):
+        text = msgspec.json.format(text)
+    return FormattedValue(kind, escape_controls(text, keep="\n\t"), min(len(value), DISPLAY_BYTES_MAX))
+
+
+def _is_json(value: bytes) -> bool:
+    """Return whether the whole value is a JSON object or array."""
+    try:
+        msgspec.json.decode(value.decode(), type=msgspec.Raw)
+    except (ValueError, RecursionError):
+        return False
+    return value.lstrip().startswith((b"[", b"{"))
 
 
 def preview(value: bytes) -> str:
     """Format the start of a value as a single line."""
-    text = _decode_prefix(value, PREVIEW_BYTES)
-    line = repr(value[:PREVIEW_BYTES]) if text is None else printable(text)
-    return line + "…" if len(value) > PREVIEW_BYTES else line
+    text = _decode_prefix(value, 8 * PREVIEW_CHARS)  # more than is shown, because escaping depends on what follows
+    line = repr(value[:PREVIEW_CHARS]) if text is None else escape_controls(text)
+    return line[:PREVIEW_CHARS] + "…" if len(line) > PREVIEW_CHARS else line
 
 
 def _decode_prefix(value: bytes, bytes_max: int) -> str | None:
@@ -64,9 +82,23 @@ def _decode_prefix(value: bytes, bytes_max: int) -> str | None:
     return None if "\0" in text else text
 
 
-def printable(text: str, keep: str = "") -> str:
-    """Escape non-printable characters, such as bidirectional overrides, except for those in `keep`."""
-    return "".join(char if char.isprintable() or char in keep else ascii(char)[1:-1] for char in text)
+def isolate(text: str) -> Markup:
+    """Return text as HTML in which right-to-left phrases cannot reorder their surroundings, such as a tuple's parts."""
+    pieces = enumerate(_RIGHT_TO_LEFT_PHRASE.split(text))
+    return Markup().join(Markup("<bdi>{}</bdi>").format(piece) if index % 2 else piece for index, piece in pieces)
+
+
+def printable(text: str) -> Markup:
+    return isolate(escape_controls(text))
+
+
+def queue_name(prefix: bytes) -> str:
+    """Return the name of the queue that has this prefix."""
+    spelling = prefix.removeprefix(QUEUES_PREFIX).removesuffix(b"/").decode(errors="backslashreplace")
+    if spelling.startswith("("):
+        with suppress(ValueError):  # any client with write access can invent a prefix
+            return show_key(parse_key(unquote(spelling)))
+    return unquote(spelling)
 
 
 def number(value: float | None, digits: int = 0) -> str:
@@ -91,6 +123,8 @@ def duration(seconds: float | None) -> str:
 
 def timestamp(at_s: float) -> str:
     """Format a Unix time in UTC, to match the node logs."""
+    if not 0 < at_s <= _TIME_MAX_S:  # from a damaged dead letter
+        return _PLACEHOLDER
     return time.strftime("%Y-%m-%d %H:%M:%S", time.gmtime(at_s))
 
 
@@ -143,5 +177,5 @@ def _round_up(values: Sequence[float]) -> float:
 FILTERS: Final[dict[str, Callable[..., Any]]] = {
     "shown": format_value,
     "moment": timestamp,
-    **{func.__name__: func for func in (preview, printable, number, size, duration, show_key)},
+    **{func.__name__: func for func in (preview, isolate, printable, queue_name, number, size, duration, show_key)},
 }

@@ -7,6 +7,8 @@ receives the prefixes that the visitor may read.
 from __future__ import annotations
 
 import asyncio
+import re
+import time
 from collections.abc import Awaitable, Callable, Mapping
 from typing import Any, Final, NamedTuple
 
@@ -14,17 +16,24 @@ from aiohttp import web
 
 from kvstore.client.checks.arguments import Level
 from kvstore.client.client import Client
+from kvstore.client.queue.jobs import Queue
+from kvstore.console.display import link
 from kvstore.console.monitor import ClusterView, NodeView
 from kvstore.console.sessions import Session
 from kvstore.protocol.errors import KvError, Refused
-from kvstore.protocol.keys import KEY_BYTES_MAX, parse_key
-from kvstore.protocol.model import IndexStatus, NodeReport, Record, key_after, prefix_end
+from kvstore.protocol.keys import KEY_BYTES_MAX, QUEUES_PREFIX, encode_part, parse_key
+from kvstore.protocol.model import IndexStatus, NodeReport, RangeResult, Record, key_after, prefix_end
 
 PAGE_RECORDS: Final = 50  # two screens
+GROUPS_MAX: Final = 20  # queues on a page, or suggested tuple prefixes; each costs up to three reads
+_COUNT_MAX: Final = 100  # jobs or dead letters per queue; `kvstore queue counts` has no limit
 ROWS_MAX: Final = 200  # events or slow requests, across all nodes
 # Record limits for the sizes page. The first is quick to count, and the visitor can step up to the others.
 COUNT_LIMITS: Final = (100_000, 1_000_000, 10_000_000)
 _REPORT_TIMEOUT_S: Final = 1.5  # slower nodes are left off the page
+_TEXT_BYTES_MAX: Final = KEY_BYTES_MAX // 2 - 1  # a longer text may not fit in a key as part of a tuple
+_QUEUE_PREFIX: Final = re.compile(QUEUES_PREFIX + rb"[^/]{1,4000}/")  # a longer name leaves no room for jobs
+_FIRST_PART: Final = re.compile(rb"[^\0]*\0")
 
 Context = dict[str, Any]
 
@@ -52,6 +61,13 @@ class Visit(NamedTuple):
         if len(key) > KEY_BYTES_MAX:
             raise Refused(f"a key can be at most {KEY_BYTES_MAX} bytes long", code="key_too_large")
         return key
+
+
+class _Groups(NamedTuple):
+    """Key prefixes, and the key at which to continue the search for more. That is empty if there are no more."""
+
+    prefixes: list[bytes]
+    next_start: bytes
 
 
 class Page(NamedTuple):
@@ -105,8 +121,41 @@ async def _slow_requests_page(visit: Visit) -> Context:
     return {"reports": reports, "rows": sorted(rows, key=lambda row: -row[1].seconds)[:ROWS_MAX]}
 
 
-async def _keys_page(visit: Visit) -> Context:
-    prefix = visit.key("prefix")
+async def _find_groups(visit: Visit, prefix: bytes, pattern: re.Pattern[bytes], start: bytes = b"") -> _Groups:
+    """Find the distinct matches of `pattern` among the keys under `prefix` that the visitor may read, from `start` on.
+
+    Each read skips a whole group, so the cost does not depend on the number of records.
+    """
+    readable = sorted((await visit.client.report()).readable)
+    scopes = [max(prefix, other) for other in readable if other.startswith(prefix) or prefix.startswith(other)]
+    groups: list[bytes] = []
+    read_count = 0
+    for scope in scopes:
+        end = prefix_end(scope)
+        while (start := max(start, scope)) < end:
+            page = await visit.client.range(start, end, limit=1, keys_only=True, level=visit.level)
+            if not page.records:
+                break
+            if read_count == GROUPS_MAX:
+                return _Groups(groups, start)
+            read_count += 1
+            match = pattern.match(page.records[0].key)
+            start = prefix_end(match[0]) if match else key_after(page.records[0].key)
+            if match and match[0].startswith(scope):  # otherwise the visitor may read only a part of the group
+                groups.append(match[0])
+    return _Groups(groups, b"")
+
+
+async def _similar_tuples(visit: Visit, prefix: bytes) -> _Groups:
+    """Find the tuple prefixes that a visitor may mean by a text, such as `("photo",)` and `("photos",)` for `photo`."""
+    text = prefix.decode(errors="ignore")
+    if not text or text.encode() != prefix or len(prefix) > _TEXT_BYTES_MAX:
+        return _Groups([], b"")
+    return await _find_groups(visit, encode_part(text).removesuffix(b"\0"), _FIRST_PART)
+
+
+async def _read_page(visit: Visit, prefix: bytes) -> RangeResult:
+    """Read the page of records under `prefix` that the parameters `after` and `reverse` select."""
     after = visit.key("after")
     is_reverse = "reverse" in visit.query
     start = prefix
@@ -115,8 +164,35 @@ async def _keys_page(visit: Visit) -> Context:
         raise Refused("this page belongs to another prefix; go to the first page")
     if after:
         start, end = (start, after) if is_reverse else (key_after(after), end)
-    page = await visit.client.range(start, end, limit=PAGE_RECORDS, reverse=is_reverse, level=visit.level)
-    return {"prefix": prefix, "page": page, "is_reverse": is_reverse}
+    return await visit.client.range(start, end, limit=PAGE_RECORDS, reverse=is_reverse, level=visit.level)
+
+
+async def _keys_page(visit: Visit) -> Context | web.Response:
+    prefix = visit.key("prefix")
+    is_reverse = "reverse" in visit.query
+    page = await _read_page(visit, prefix)
+    tuples = await _similar_tuples(visit, prefix)
+    if not page.records and len(tuples.prefixes) == 1 and not visit.key("after"):
+        location = link("keys", prefix=tuples.prefixes[0], reverse=is_reverse)
+        return web.Response(status=303, headers={"Location": location})
+    return {"prefix": prefix, "page": page, "is_reverse": is_reverse, "tuples": tuples}
+
+
+async def _queues_page(visit: Visit) -> Context:
+    async def count(prefix: bytes) -> RangeResult:
+        """Return a result whose `count` is exact unless `more` is set."""
+        return await visit.client.range(prefix=prefix, limit=_COUNT_MAX, keys_only=True, level=visit.level)
+
+    groups = await _find_groups(visit, QUEUES_PREFIX, _QUEUE_PREFIX, visit.key("start"))
+    queues = map(Queue, groups.prefixes)
+    rows = [(queue, await count(queue.jobs_prefix), await count(queue.parked_prefix)) for queue in queues]
+    return {"rows": rows, "next_start": groups.next_start}
+
+
+async def _dead_letters_page(visit: Visit) -> Context:
+    queue = Queue(visit.key("prefix"))
+    page = await _read_page(visit, queue.parked_prefix)
+    return {"queue": queue, "page": page}
 
 
 async def _get_record(visit: Visit) -> Record | None:
@@ -124,7 +200,15 @@ async def _get_record(visit: Visit) -> Record | None:
 
 
 async def _record_page(visit: Visit) -> Context:
-    return {"record": await _get_record(visit)}
+    record = await _get_record(visit)
+    lease = None
+    if record is not None and record.lease and visit.cluster.leader:
+        try:
+            lease = await visit.client.lease_status(record.lease)
+        except Refused as error:
+            if error.code != "lease_not_found":  # also reported for a lease that the visitor may not see
+                raise
+    return {"record": record, "lease": lease, "now_s": time.time()}
 
 
 async def _download(visit: Visit) -> Context | web.Response:
@@ -142,6 +226,7 @@ async def _sizes_page(visit: Visit) -> Context:
     return {
         "prefix": prefix,
         "groups": groups,
+        "tuples": await _similar_tuples(visit, prefix),
         "more": next((limit for limit in COUNT_LIMITS if limit > records_max), 0),
     }
 
@@ -178,6 +263,8 @@ PAGES: Final = {
     "/record": Page("record.html", _record_page),
     "/download": Page("record.html", _download),
     "/sizes": Page("sizes.html", _sizes_page),
+    "/queues": Page("queues.html", _queues_page),
+    "/dead-letters": Page("dead_letters.html", _dead_letters_page),
     "/indexes": Page("indexes.html", _indexes_page),
     "/drop-index": Page("drop_index.html", _confirm_drop_page),
 }

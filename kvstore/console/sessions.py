@@ -4,6 +4,7 @@ Rules
 
 - The key's secret stays in this process's memory. The browser receives only a random token.
 - A node verifies the key at every sign-in. The console has no list of keys.
+- The console follows changes of membership through its visitors' clients, or without a key if the cluster allows it.
 - One access key cannot evict another's sessions. At its limit, it loses its own oldest session.
 """
 
@@ -14,6 +15,8 @@ import ipaddress
 import logging
 import secrets
 import time
+from collections.abc import Callable, Sequence
+from contextlib import suppress
 from typing import Final
 
 from cachetools import TTLCache
@@ -23,8 +26,10 @@ from kvstore.client.client import Client
 from kvstore.client.index_building import run_steps
 from kvstore.client.submitter import expect
 from kvstore.client.transport.cluster_pin import create_pin
+from kvstore.client.transport.pool import Pool
 from kvstore.client.transport.tls import create_client_tls
 from kvstore.client.transport.url import Cluster, Credentials
+from kvstore.console.addresses import AddressBook, MemberConnector
 from kvstore.console.monitor import Monitor
 from kvstore.protocol.errors import AccessDenied, KvError, Refused, Unavailable
 from kvstore.protocol.limits import is_node_name
@@ -41,6 +46,9 @@ ATTEMPTS_TTL_S: Final = 60.0
 _PENDING_SIGN_INS_MAX: Final = 32  # across all addresses
 _ADDRESSES_MAX: Final = 10_000  # about 2 MB
 _TOKEN_BYTES: Final = 32
+GUEST_REJECTIONS: Final = ("unauthenticated", "certificate_missing")
+CHECK_INTERVAL_S: Final = 1.0  # less than it takes to replace a node
+_CHECK_TIMEOUT_S: Final = 1.0  # the sign-in page waits for a check
 
 _log = logging.getLogger("kvstore.console")
 
@@ -95,11 +103,19 @@ class Sessions:
     """The console's session store.
 
     The access key in `cluster` is never used. Its certificate is used only for guests, and only with
-    `share_certificate`. Raises `ValueError` or `StartupError` if a certificate is unusable.
+    `share_certificate`. See `AddressBook` for `read_members`. Raises `ValueError` or `StartupError` if a certificate is
+    unusable.
     """
 
-    def __init__(self, cluster: Cluster, *, share_certificate: bool = False, insecure: bool = False) -> None:
-        self._cluster = cluster
+    def __init__(
+        self,
+        cluster: Cluster,
+        *,
+        read_members: Callable[[], Sequence[str]] | None = None,
+        share_certificate: bool = False,
+        insecure: bool = False,
+    ) -> None:
+        self._addresses = AddressBook(cluster.addresses, read_members)
         self._cluster_pin = create_pin(cluster.cluster_file)  # shared, so that no sign-in reaches an unrelated cluster
         self._tls = create_client_tls(replace(cluster, certificate="", key=""))
         self._guest_tls = create_client_tls(cluster) if share_certificate else self._tls
@@ -109,6 +125,39 @@ class Sessions:
         self._attempts: TTLCache[str, int] = TTLCache(_ADDRESSES_MAX, ATTEMPTS_TTL_S)
         self._pending_sign_ins = 0
         self._closing: set[asyncio.Task[None]] = set()
+        self._guest: Client | None = None
+        self._guest_error: KvError | None = None
+        self._guest_checked_at = float("-inf")
+        self._guest_lock = asyncio.Lock()
+
+    async def check_guest(self) -> KvError | None:
+        """Return the error that a guest would get, if any. The nodes are asked at most once per `CHECK_INTERVAL_S`."""
+        async with self._guest_lock:
+            if time.monotonic() - self._guest_checked_at >= CHECK_INTERVAL_S:
+                try:
+                    self._guest = self._guest or self._create_client(None)
+                    self._addresses.learn(await self._guest.status(timeout=_CHECK_TIMEOUT_S))
+                    self._guest_error = None
+                except KvError as error:
+                    self._guest_error = error
+                    await self._close_guest()  # the next client starts from the latest addresses
+                self._guest_checked_at = time.monotonic()
+            return self._guest_error
+
+    async def follow_members(self) -> None:
+        """Update the nodes' addresses. Errors are left for the next sign-in or page to report."""
+        with suppress(KvError):
+            self._addresses.current()
+        if self._guest_error is None or self._guest_error.code not in GUEST_REJECTIONS:
+            await self.check_guest()
+        if self._guest_error is None or not self._sessions:
+            return
+        newest = next(reversed(self._sessions.values()))
+        try:
+            self._addresses.learn(await newest.client.status(timeout=_CHECK_TIMEOUT_S))
+        except KvError as error:
+            if error.code == "unauthenticated":
+                self.end(newest)
 
     async def sign_in(self, key: str | None, address: str) -> str:
         """Start a session for a visitor at IP `address`, and return its token.
@@ -121,17 +170,12 @@ class Sessions:
         attempt_count = self._attempts.get(network, 0)
         if attempt_count >= ATTEMPTS_MAX or self._pending_sign_ins >= _PENDING_SIGN_INS_MAX:
             raise Unavailable("too many sign-in attempts; try again in a minute", code="overloaded")
+        client = self._create_client(credentials)
         self._attempts[network] = attempt_count + 1
-        client = Client(
-            self._cluster.addresses,
-            cluster_pin=self._cluster_pin,
-            credentials=credentials,
-            tls=self._guest_tls if credentials is None else self._tls,
-        )
         name = "" if credentials is None else credentials.name
         self._pending_sign_ins += 1
         try:
-            await client.status()  # any node can verify the key, even without a leader
+            self._addresses.learn(await client.status())  # any node can verify the key, even without a leader
             self._make_room(name)
         except BaseException:
             await client.close()
@@ -165,7 +209,21 @@ class Sessions:
 
     async def close(self) -> None:
         self.end(*self._sessions.values())
-        await asyncio.gather(*self._closing)
+        await asyncio.gather(*self._closing, self._close_guest())
+
+    async def _close_guest(self) -> None:
+        guest, self._guest = self._guest, None
+        if guest is not None:
+            await guest.close()
+
+    def _create_client(self, credentials: Credentials | None) -> Client:
+        tls = self._guest_tls if credentials is None else self._tls
+        connector = MemberConnector(self._addresses, lambda: pool.next_id(), tls)
+        client = Client(
+            self._addresses.current(), cluster_pin=self._cluster_pin, credentials=credentials, connector=connector
+        )
+        pool: Pool = client._submitter.loop_state().pool  # the connector shares its frame ids
+        return client
 
     def _parse_credentials(self, key: str) -> Credentials:
         name, _, secret = key.removeprefix("\ufeff").strip().partition(":")
@@ -173,8 +231,8 @@ class Sessions:
             if is_node_name(name):
                 return Credentials(name, check_secret(secret), self._loopback_only)
         except ValueError as error:
-            raise Refused(f"enter the access key as NAME:SECRET; {error}", code="unauthenticated") from None
-        raise Refused("enter the access key as NAME:SECRET, without the rest of its URL", code="unauthenticated")
+            raise Refused(f"enter the access key as NAME:SECRET; {error}") from None
+        raise Refused("enter the access key as NAME:SECRET, without the rest of its URL")
 
     def _make_room(self, name: str) -> None:
         self.end_expired()

@@ -13,13 +13,14 @@ from pathlib import Path
 
 import pytest
 
-from bench.rig.cluster import CLI_MODULE, free_base_port, run_command
+from bench.rig.cluster import CLI_MODULE, free_base_port, free_ports, run_command
 from bench.rig.environment import ROOT
 from bench.rig.patience import until
 from bench.rig.process import Process, python
 from kvstore.cli.shared.dev_cluster import DevNode, read_dev_cluster
 from kvstore.protocol.secret import new_secret
 from services.shared.private_files import ADMIN, access_key
+from tests.kvstore.console.visitor import open_visitor
 
 
 class Dev:
@@ -162,3 +163,22 @@ async def test_node_joined_by_hand_is_adopted_or_reported(dev: Dev, tmp_path: Pa
     async with dev.running() as process:
         assert dev.nodes()["n4"].starts == is_inside
         assert (f"kvstore leave n4 --dev {dev.data}" in process.log()) != is_inside
+
+
+@pytest.mark.slow
+async def test_console_names_the_key_file_and_outlives_the_nodes(dev: Dev, tmp_path: Path) -> None:
+    key_file = dev.data / "access" / ADMIN
+    key = key_file.read_text().strip()
+    address = f"127.0.0.1:{free_ports(1)[0]}"
+    command = python(CLI_MODULE, "console", "--dev", str(dev.data), "--listen", address)
+    with Process(tmp_path / "console.log", command) as process:
+        process.wait_for_log("Open the console")
+        async with open_visitor(f"http://{address}") as visitor:
+            assert "No local cluster is running" in (await visitor.open("/sign-in")).text()
+            async with dev.running("--nodes", "1"):
+                await dev.run("join")
+                await dev.run("leave", "n1")
+                await visitor.open("/sign-in")
+                assert (visitor.texts("#key-file"), visitor.page.select("[name=guest]")) == ([str(key_file)], [])
+                assert key.partition(":")[2] not in str(visitor.page)
+                await (await visitor.sign_in(key)).wait_for("n2 is the leader")

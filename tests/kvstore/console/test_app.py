@@ -31,8 +31,10 @@ async def test_session_has_the_key_permissions_until_key_is_removed(tmp_path: Pa
         secret = await ops.access_add("shop", read=["order/"])
         for path in PAGES:
             assert (await visitor.open(path)).response.url.path == "/sign-in"
-        for invalid_key in ("", f"ops:{secret}", secret):
-            assert (await visitor.sign_in(invalid_key)).response.status == 403
+        assert not visitor.page.select("[name=guest], #error, #key-file")
+        for invalid_key, status in (("", 403), (f"ops:{secret}", 403), (secret, 400)):
+            assert (await visitor.sign_in(invalid_key)).response.status == status
+            assert "kvstore://" not in visitor.text()
             assert secret not in str(visitor.page)
 
         await visitor.sign_in(f"\ufeffshop:{secret}")  # pasted from a file with a byte order mark

@@ -51,12 +51,12 @@ async def test_console_works_from_sign_in_until_key_is_removed(tmp_path: Path, m
         await check(with_axe=True)
         overview = page.url
         assert await page.context.cookies("http://127.0.0.1:8000/") == []
-        for path in ("members", "events", "slowest", "sizes", "indexes", "keys"):
+        for path in ("members", "events", "slowest", "sizes", "queues", "dead-letters", "indexes", "keys"):
             await page.goto(overview + path)
             await check()
         await page.set_viewport_size(WIDE)
         await page.emulate_media(color_scheme="light")
-        await page.get_by_label("Prefix", exact=True).fill('("orders",)')
+        await page.get_by_label("Prefix", exact=True).fill("orders")
         await page.keyboard.press("Enter")
         await expect(page.locator("tbody th")).to_have_text(['("orders", 7)'])
         await check(with_axe=True)

@@ -88,7 +88,6 @@ def _procfile(path: Path) -> str:
     extra_options = {
         "orders": "--users-url http://127.0.0.1:8001",
         "pages": f"{services} --public-url http://127.0.0.1:8000",
-        "console": f"--endpoints {nodes}",
         "demo": f"{services} --psp-url http://127.0.0.1:8003",
     }
     lines = []
