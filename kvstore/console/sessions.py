@@ -227,12 +227,10 @@ class Sessions:
 
     def _parse_credentials(self, key: str) -> Credentials:
         name, _, secret = key.removeprefix("\ufeff").strip().partition(":")
-        try:
+        with suppress(ValueError):  # its advice is for someone who chooses a secret
             if is_node_name(name):
                 return Credentials(name, check_secret(secret), self._loopback_only)
-        except ValueError as error:
-            raise Refused(f"enter the access key as NAME:SECRET; {error}") from None
-        raise Refused("enter the access key as NAME:SECRET, without the rest of its URL")
+        raise Refused("this is not an access key: enter the whole key as NAME:SECRET, without the rest of its URL")
 
     def _make_room(self, name: str) -> None:
         self.end_expired()
