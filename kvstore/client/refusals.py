@@ -17,12 +17,12 @@ _CAUSES: dict[str, tuple[type, ...]] = {
     **dict.fromkeys(("revision_compacted", "revision_in_future"), (Range,)),
     **dict.fromkeys(("access_denied", "quota_exceeded"), (Put, Append, Add, Range, Delete)),
 }
-_OPENING_KEY = re.compile(r"""(?:an append cannot create )?(b'(?:[^'\\]|\\.)*'|b"(?:[^"\\]|\\.)*")""")
+_OPENING_KEY = r"""(?:an append cannot create )?(b'(?:[^'\\]|\\.)*'|b"(?:[^"\\]|\\.)*")"""
 
 
 def show_quoted_key(error: Refused) -> None:
     """Reword a message that opens with a key as bytes. The store cannot, because its messages are replicated state."""
-    match = _OPENING_KEY.match(error.message) if error.code in ("duplicate_key", "record_exists") else None
+    match = re.match(_OPENING_KEY, error.message) if error.code in ("duplicate_key", "record_exists") else None
     if match is not None:
         error.message = error.message.replace(match[1], show_key(ast.literal_eval(match[1])), 1)
         error.args = (error.message,)

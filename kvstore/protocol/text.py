@@ -35,9 +35,9 @@ _ORDINARY_USES = (
     r"(?<=[0-9#*])\ufe0f(?=\u20e3)",  # a keycap
     r"(?<=\U0001f3f4)[\U000e0030-\U000e0039\U000e0061-\U000e007a]{3,6}\U000e007f",  # a region's flag, such as Wales
 )
-# The patterns are compiled on first use, because that takes milliseconds and most commands print only ASCII.
-_ASCII_PATTERN = r"[^ -~]"
-_PATTERN = rf"(?s)(?=[{_CONTROLS}{_NOT_CHARACTERS}{_INVISIBLE}])(?:(?P<ordinary>{'|'.join(_ORDINARY_USES)})|.)"
+# The patterns are compiled on first use. The second takes 8 ms, so it is used only for text that needs it.
+_SIMPLE_PATTERN = rf"[{_CONTROLS}{_NOT_CHARACTERS}]"
+_FULL_PATTERN = rf"(?s)(?=[{_CONTROLS}{_NOT_CHARACTERS}{_INVISIBLE}])(?:(?P<ordinary>{'|'.join(_ORDINARY_USES)})|.)"
 _REPR_ESCAPE = r"\\(?:\\|x([89a-f][0-9a-f])|u([0-9a-f]{4})|U(000[0-9a-f]{5}|0010[0-9a-f]{4}))"
 
 
@@ -49,7 +49,7 @@ def escape_controls(text: str, keep: str = "", escape: Callable[[str], str] = _p
     r"""Replace control and invisible characters with escapes such as \x1b or \u202e, except for those in `keep`."""
     if text.isascii() and text.isprintable():
         return text
-    pattern = _ASCII_PATTERN if text.isascii() else _PATTERN
+    pattern = _FULL_PATTERN if re.search(f"[{_INVISIBLE}]", text) else _SIMPLE_PATTERN
     return re.sub(pattern, lambda match: match[0] if match.lastgroup or match[0] in keep else escape(match[0]), text)
 
 
