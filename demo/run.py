@@ -3,15 +3,19 @@
 from __future__ import annotations
 
 import os
+import re
 import shlex
 import sys
 from pathlib import Path
+from typing import Final
 
 import click
 from honcho.environ import parse_procfile
 
 from demo.launch import claim_data_directory
-from services.admin.supervisor import supervise
+from services.admin.supervisor import exit_if_ports_in_use, supervise
+
+_PORT_OPTION: Final = re.compile(r"(?:-port |--listen 127\.0\.0\.1:)(\d+)")
 
 
 def find_procfile() -> Path:
@@ -22,15 +26,15 @@ def find_procfile() -> Path:
 
 def run_procfile(procfile: Path, stores: int) -> None:
     """Run the processes until Ctrl-C, or until one of them exits."""
+    processes = parse_procfile(procfile.read_text(encoding="utf-8")).processes
+    active = [command for command in processes.values() if stores == 2 or "--if-two-stores" not in command]
+    exit_if_ports_in_use(map(int, _PORT_OPTION.findall(" ".join(active))))
     claim_data_directory(stores)  # before writing logs into it
     click.echo("Starting the demo. Data is in ./data and logs are in ./data/logs. Press Ctrl-C to stop.")
     # Use this Python even if it is not on the PATH, and never import the user's files from the working directory.
     launcher = f"{shlex.quote(sys.executable)} -m demo.launch"
     variables = os.environ | {"STORES": str(stores), "PYTHONSAFEPATH": "1"}
-    commands = {
-        name: command.replace("python -m demo.launch", launcher)
-        for name, command in parse_procfile(procfile.read_text(encoding="utf-8")).processes.items()
-    }
+    commands = {name: command.replace("python -m demo.launch", launcher) for name, command in processes.items()}
     if code := supervise(commands, variables, foreground="demo"):
         sys.exit(code)
     click.echo("\nStopped. The same command continues with the same data. `rm -r data` deletes it.")

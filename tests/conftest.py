@@ -63,6 +63,7 @@ pytest.register_assert_rewrite(
 
 # Files that take over about 20 s. Parallel runs start them first, so that the workers finish at about the same time.
 _SLOWEST_FILES = (
+    "test_installation.py",
     "test_shop_with_cut_off_machine.py",
     "test_in_chromium.py",
     "test_concurrent_edits.py",

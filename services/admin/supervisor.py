@@ -9,11 +9,12 @@ from __future__ import annotations
 
 import os
 import signal
+import socket
 import subprocess
 import sys
 import time
 from collections import deque
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from pathlib import Path
 from threading import Thread
@@ -91,6 +92,14 @@ class _Process:
         if self.log and self.log.exists() and self.log.stat().st_size >= threshold_bytes:
             self.log.chmod(0o600)
             self.log.replace(f"{self.log}.1")
+
+
+def exit_if_ports_in_use(ports: Iterable[int]) -> None:
+    """Exit before anything starts, so that no process sends its access key to another shop or rotates its logs."""
+    for port in ports:
+        with socket.socket() as probe:
+            if probe.connect_ex(("127.0.0.1", port)) == 0:
+                sys.exit(f"Port {port} is in use. Stop the shop or other program that listens there, and try again.")
 
 
 def process_environment(variables: Mapping[str, str]) -> dict[str, str]:

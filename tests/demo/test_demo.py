@@ -7,6 +7,7 @@ import re
 import secrets
 import shutil
 import signal
+import socket
 import sys
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, chdir
@@ -202,6 +203,14 @@ async def test_first_process_to_exit_is_reported_with_its_log_tail(tmp_path: Pat
     assert "data/logs/users.log" in message
     assert "\n20\nError: 127.0.0.1:8001 is in use\n" in message
     assert "\n10\n" not in message
+
+
+async def test_port_in_use_is_reported_before_anything_starts(tmp_path: Path) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        port = server.getsockname()[1]
+        async with running_procfile(tmp_path, f"demo: true --port {port}\n") as process:
+            assert (await process.communicate())[1].decode().startswith(f"Port {port} is in use")
+    assert not (tmp_path / "data").exists()
 
 
 @pytest.mark.slow

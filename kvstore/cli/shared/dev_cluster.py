@@ -46,7 +46,7 @@ class DevCluster(Struct, frozen=True):
         if self.is_fixed:
             raise Refused(
                 "this is the store of a shop, which runs on exactly one node; nothing was changed. To move it to "
-                "three machines, see docs/operate/deploy-systemd.md",
+                "three machines, see `kvstore docs operate/deploy-systemd`",
                 code="members_fixed",
             )
 

@@ -6,7 +6,6 @@ import asyncio
 import os
 import re
 import shlex
-import socket
 import sys
 from collections.abc import Mapping
 from pathlib import Path
@@ -43,7 +42,7 @@ from services.admin.own_shop.layout import (
 from services.admin.own_shop.moving import adopt, lock_and_record_origin, only_copy_option, require_not_retired
 from services.admin.own_shop.sizing import node_variables
 from services.admin.permissions import SHOP_BACKUP
-from services.admin.supervisor import supervise
+from services.admin.supervisor import exit_if_ports_in_use, supervise
 from services.contracts.email_addresses import email_or_none
 from services.orders.providers.loading import BUILT_IN, load_providers
 from services.shared.http.client_addresses import Proxies
@@ -115,10 +114,7 @@ def main(email: str, directory: Path, port: int, store_port: int, only_copy: boo
 
 
 def check_ports(port: int, store_port: int) -> None:
-    for required_port in (*range(port, port + 3), store_port, store_port + CLIENT_PORT_OFFSET):
-        with socket.socket() as probe:
-            if probe.connect_ex(("127.0.0.1", required_port)) == 0:
-                sys.exit(f"Port {required_port} is in use. If another shop is running, stop it first.")
+    exit_if_ports_in_use([*range(port, port + 3), store_port, store_port + CLIENT_PORT_OFFSET])
 
 
 def load_settings() -> dict[str, str]:
