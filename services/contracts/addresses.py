@@ -70,15 +70,15 @@ class PostalAddress(Struct, frozen=True):
 
 class AddressInput(RequestBody, frozen=True):
     name: Annotated[Name, Meta(examples=["Ada"])]
-    line1: Annotated[Name, Meta(examples=["12 Bell Yard"])]
-    city: Annotated[Name, Meta(examples=["London"])]
+    line1: Annotated[Name, Meta(examples=["Ring 1"])]
+    city: Annotated[Name, Meta(examples=["Ulm"])]
     country: Annotated[
         str,
         Meta(
             pattern=r"\A[A-Z]{2}\Z",
             description="Two-letter country code (ISO 3166-1). A delivery address in a region that has its own code "
             "is stored and priced with that code: US with the state PR becomes PR.",
-            examples=["GB"],
+            examples=["DE"],
             extra_json_schema={"enum": sorted(COUNTRIES)},
         ),
     ]
@@ -89,7 +89,7 @@ class AddressInput(RequestBody, frozen=True):
             max_length=_POSTAL_CODE_CHARS_MAX,
             pattern=_OPTIONAL_TEXT_PATTERN,
             description="Any common format is accepted. Required in countries whose postal service needs it.",
-            examples=["WC2A 2JR"],
+            examples=["89073"],
         ),
     ] = ""
     region: Annotated[_OptionalText, Meta(description="The state or province. Required in some countries.")] = ""
@@ -100,7 +100,7 @@ class AddressInput(RequestBody, frozen=True):
             pattern=_OPTIONAL_TEXT_PATTERN,
             description="Any common format is accepted. The country code defaults to that of the address. Required "
             "for delivery in China.",
-            examples=["+44 20 7946 0018"],
+            examples=["+49 30 23125000"],
         ),
     ] = ""
     district: Annotated[_OptionalText, Meta(description="The city district or county, as used in China.")] = ""

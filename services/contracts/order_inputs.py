@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Annotated
+from typing import Annotated, Any, ClassVar
 
 from msgspec import Meta
 
@@ -36,6 +36,8 @@ class PaymentInput(RequestBody, frozen=True):
     `provider` is one of those listed by `GET /v1/payment-methods`, and defaults to the shop's first provider. `token`
     is the card token that the browser obtained from the provider. Send it only for the `token` flow.
     """
+
+    schema_extra: ClassVar[dict[str, Any]] = {"examples": [{"token": "tok_ok"}]}
 
     provider: Annotated[str, Meta(max_length=40, examples=[""])] = ""
     token: Annotated[str, Meta(max_length=200, pattern=r"\A[!-~]*\Z", examples=["tok_ok"])] = ""

@@ -64,8 +64,8 @@ def create_app(
         admission=UserAdmission(),
     )
     api.add(AccountApi(service), tag="Accounts")
-    api.add(MyAccountApi(service), tag="Your account")
     api.add(SessionsApi(service), tag="Sessions")
+    api.add(MyAccountApi(service), tag="Your account")
     api.add(SecondFactorApi(service), tag="Second factor")
     api.add(RecoveryApi(service), tag="Recovery by email")
     api.add(credit := CreditApi(service, settings.credit_secrets), tag="Store credit")
@@ -75,7 +75,7 @@ def create_app(
     api.add(AlarmEndpoints(store, Service.USERS), tag="Administration")
     api.add(UpgradeEndpoints(store, MIGRATIONS), tag="Administration")
     add_event_endpoints(api, store, service.delivery, USER_TYPES, service.tokens, Streams())
-    app = create_api_app(store, api, access_log)
+    app = create_api_app(store, api, access_log, settings.orders_url)
     add_uptime_route(app, partial(find_outage, store, Service.USERS))
     app[CERTIFICATES] = OwnCertificates(store, "users")
     app[GATE] = Gate(SLOTS, app[METRICS].registry)

@@ -34,6 +34,7 @@ DEPTH_MAX: Final = 10  # of categories; Shopify's taxonomy is 8 levels deep
 PRICE_MAX: Final = 10**12  # minor units: ten billion euros
 QUANTITY_MAX: Final = 1_000_000  # per variant in a cart or order
 IMAGE_BYTES_MAX: Final = 16 * 1024 * 1024  # per upload; a 26-megapixel camera photo takes 10 to 15 MB
+EXAMPLE_SKU: Final = "TAB-Z3-00077"  # a well-stocked product of the generated test data
 
 Sku = Annotated[
     str,
@@ -42,7 +43,7 @@ Sku = Annotated[
         pattern=SKU_PATTERN,
         description=f"Up to {SKU_CHARS_MAX} printable characters and {SKU_BYTES_MAX} bytes of UTF-8, without leading "
         "or trailing whitespace.",
-        examples=["mug-blue"],
+        examples=[EXAMPLE_SKU],
     ),
 ]
 

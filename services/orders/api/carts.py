@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 from functools import partial
-from typing import Annotated, ClassVar, Final
+from typing import Annotated, Any, ClassVar, Final
 
 from aiohttp import web
 from msgspec import Meta
 
 import kvstore
 from services.contracts.carts import CartBody, CartItemBody, QuoteBody
-from services.contracts.catalogue.products import QUANTITY_MAX, Sku
+from services.contracts.catalogue.products import EXAMPLE_SKU, QUANTITY_MAX, Sku
 from services.contracts.order_inputs import LineItemInput
 from services.contracts.orders import LINES_BYTES_MAX, LINES_MAX, SHORT_ORDER_LINES_MAX, LineItem, merge_lines
 from services.orders.api.prices_and_coupons import Country
@@ -37,6 +37,10 @@ _LINE_PROBLEMS: Final = (
 class QuoteInput(RequestBody, frozen=True):
     """The items to price. SKUs are case-sensitive, and quantities of the same SKU are summed. `country` defaults to the
     shop's home country."""
+
+    schema_extra: ClassVar[dict[str, Any]] = {
+        "examples": [{"lines": [{"sku": EXAMPLE_SKU, "quantity": 1}], "country": "DE", "coupon": "WELCOME10"}]
+    }
 
     lines: Annotated[tuple[LineItemInput, ...], Meta(min_length=1, max_length=SHORT_ORDER_LINES_MAX)]
     country: Country | None = None

@@ -70,7 +70,7 @@ from services.shared.store.records import encode
 # request's job may have backed off or been dead-lettered, so it triggers a lookup.
 _ECHO_AGE_MAX_MS: Final = 30_000
 
-Number = Annotated[int, Meta(ge=1, le=999_999)]
+Number = Annotated[int, Meta(ge=1, le=999_999, examples=[1])]
 Amount = Annotated[int, Meta(ge=1, le=AMOUNT_MAX)]
 
 

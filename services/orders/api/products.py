@@ -74,6 +74,8 @@ _CACHE_FOREVER: Final = "public, max-age=31536000, immutable"  # one year
 _WRITE_PROBLEMS: Final = ("sku_taken", "handle_taken", "product_too_large", "invalid_release", "unusable_value")
 _CATEGORY_PROBLEMS: Final = ("category_taken", "too_many_categories")
 
+_ExistingHandle = Annotated[Handle, Meta(examples=["ofelia-dover-cake-stand-z3-77"])]  # the handle of `EXAMPLE_SKU`
+
 
 class SkuInput(RequestBody, frozen=True):
     """A product without options. `category` is a category name, and is created if necessary. Setting `is_active` to
@@ -140,7 +142,7 @@ class ProductApi:
         return await self._response(call, await self._catalogue.product(id), str(id))
 
     @get("/v1/catalogue/handles/{handle}", {200: ProductBody}, allows_stale=True)
-    async def find_product(self, call: Call, handle: Handle) -> web.Response:
+    async def find_product(self, call: Call, handle: _ExistingHandle) -> web.Response:
         """Read a product by its handle
 
         Previous handles work too, unless another product has reused them. The response contains the current handle.

@@ -9,7 +9,7 @@ from aiohttp import web
 from msgspec import Meta, Struct
 from msgspec.structs import replace
 
-from services.contracts.catalogue.products import AdjustmentBody, AvailabilityBody, Sku
+from services.contracts.catalogue.products import EXAMPLE_SKU, AdjustmentBody, AvailabilityBody, Sku
 from services.orders.api.products import is_from_staff
 from services.orders.catalogue.catalogue import Catalogue, StockLevel, product_not_found
 from services.orders.catalogue.stock_counts import (
@@ -54,7 +54,7 @@ class StockQuery(Query, frozen=True):
             pattern=rf"\A([^,]{{1,300}}(,[^,]{{1,300}}){{0,{SKUS_MAX - 1}}})?\Z",
             description=f"A comma-separated list of at most {SKUS_MAX} case-sensitive SKUs. Within a SKU, escape a "
             "comma as `%2C` and a percent sign as `%25` before URL-encoding the whole value.",
-            examples=["mug-blue,tray"],
+            examples=[EXAMPLE_SKU],
         ),
     ]
 

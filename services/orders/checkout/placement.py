@@ -44,7 +44,7 @@ from msgspec.structs import asdict, replace
 
 import kvstore
 from services.contracts.addresses import AddressInput, PostalAddress, validate_address
-from services.contracts.catalogue.products import ITEM_NAME_CHARS_MAX
+from services.contracts.catalogue.products import EXAMPLE_SKU, ITEM_NAME_CHARS_MAX
 from services.contracts.currencies import format_amount
 from services.contracts.email_addresses import EMAIL_BYTES_MAX, EMAIL_SCHEMA, clean_email
 from services.contracts.metadata import Metadata, merge_metadata
@@ -162,7 +162,7 @@ class OrderInput(RequestBody, frozen=True):
         "oneOf": [{"required": ["lines"]}, {"required": ["cart_id"]}],
         "dependentRequired": {"cart_version": ["cart_id"]}
         | {field: ["ship_to"] for field in ("contact", "bill_to", "note")},
-        "examples": [{"lines": [{"sku": "mug-blue", "quantity": 1}]}],
+        "examples": [{"lines": [{"sku": EXAMPLE_SKU, "quantity": 1}]}],
     }
 
     lines: Annotated[tuple[OrderLineInput, ...], Meta(min_length=1, max_length=LINES_MAX)] | UnsetType = UNSET
@@ -187,6 +187,13 @@ class GuestOrderInput(OrderInput, frozen=True):
     schema_extra: ClassVar[dict[str, Any]] = {
         "required": ["lines", "ship_to", "contact"],
         "not": {"anyOf": [{"required": ["cart_id"]}, {"required": ["cart_version"]}]},
+        "examples": [
+            {
+                "lines": [{"sku": EXAMPLE_SKU, "quantity": 1}],
+                "ship_to": {"name": "Ada", "line1": "Ring 1", "postal_code": "89073", "city": "Ulm", "country": "DE"},
+                "contact": {"email": "ada@example.com"},
+            }
+        ],
     }
 
     lines: Annotated[tuple[OrderLineInput, ...], Meta(min_length=1, max_length=SHORT_ORDER_LINES_MAX)] | UnsetType = (

@@ -1,4 +1,4 @@
-"""Swagger UI for the service's `/openapi.json`, served at `/docs`.
+"""Swagger UI for the service's `/openapi.json`, served at `/docs` and configured by `docs_page.js`.
 
 Links are relative, because a proxy may mount the service under a prefix such as `/api/orders`.
 """
@@ -6,12 +6,15 @@ Links are relative, because a proxy may mount the service under a prefix such as
 from __future__ import annotations
 
 import html
+import re
 from collections.abc import Iterable
 from importlib import resources
 from typing import Final
 
-from aiohttp import web
+from aiohttp import hdrs, web
 
+from services.shared.api.endpoints import Api
+from services.shared.auth.tokens import Audience
 from services.shared.problems import Problem
 
 _CONTENT_TYPES: Final = {
@@ -25,18 +28,7 @@ _CONTENT_SECURITY_POLICY: Final = (
     # These directives do not fall back to `default-src`.
     "; frame-ancestors 'none'; base-uri 'none'; form-action 'none'"
 )
-_INIT_SCRIPT: Final = """
-window.onload = () => SwaggerUIBundle({
-  url: new URL("openapi.json", location).href,
-  dom_id: "#page",
-  deepLinking: true,
-  defaultModelsExpandDepth: 0,
-  displayRequestDuration: true,
-  persistAuthorization: true,
-  tryItOutEnabled: true,
-  validatorUrl: null,
-});
-"""
+_LOCAL_ADDRESS: Final = re.compile(r"(?:http://)?(?:127\.0\.0\.1|localhost):([0-9]+)/?")
 _PAGE: Final = """<!doctype html>
 <html lang="en">
 <head>
@@ -45,8 +37,13 @@ _PAGE: Final = """<!doctype html>
 <title>{title}</title>
 <link rel="stylesheet" href="docs/swagger-ui.css">
 <link rel="icon" type="image/png" href="docs/favicon-32x32.png">
+<style>
+nav, .swagger-ui input[type=search] {{ display: block; width: calc(100% - 40px); max-width: 1420px; margin: 20px auto }}
+nav {{ font-family: sans-serif }}
+</style>
 </head>
-<body>
+<body data-own="{own}" data-other="{other}" data-local-port="{local_port}">
+<nav><a id="other" target="{other}" hidden>Open the {other_name} service's API</a></nav>
 <div id="page"></div>
 <script src="docs/swagger-ui-bundle.js"></script>
 <script src="docs/start.js"></script>
@@ -55,13 +52,24 @@ _PAGE: Final = """<!doctype html>
 """
 
 
-def routes(title: str) -> Iterable[web.RouteDef]:
-    page = _PAGE.format(title=html.escape(title)).encode()
-    files: dict[str, bytes] = {"start.js": _INIT_SCRIPT.encode()}  # the other files are loaded on first request
+def routes(api: Api, other_url: str) -> Iterable[web.RouteDef]:
+    """Return the page's routes. `other_url` is the other service's internal URL, which only local visitors learn."""
+    own, other = ("users", "orders") if api.audience is Audience.USERS else ("orders", "users")
+    other_address = _LOCAL_ADDRESS.fullmatch(other_url)
+    # The other files are loaded on first request.
+    files = {"start.js": resources.files("services.shared.api").joinpath("docs_page.js").read_bytes()}
 
     async def serve_page(request: web.Request) -> web.Response:
+        is_local = _LOCAL_ADDRESS.fullmatch(request.host) and hdrs.X_FORWARDED_FOR not in request.headers
+        page = _PAGE.format(
+            title=html.escape(api.title),
+            own=own,
+            other=other,
+            other_name=other.removesuffix("s"),
+            local_port=other_address[1] if other_address and is_local else "",
+        )
         headers = {"Content-Security-Policy": _CONTENT_SECURITY_POLICY}
-        return web.Response(body=page, content_type="text/html", charset="utf-8", headers=headers)
+        return web.Response(text=page, content_type="text/html", headers=headers)
 
     async def serve_file(request: web.Request) -> web.Response:
         name = request.match_info["name"]

@@ -21,6 +21,7 @@ from services.shared.api.etags import IF_MATCH_PATTERN
 from services.shared.api.openapi_links import response_links
 from services.shared.api.uploads import OCTET_STREAM, Media
 from services.shared.auth.tokens import RECENT_SIGN_IN_S, Audience
+from services.shared.http.bodies import PRINTABLE
 from services.shared.problems import PROBLEMS, ProblemBody
 from services.shared.store.records import STALENESS_MAX_S, encode
 
@@ -33,9 +34,13 @@ _API_KEY_SCHEME: Final = {"type": "http", "scheme": "bearer", "description": "Th
 # Shown at the top of /docs. Assumes no prior knowledge.
 _INTRODUCTION: Final = """
 
+**Try it.** Under *Start here* on the user service's page, execute *Register an account* and *Sign in*. Follow the link
+at the top to the order service, and execute *Place an order* and *Read an order's total*. The pages fill in the tokens
+and the order's id. The example orders a product of the test data, so in your own shop, change its `sku`.
+
 **Sign in.** `POST /v1/sessions` on the user service returns two ten-minute tokens and a refresh token. The
 `account_token` is for the user service, and the `access_token` is for all others. Send the token as
-`Authorization: Bearer …`. To use it on this page, press *Authorize* and paste it.
+`Authorization: Bearer …`. To use a token from elsewhere on this page, press *Authorize* and paste it.
 
 **Errors** are `application/problem+json` (RFC 9457). `code` is a stable identifier and `detail` is human-readable.
 `errors` lists invalid body or query fields. If `retryable` is true, the same request may succeed later.
@@ -43,7 +48,7 @@ Quote `request_id` when asking for help, because it identifies the request in th
 
 **Retries.** Some requests need an `Idempotency-Key`. Send a new random value with each new request. If you get no
 response, retry the request with the same key. The service executes it only once, and replays its response with
-`Idempotent-Replayed: true`.
+`Idempotent-Replayed: true`. This page generates the key, and reuses it for an identical request until you reload.
 
 **Updates.** Reading a record returns an `ETag`. Send it as `If-Match` when you update the record. If
 the record has changed in the meantime, the request fails with 412. A write that does not list the header
@@ -172,6 +177,8 @@ def _make_portable(schema: Any) -> Any:
     for key, convert in (("pattern", _to_ecma_pattern), ("description", inspect.cleandoc)):
         if isinstance(portable.get(key), str):  # otherwise it is a property with this name
             portable[key] = convert(portable[key])
+    if schema.get("pattern") == PRINTABLE:
+        portable.setdefault("examples", ["Some text"])  # otherwise Swagger UI generates gibberish from the pattern
     if portable.get("type") == "object" and "properties" not in portable:
         portable.setdefault("additionalProperties", True)  # otherwise openapi-typescript allows no properties
     return portable
@@ -245,6 +252,10 @@ def _parameters(endpoint: Endpoint, schemas: _Schemas) -> list[dict[str, Any]]:
             }
             for name, schema in fields.items()
         ]
+    if endpoint.access in (Access.ANYONE, Access.SIGNED_IN):  # staff must name the record that they change
+        for parameter in parameters:
+            if parameter["required"] and "examples" in parameter["schema"]:
+                parameter["example"] = parameter["schema"]["examples"][0]  # Swagger UI prefills only this
     if endpoint.idempotent:
         min_length = SHARED_KEY_CHARS_MIN if endpoint.access is Access.ANYONE else 1
         parameters.append(
@@ -259,6 +270,8 @@ def _parameters(endpoint: Endpoint, schemas: _Schemas) -> list[dict[str, Any]]:
                     "maxLength": 255,
                     "pattern": f"^[!-~]{{{min_length},255}}$",
                 },
+                # Anonymous callers share their keys, so a published one would let them read each other's responses.
+                **({} if endpoint.access is Access.ANYONE else {"example": "replace-with-a-random-value"}),
             }
         )
     if endpoint.condition is not Condition.NONE:

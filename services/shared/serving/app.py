@@ -92,8 +92,10 @@ def create_public_app(
     return app
 
 
-def create_api_app(store: kvstore.Client, api: Api, access_log: AccessLog | None = None) -> web.Application:
-    """Create a public application that serves `api`. The caller closes the store and log."""
+def create_api_app(
+    store: kvstore.Client, api: Api, access_log: AccessLog | None = None, other_url: str = ""
+) -> web.Application:
+    """Create a public application for `api`. `other_url` is the other service. The caller closes the store and log."""
     tracing.trace_store(store)
     app = create_public_app(store, access_log)
     openapi = encoded_document(api)
@@ -101,7 +103,7 @@ def create_api_app(store: kvstore.Client, api: Api, access_log: AccessLog | None
     async def read_openapi(request: web.Request) -> web.Response:
         return json_response(openapi)
 
-    app.add_routes([web.get("/openapi.json", read_openapi), *docs_page.routes(api.title)])
+    app.add_routes([web.get("/openapi.json", read_openapi), *docs_page.routes(api, other_url)])
     add_admitted_routes(app, api.routes(), api.admit)
     return app
 

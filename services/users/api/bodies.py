@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Annotated, Any, ClassVar
+from typing import Annotated, Any, ClassVar, Final
 
 from msgspec import Meta, Struct, field
 
@@ -16,23 +16,26 @@ from services.users.authentication.passwords import PASSWORD_CHARS_MAX, PASSWORD
 from services.users.authentication.sessions import REFRESH_TOKEN_CHARS_MAX
 from services.users.email_jobs import TOKEN_CHARS_MAX
 
+_EXAMPLE_EMAIL: Final = "ada@example.com"
+_EXAMPLE_PASSWORD: Final = "correct horse battery staple"  # noqa: S105
+
 # An approximation for the OpenAPI document. `clean_email` does the real validation.
-Email = Annotated[str, Meta(min_length=3, max_length=254, examples=["ada@example.com"], extra_json_schema=EMAIL_SCHEMA)]
+Email = Annotated[str, Meta(min_length=3, max_length=254, examples=[_EXAMPLE_EMAIL], extra_json_schema=EMAIL_SCHEMA)]
 NewPassword = Annotated[
     str,
     Meta(
         min_length=PASSWORD_CHARS_MIN,
         max_length=PASSWORD_CHARS_MAX,
         description="Easily guessed passwords, such as `Password1!` or the email itself, are rejected.",
-        examples=["correct horse battery staple"],
+        examples=[_EXAMPLE_PASSWORD],
     ),
 ]
 # The rules for new passwords do not apply here. A password that breaks them is incorrect, not malformed.
-SubmittedPassword = Annotated[str, Meta(max_length=1000, examples=["correct horse battery staple"])]
+SubmittedPassword = Annotated[str, Meta(max_length=1000, examples=[_EXAMPLE_PASSWORD])]
 Code = Annotated[
     str, Meta(max_length=40, description="A code from your authenticator app, or a recovery code.", examples=["123456"])
 ]
-SubmittedEmail = Annotated[str, Meta(max_length=1000, examples=["ada@example.com"])]
+SubmittedEmail = Annotated[str, Meta(max_length=1000, examples=[_EXAMPLE_EMAIL])]
 PersonName = Annotated[Name, Meta(examples=["Ada"])]
 Age = Annotated[int, Meta(ge=0, le=150, description="Informational only. 0 if unknown.", examples=[36])]
 Language = Annotated[
@@ -50,6 +53,8 @@ class Registration(RequestBody, frozen=True):
 
 
 class Credentials(RequestBody, frozen=True):
+    schema_extra: ClassVar[dict[str, Any]] = {"examples": [{"email": _EXAMPLE_EMAIL, "password": _EXAMPLE_PASSWORD}]}
+
     email: SubmittedEmail
     password: SubmittedPassword
     code: Code | None = None

@@ -24,6 +24,7 @@ from demo.sandbox.adapter import SandboxProvider
 from demo.sandbox.process import sandbox
 from demo.seed.drawings import image_for
 from services.admin.audit.run import Report, audit
+from services.contracts.catalogue.products import EXAMPLE_SKU
 from services.orders.app import Settings as OrdersSettings
 from services.orders.app import create_app as create_orders
 from services.orders.jobs import OrderJobs
@@ -51,7 +52,7 @@ CALLERS: Final = ("nobody", *SCOPES, *(role.value for role in Role))
 # These match the OpenAPI examples, so that requests generated from them hit existing records.
 _EMAIL: Final = "ada@example.com"
 _PASSWORD: Final = "correct horse battery staple"
-_SKUS: Final = ("mug-blue", "0", "A")
+_SKUS: Final = (EXAMPLE_SKU, "0", "A")
 _ADDRESS: Final = {"name": "Ada", "line1": "1 Street", "postal_code": "12345", "city": "Town", "country": "DE"}
 _REQUEST_COUNT_PATTERN: Final = re.compile(
     r'http_request_seconds_count\{method="(.+)",path="(.+)",status="(\d+)"\} (\d+)'
@@ -195,7 +196,7 @@ class FuzzedShop:
 
     async def _create_order(self, session: aiohttp.ClientSession, state: int) -> int:
         """Create an order in `state`: 0 placed, 1 paid, 2 shipped, 3 delivered, 4 return requested or 5 approved."""
-        lines = [{"sku": "mug-blue", "quantity": 5}]
+        lines = [{"sku": EXAMPLE_SKU, "quantity": 5}]
         placed = await self._post(session, "customer", "/v1/orders", lines=lines, ship_to=_ADDRESS)
         order_path = f"/v1/orders/{placed['id']}"
         if state >= 1:
