@@ -124,17 +124,22 @@ async def execute(step: Locator) -> Response:
     return await response.value
 
 
+@pytest.mark.slow
 @needs_chromium
 async def test_newcomer_orders_without_copying_anything(demo_shop: Shop, page: Page) -> None:
-    await page.goto(str(demo_shop.users.make_url("/docs")))
+    orders_page = page
+    await orders_page.goto(str(demo_shop.orders.make_url("/docs")))
+    read_total = await open_step(orders_page, "read_order_total")
+    await read_total.get_by_placeholder("id", exact=True).fill("1")  # a guess, before there is any order
+    async with orders_page.expect_popup() as popup:
+        await orders_page.get_by_role("link", name="Open the user service's API").click()
+    page = await popup.value
     registration = await execute(await open_step(page, "register"))
     published = await (await demo_shop.users.get("/openapi.json")).text()
     assert registration.request.post_data_json["password"] not in published
     assert (await execute(await open_step(page, "sign_in"))).status == 201
 
-    async with page.expect_popup() as popup:
-        await page.get_by_role("link", name="Open the order service's API").click()
-    page = await popup.value
+    page = orders_page
     await expect(page.locator(".auth-wrapper .authorize.locked")).to_be_visible()
     place_order = await open_step(page, "place_order")
     first, repeated = [await (await execute(place_order)).json() for _ in range(2)]
@@ -142,16 +147,17 @@ async def test_newcomer_orders_without_copying_anything(demo_shop: Shop, page: P
     await editor.fill((await editor.input_value()).replace('"quantity": 1', '"quantity": 2'))
     changed = await (await execute(place_order)).json()
     assert first["id"] == repeated["id"] != changed["id"]
-    assert (await (await execute(await open_step(page, "read_order_total"))).json())["id"] == changed["id"]
+    assert (await (await execute(read_total)).json())["id"] == changed["id"]
 
-    for query, path in (("GUEST-orders", "/v1/guest-orders"), ("price without cart", "/v1/quote")):
-        await page.get_by_role("searchbox").fill(query)
-        await expect(page.locator(".opblock-summary-path")).to_have_text([path])
     await page.evaluate("void resolve(spec)")  # the page's resolver cannot handle a recursive schema
+
+    async with page.expect_navigation():
+        await (await popup.value).get_by_role("link", name="Open the order service's API").click()
+    await expect(page.locator(".auth-wrapper .authorize.locked")).to_be_visible()
 
 
 @needs_chromium
-async def test_links_work_behind_the_shipped_proxies(shop: Shop, page: Page) -> None:
+async def test_links_and_search_work_behind_a_proxy(shop: Shop, page: Page) -> None:
     async def proxy(route: Route) -> None:
         path = re.sub(r"https://[^/]+(/api/users)?", "", route.request.url)
         response = await shop.users.get(path, headers={"X-Forwarded-For": "203.0.113.7"})
@@ -164,6 +170,13 @@ async def test_links_work_behind_the_shipped_proxies(shop: Shop, page: Page) -> 
     ):
         await page.goto(url)
         await expect(page.locator("nav a")).to_have_attribute("href", other_url)
+    paths = page.locator(".opblock-summary-path")
+    await expect(paths).to_have_text(["/v1/users", "/v1/sessions", "/user/{id}"])
+    for query, path in (("JWKS.json", "/.well-known/jwks.json"), ("unblock an Account", "/v1/users/{id}/block")):
+        await page.get_by_role("searchbox").fill(query)
+        await expect(paths).to_have_text([path])
+    await page.get_by_role("searchbox").fill("(")
+    await expect(page.locator(".opblock-tag")).to_have_text(["No matches"])
     await page.goto("https://accounts.example/docs#/Sessions/sign_in")
     await expect(page.locator("#operations-Sessions-sign_in textarea")).to_be_visible()
     await expect(page.locator("nav a")).to_be_hidden()

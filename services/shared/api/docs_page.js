@@ -6,6 +6,8 @@ const FIRST_STEPS = ["register", "sign_in", "read_user", "place_order", "read_or
 
 const lookUp = (path) => path.reduce((node, name) => node?.[name], spec);
 const randomHex = () => crypto.getRandomValues(new BigUint64Array(2)).reduce((hex, n) => hex + n.toString(16), "");
+const authorize = (value) =>
+  ui.authActions.authorize({ token: { value, schema: ui.specSelectors.securityDefinitions().get("token") } });
 
 // Return the other service's page in the layouts of deploy/ and of a local shop, or null in any other.
 function findOtherPage() {
@@ -25,10 +27,14 @@ const greetOtherTab = () => otherPage && otherTab?.postMessage({ from: own, acce
 addEventListener("message", ({ origin, source, data }) => {
   if (origin !== otherPage?.origin || data?.from !== other) return;
   otherTab = source;
-  if (data.accessToken) ui.preauthorizeApiKey("token", data.accessToken);
+  if (data.accessToken) authorize(data.accessToken);
   else if (accessToken) greetOtherTab();
 });
-if (otherPage) Object.assign(document.getElementById("other"), { href: otherPage, hidden: false });
+function openOtherTab(event) {
+  event.preventDefault();
+  open(otherPage, other); // unlike a link, this also sets `opener` in a tab that is already open
+}
+if (otherPage) Object.assign(document.links[0], { href: otherPage, hidden: false, onclick: openOtherTab });
 window.name = own;
 
 // Replace the placeholder key with a random one, which is repeated only for an identical request.
@@ -65,17 +71,20 @@ function resolve(node) {
   return Object.fromEntries(Object.entries(fields).map(([name, value]) => [name, resolve(value)]));
 }
 
-// Use the tokens of a new session, and fill in a new record's id wherever the document links to it.
+// Use the tokens of a new session, and fill in a new record's id wherever it is needed.
 function useResponse(path, method, { status, body }) {
   if (body?.account_token) {
-    ui.preauthorizeApiKey("token", body.account_token);
+    authorize(body.account_token);
     accessToken = body.access_token;
     greetOtherTab();
   }
-  const links = lookUp(["paths", path, method, "responses", status, "links"]);
+  if (status !== 201 || !body?.id) return;
+  const { links = {} } = spec.paths[path][method].responses[status];
   for (const entry of ui.specSelectors.operations()) {
-    if (links?.[entry.getIn(["operation", "operationId"])]?.parameters.id === "$response.body#/id") {
-      ui.specActions.changeParam([entry.get("path"), entry.get("method")], "id", "path", `${body.id}`);
+    const { operationId, parameters } = entry.get("operation").toObject();
+    if (links[operationId]?.parameters.id === "$response.body#/id" || entry.get("path").startsWith(`${path}/{id}`)) {
+      const parameter = parameters.find((candidate) => candidate.get("name") === "id");
+      ui.specActions.changeParamByIdentity([entry.get("path"), entry.get("method")], parameter, `${body.id}`);
     }
   }
 }
@@ -92,13 +101,13 @@ function search(sections, query) {
     .filter((section) => section.get("operations").size);
 }
 
-function withFirstSection(sections, { Im, specSelectors }) {
+function firstSteps({ Im, specSelectors }) {
   const byId = specSelectors.operations().toMap().mapKeys((_, entry) => entry.getIn(["operation", "operationId"]));
-  const operations = Im.List(FIRST_STEPS.map((id) => byId.get(id)).filter(Boolean));
-  return Im.OrderedMap({ [FIRST_SECTION]: Im.Map({ operations }) }).concat(sections);
+  return Im.List(FIRST_STEPS.map((id) => byId.get(id)).filter(Boolean));
 }
 
 function plugin(system) {
+  const section = (name, operations) => system.Im.OrderedMap({ [name]: system.Im.Map({ operations }) });
   const isSearching = () => Boolean(system.layoutSelectors.currentFilter());
   return {
     fn: {
@@ -121,8 +130,10 @@ function plugin(system) {
       },
       spec: {
         wrapSelectors: {
-          taggedOperations: (original) => () =>
-            isSearching() ? original() : withFirstSection(original(), system),
+          taggedOperations: (original) => () => {
+            if (!isSearching()) return section(FIRST_SECTION, firstSteps(system)).concat(original());
+            return original().size ? original() : section("No matches", system.Im.List());
+          },
         },
         wrapActions: {
           setResponse: (original) => (...args) => {

@@ -43,7 +43,7 @@ nav {{ font-family: sans-serif }}
 </style>
 </head>
 <body data-own="{own}" data-other="{other}" data-local-port="{local_port}">
-<nav><a id="other" target="{other}" hidden>Open the {other_name} service's API</a></nav>
+<nav><a href="docs" hidden>Open the {other_name} service's API</a></nav>
 <div id="page"></div>
 <script src="docs/swagger-ui-bundle.js"></script>
 <script src="docs/start.js"></script>
