@@ -83,6 +83,7 @@ def test_packages_run_the_demo_and_a_shop_without_the_checkout(tmp_path: Path) -
     (home / "my-shop").mkdir(parents=True)
     (home / "my-shop/settings.env").write_text(_SETTINGS)
     (home / "products.csv").write_text(_PRODUCTS)
+    (home / "own_provider.py").write_text("from demo.sandbox.adapter import open_sandbox")
     for name in ("demo.py", "services.py"):
         (home / name).write_text("raise SystemExit('imported a file of the user')")
 
@@ -97,7 +98,7 @@ def test_packages_run_the_demo_and_a_shop_without_the_checkout(tmp_path: Path) -
         assert f"{programs}/kvstore-shop start --email" in log
         run(shell, f". {programs}/activate", output)
         assert run(shell, "kvstore join --dev data && kvstore leave n1 --dev data", output).endswith("n2, n3, n4\n")
-        assert "no violations" in run(shell, "kvstore-shop audit", output)
+        assert "no violations" in run(shell, "kvstore-shop audit --provider own_provider:open_sandbox", output)
         run(shell, "kill $pid; wait", output)
 
         start(shell, "kvstore-shop start --email ada@example.com", "Your shop is running", output)

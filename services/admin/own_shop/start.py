@@ -18,7 +18,7 @@ import click
 import kvstore
 from kvstore.unstable import make_private_directory, private_opener
 from services.admin.check_overlay import validate_overlay
-from services.admin.own_shop.advice import format_option
+from services.admin.own_shop.advice import format_command, format_option
 from services.admin.own_shop.archive import ERASURES, ensure_keys
 from services.admin.own_shop.backup import require_disk
 from services.admin.own_shop.comparison import is_hanging
@@ -55,6 +55,8 @@ from services.shared.serving.serve import CannotServe, is_loopback
 from services.shared.time_zone import shop_zone
 from services.shared.transfer_image import transfer_image_url
 
+_PORT: Final = 8000
+_STORE_PORT: Final = 7411
 _WELCOME_PROCESS: Final = "welcome"
 _ROLLBACK_PROCESS: Final = "rollback-check"
 
@@ -63,10 +65,10 @@ _ROLLBACK_PROCESS: Final = "rollback-check"
 @click.option("--email", default="", help="The first admin's email address. Required only on the first run.")
 @click.option("--directory", type=Path, default=DEFAULT_DIR, show_default=True)
 @click.option(
-    "--port", type=click.IntRange(1024, 65000), default=8000, show_default=True,
+    "--port", type=click.IntRange(1024, 65000), default=_PORT, show_default=True,
     help="The storefront's port. The services use the next two ports.",
 )  # fmt: skip
-@click.option("--store-port", type=click.IntRange(1024, 65000), default=7411, show_default=True)
+@click.option("--store-port", type=click.IntRange(1024, 65000), default=_STORE_PORT, show_default=True)
 @only_copy_option
 def main(email: str, directory: Path, port: int, store_port: int, only_copy: bool) -> None:
     """Run your own shop until you press Ctrl-C. The first run creates an empty shop."""
@@ -84,6 +86,12 @@ def main(email: str, directory: Path, port: int, store_port: int, only_copy: boo
             f"account: add {format_option('email', 'you@example.com')}"
         )
     check_ports(port, store_port)
+    resume_command = format_command(
+        "start",
+        directory.resolve(),
+        port=None if port == _PORT else port,
+        store_port=None if store_port == _STORE_PORT else store_port,
+    )
     try:
         make_private_directory(directory)
         os.chdir(directory)
@@ -110,7 +118,7 @@ def main(email: str, directory: Path, port: int, store_port: int, only_copy: boo
     variables = defaults | variables
     if code := supervise(processes, variables, _WELCOME_PROCESS, directory, auto_restart=True, gate=_ROLLBACK_PROCESS):
         sys.exit(code)
-    click.echo("\nStopped. Run the same command in this directory to resume with the same data.")
+    click.echo(f"\nStopped. Run `{resume_command}` to resume with the same data.")
 
 
 def check_ports(port: int, store_port: int) -> None:

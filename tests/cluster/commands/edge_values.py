@@ -147,7 +147,10 @@ def cases(url: str) -> Iterator[Case]:
     commands_by_path = dict(
         [*walk_commands(kvstore_command.cli, "kvstore"), *walk_commands(services_command, "services")]
     )
-    commands_by_path |= {path: command for path, command in walk_commands(demo_command, "demo") if path[-1] != "run"}
+    # These would run a whole shop on fixed ports, or create one in whichever directory a value names.
+    whole_shop = [("services", name) for name in ("demo", "start", "restore", "move")]
+    commands_by_path = {path: command for path, command in commands_by_path.items() if path[:2] not in whole_shop}
+    commands_by_path |= {path: command for path, command in walk_commands(demo_command, "demo") if path != ("demo",)}
     uses_by_option: dict[object, list[tuple[tuple[str, ...], click.Parameter]]] = {}
     for path, command in commands_by_path.items():
         for param in command.params:

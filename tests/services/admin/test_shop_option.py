@@ -94,3 +94,15 @@ def test_root_is_rejected_in_a_users_shop(shop_dir: Path, command: click.Command
     with patch("os.geteuid", return_value=0):
         assert "without sudo" in CliRunner().invoke(command, arguments).output
     assert list(shop_dir.parent.iterdir()) == [shop_dir]
+
+
+@pytest.mark.parametrize("arguments", ["start --email ada@example.com", "restore --from a --keys b"])
+def test_directory_with_other_files_does_not_become_a_shop(tmp_path: Path, arguments: str) -> None:
+    (tmp_path / "thesis.txt").touch()
+    result = CliRunner().invoke(main, ["--shop", str(tmp_path), *arguments.split()])
+    assert f"{tmp_path} contains other files" in result.output
+    assert list(tmp_path.iterdir()) == [tmp_path / "thesis.txt"]
+
+
+def test_demo_does_not_run_in_a_shop(tmp_path: Path) -> None:
+    assert "cannot be used with --shop" in CliRunner().invoke(main, ["--shop", str(tmp_path), "demo"]).output
