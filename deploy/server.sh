@@ -35,7 +35,7 @@ is_runnable() {
 
 is_built() {
     test /opt/kvstore -ef /opt/shop-pages || return  # the first and last links that install.sh creates
-    for part in kvstore services deploy constraints.txt; do
+    for part in kvstore services deploy docs CHANGELOG.md constraints.txt; do
         diff -rq -x __pycache__ "$checkout/$part" "/opt/kvstore/$part" > /dev/null || return
     done
 }

@@ -26,7 +26,7 @@ def docs(page: str | None) -> None:
 
     \b
       kvstore docs
-      kvstore docs store/guide
+      kvstore docs store/guide | less
     """
     pages = find_pages()
     if page is None:
@@ -41,4 +41,4 @@ def docs(page: str | None) -> None:
     if len(matches) != 1:
         advice = f"Choose {' or '.join(matches)}" if matches else "Run `kvstore docs` to list the pages"
         raise click.BadParameter(f"{page!r} does not name one page. {advice}.", param_hint="PAGE")
-    click.echo_via_pager(pages[matches[0]].read_text(encoding="utf-8"))
+    echo(pages[matches[0]].read_text(encoding="utf-8").rstrip(), keep="\n\t")

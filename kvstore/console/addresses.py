@@ -1,6 +1,7 @@
 """Where the console looks for the nodes, whose addresses change as members join and leave.
 
-Nothing is sent to the address of a former member, because whoever listens there next would receive visitors' secrets.
+Nothing is sent to the address that a former member advertised, because whoever listens there next would receive
+visitors' secrets.
 """
 
 from __future__ import annotations

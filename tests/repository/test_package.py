@@ -8,10 +8,12 @@ import re
 import shutil
 import subprocess
 import sys
+import tarfile
 import tomllib
 import zipfile
 from collections.abc import Iterable
 from contextlib import chdir, redirect_stdout
+from email.message import Message
 from email.parser import Parser
 from importlib import metadata
 from itertools import chain
@@ -24,11 +26,12 @@ import kvstore
 from bench.rig.environment import ROOT
 from kvstore.raft.engine import PYSYNCOBJ_VERSION
 from tests.campaigns.oldest import lower_bounds
+from tests.campaigns.verify.history import git
 from tests.support.imports import imports, relative_path, sources, top_package
 from tests.support.skips import needs_git
 
 PYPROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())
-PROJECT, BACKEND = PYPROJECT["project"], PYPROJECT["build-system"]["build-backend"]
+PROJECT = PYPROJECT["project"]
 EXTRAS, GROUPS = PROJECT["optional-dependencies"], PYPROJECT["dependency-groups"]
 CLIENT_DEPENDENCIES = {"click", "msgspec"}
 DEBIAN_12_PYTHON = "3.11.2"
@@ -59,39 +62,50 @@ def package_names(requirements: Iterable[str]) -> set[str]:
     return {re.split(r"[^\w.-]", spec, maxsplit=1)[0].lower().replace("_", "-") for spec in requirements}
 
 
-def test_wheel_contains_only_kvstore(tmp_path: Path) -> None:
-    source = tmp_path / "source"
-    out = tmp_path / "out"
-    for name in ("kvstore", "services", "docs"):
-        shutil.copytree(ROOT / name, source / name, ignore=shutil.ignore_patterns("__pycache__"))
-    for name in ("pyproject.toml", "CHANGELOG.md", "LICENSE"):
-        shutil.copy(ROOT / name, source / name)
-    for stale_file in ("services/__init__.py", "kvstore/gone.py"):  # left over from an earlier build
-        path = source / "build" / "lib" / stale_file
-        path.parent.mkdir(parents=True)
+def source_files(*patterns: str) -> set[str]:
+    return set(git(ROOT, "ls-files", "--cached", "--others", "--exclude-standard", *patterns).splitlines())
+
+
+def build_wheel(project: str, tmp_path: Path) -> tuple[set[str], Message]:
+    """Build a wheel through its sdist, in a checkout where shops have left secrets. Return its files and metadata."""
+    checkout = tmp_path / "checkout"
+    directories = ("kvstore", "services", "demo", "docs", "deploy/kvstore-shop")
+    for name in directories:
+        shutil.copytree(ROOT / name, checkout / name, ignore=shutil.ignore_patterns("__pycache__"))
+    for name in ("pyproject.toml", "CHANGELOG.md", "LICENSE", "Procfile"):
+        shutil.copy(ROOT / name, checkout / name)
+    secrets = (".env", "data/secrets/KEY", "data/notes.txt", "my-shop/backup-keys", "my-shop/provider.py")
+    for path in (checkout / directory / name for directory in (".", *directories) for name in secrets):
+        path.parent.mkdir(parents=True, exist_ok=True)
         path.touch()
-    out.mkdir()
-    build = f"import {BACKEND}; {BACKEND}.build_wheel({str(out)!r})"
-    subprocess.run([sys.executable, "-c", build], cwd=source, check=True, capture_output=True)
-    (wheel,) = out.iterdir()
-    with zipfile.ZipFile(wheel) as archive:
-        names = archive.namelist()
-        info = Parser().parsestr(archive.read(next(name for name in names if name.endswith("/METADATA"))).decode())
-    assert {name.partition("/")[0] for name in names} == {
-        "kvstore",
-        "kvstore-manual",
-        f"kvstore_raft-{info['Version']}.dist-info",
-    }
+    command = [sys.executable, "-m", "build", "--no-isolation", f"--outdir={tmp_path}", project]
+    subprocess.run(command, cwd=checkout, check=True, capture_output=True)
+    with tarfile.open(next(tmp_path.glob("*.tar.gz"))) as sdist:
+        assert [name for name in sdist.getnames() if name.endswith(secrets)] == []
+    with zipfile.ZipFile(next(tmp_path.glob("*.whl"))) as wheel:
+        names = wheel.namelist()
+        info = Parser().parsestr(wheel.read(next(name for name in names if name.endswith("/METADATA"))).decode())
+    return {name for name in names if ".dist-info/" not in name}, info
+
+
+@needs_git
+def test_shop_wheel_contains_the_services_and_the_demo(tmp_path: Path) -> None:
+    names, info = build_wheel("deploy/kvstore-shop", tmp_path)
+    assert names == source_files("services", "demo") | {"demo/Procfile", "services/LICENSE"}
+    assert info["Version"] == kvstore.__version__
+    assert f"kvstore-raft[server]=={kvstore.__version__}" in info.get_all("Requires-Dist", [])
+
+
+@needs_git
+def test_store_wheel_contains_only_kvstore_and_the_manual(tmp_path: Path) -> None:
+    names, info = build_wheel(".", tmp_path)
+    manual = source_files("docs/*.md", "docs/*.webp", "CHANGELOG.md")
+    assert names == source_files("kvstore") | {f"kvstore-manual/{name}" for name in manual}
     assert info["Version"] == kvstore.__version__
     assert info.get_all("Provides-Extra") == ["otel", "server"], (
         "code outside the wheel should use a dependency group, not an extra"
     )
     assert not re.search(r"\]\((?!https://)", str(info.get_payload())), "links must be absolute to work on PyPI"
-    assert {name for name in names if name.startswith("kvstore/")} == {
-        path.relative_to(ROOT).as_posix()
-        for path in (ROOT / "kvstore").rglob("*")
-        if path.is_file() and path.suffix != ".pyc"
-    }
     requirements = info.get_all("Requires-Dist", [])
     assert package_names(spec for spec in requirements if "extra ==" not in spec) == CLIENT_DEPENDENCIES
     assert f"pysyncobj=={PYSYNCOBJ_VERSION}; extra == 'server'" in requirements

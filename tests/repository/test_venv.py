@@ -21,7 +21,7 @@ from tests.support.skips import needs_git
 _VERSION = sysconfig.get_python_version()
 _LIB = Path(f".venv/lib/python{_VERSION}")
 _OWN_PACKAGE = _LIB / "site-packages/own-1.dist-info"
-_EDITABLE = _LIB / "site-packages/_editable_impl_kvstore_raft.pth"
+_EDITABLE = _LIB / "site-packages/_kvstore_raft.pth"
 _RECORD = Path(".venv/created-by-make")
 _ODD_NAME = """$HOME "a" `touch executed` it's #1 %s \\x"""
 

@@ -274,7 +274,7 @@ class Supervisor:
             await self._wait_while_stopped(node)
 
     async def _wait_while_stopped(self, node: _Node) -> None:
-        node.stop_file.touch(0o600)
+        os.close(private_opener(str(node.stop_file), os.O_WRONLY | os.O_CREAT))
         self._log(f"to start {node.name} again, delete {node.stop_file}")
         while node.stop_file.exists() and node in self._nodes and not self._stopping.is_set():  # noqa: ASYNC110
             await asyncio.sleep(_POLL_INTERVAL_S)

@@ -437,7 +437,9 @@ def _require_stopped(backups: Path) -> None:
     time.sleep(_WATCH_DURATION_S)
     if hash_manifests() - before:
         message = f"the shop is still running and writing to {backups}. A copy would duplicate emails and refunds"
-        raise kvstore.StartupError(f"{message}: stop it, or add {format_option('trial')} to test the restore")
+        raise kvstore.StartupError(
+            f'{message}: stop it. To rehearse with a trial, see "Go back to a backup" in `kvstore docs shop/start`'
+        )
 
 
 def _convert_to_trial(shop_dir: Path, settings: dict[str, str]) -> None:

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import html
 import re
+import zlib
 from collections.abc import Iterable
 from importlib import resources
 from typing import Final
@@ -46,7 +47,7 @@ nav {{ font-family: sans-serif }}
 <nav><a href="docs" hidden>Open the {other_name} service's API</a></nav>
 <div id="page"></div>
 <script src="docs/swagger-ui-bundle.js"></script>
-<script src="docs/start.js"></script>
+<script src="docs/start.js?{checksum}"></script>
 </body>
 </html>
 """
@@ -63,6 +64,7 @@ def routes(api: Api, other_url: str) -> Iterable[web.RouteDef]:
         is_local = _LOCAL_ADDRESS.fullmatch(request.host) and hdrs.X_FORWARDED_FOR not in request.headers
         page = _PAGE.format(
             title=html.escape(api.title),
+            checksum=zlib.crc32(files["start.js"]),  # browsers cache the script for a day
             own=own,
             other=other,
             other_name=other.removesuffix("s"),
