@@ -123,7 +123,7 @@ def _create_middleware(books: Books, api_key: Reloadable[str], customer: Custome
     """Create middleware that checks the API key, renders errors and syncs the journal before responding."""
 
     def render_error(request: web.Request, refusal: Refusal) -> web.Response:
-        is_page = request.path.startswith("/actions/")
+        is_page = request.path.startswith("/actions/") or "text/html" in request.headers.get("Accept", "")
         return customer.render_error(refusal) if is_page else json_response(refusal.body, refusal.http_status)
 
     @web.middleware

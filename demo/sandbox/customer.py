@@ -57,7 +57,7 @@ class CustomerEndpoints:
         return self._render_charge(charge)
 
     def render_error(self, refusal: Refusal) -> web.Response:
-        if refusal.http_status == 404:
+        if refusal.http_status in (401, 404):  # a cut-off link may lead to the API
             text = "This payment link is not valid. Open your order in the shop to pay for it."
         else:
             text = f"The bank could not handle this request: {escape(refusal.message)}."

@@ -42,7 +42,7 @@ from demo.seed.drawings import image_for
 from demo.shoppers.accounts import Account, order_body
 from demo.shoppers.client import Refused, RetryTimeout, ServiceClient, UnexpectedResponse
 from demo.shoppers.tally import Tally
-from services.admin.own_shop.advice import find_program, format_command
+from services.admin.own_shop.advice import format_command
 from services.admin.own_shop.layout import DEFAULT_DIR
 from services.admin.permissions import EXAMPLES_PREFIX, PROGRAMS_BY_SERVICE
 from services.admin.upgrades import approve_upgrades
@@ -374,7 +374,7 @@ class _Scenario:
             f"{curl_with_token} {orders_url}/order/{order_id}",
             f'{curl_with_token} {orders_url}/v1/orders -H "Idempotency-Key: $({new_key})" '
             f'-H \'Content-Type: application/json\' -d \'{{"lines": [{{"sku": "{SKU}", "quantity": 1}}]}}\'',
-            f"{shlex.join(find_program())} create-staff --email you@example.com",
+            f"{_shell_path(Path(sys.executable).with_name('kvstore-shop'))} create-staff --email you@example.com",
         ]
         if shutil.which("curl") is None:  # Debian does not install it by default
             statistics.commands = [command for command in statistics.commands if "curl" not in command]

@@ -79,7 +79,8 @@ def redis(
         if needs_auth is None:
             # Behind a load balancer or a sidecar on this machine, every client appears to be local.
             needs_auth = bool(cluster.credentials or cluster.certificate or certificate)
-        gateway = Gateway(connect_to(cluster), cluster.credentials, needs_auth=needs_auth)
+        connect = connect_to(cluster, lambda: gateway.members)
+        gateway: Gateway = Gateway(connect, cluster.credentials, needs_auth=needs_auth)
     except ValueError as error:
         raise click.UsageError(str(error)) from None
     if certificate is None and not is_loopback(host):

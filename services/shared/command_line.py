@@ -48,14 +48,18 @@ class Command(click.Command):
 
 
 def describe_error(error: BaseException) -> str:
-    """Return the error's message. If the store is unavailable, say that first, because the cause lists every node."""
-    if not isinstance(error, kvstore.Unavailable):
-        return str(error)
-    summary = "The store is unavailable."
+    """Return the error's message. If the store is out of reach, say that first, because the cause lists every node."""
     ctx = click.get_current_context(silent=True)
-    if ctx is not None and _IS_LOCAL in ctx.meta and CALLER_DIRECTORY not in ctx.meta:
+    is_default_store = ctx is not None and _IS_LOCAL in ctx.meta and CALLER_DIRECTORY not in ctx.meta
+    if isinstance(error, kvstore.Unavailable):
+        summary = "The store is unavailable."
+    elif is_default_store and isinstance(error, kvstore.KvError) and error.code in ("unauthenticated", "wrong_cluster"):
+        summary = "Another store has answered."
+    else:
+        return str(error)
+    if is_default_store:
         summary += " Check that the store in ./data is running, or pass --endpoints."
-        summary += " To reach your own shop, put `--shop DIR` before the name of an operator's command."
+        summary += " To reach your own shop, put `--shop my-shop` before the name of an operator's command."
     return f"{summary}\nCause: {error}"
 
 

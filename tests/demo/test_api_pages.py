@@ -151,9 +151,15 @@ async def test_newcomer_orders_without_copying_anything(demo_shop: Shop, page: P
 
     await page.evaluate("void resolve(spec)")  # the page's resolver cannot handle a recursive schema
 
-    async with page.expect_navigation():
-        await (await popup.value).get_by_role("link", name="Open the order service's API").click()
-    await expect(page.locator(".auth-wrapper .authorize.locked")).to_be_visible()
+    users_page = await popup.value
+    for source, target, service, step in (
+        (orders_page, users_page, "user", "read_user"),
+        (users_page, orders_page, "order", "read_order_total"),
+    ):
+        async with target.expect_navigation():
+            await source.get_by_role("link", name=f"Open the {service} service's API").click()
+        await expect(target.locator(".auth-wrapper .authorize.locked")).to_be_visible()
+        assert (await execute(await open_step(target, step))).status == 200
 
 
 @needs_chromium

@@ -169,8 +169,9 @@ async def test_action_page_redirects_to_return_url(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("decision", ["approve", "refuse"])
 async def test_bank_pages_link_back_to_the_shop(tmp_path: Path, decision: str) -> None:
-    async def assert_links_to(target: str, status: int, method: str, url: str) -> None:
-        async with psp.session.request(method, url, data={"decision": decision}, allow_redirects=False) as page:
+    async def assert_links_to(target: str, status: int, method: str, url: str, headers: dict | None = None) -> None:
+        data = {"decision": decision}
+        async with psp.session.request(method, url, data=data, headers=headers, allow_redirects=False) as page:
             assert (page.status, page.content_type) == (status, "text/html")
             assert f'<a href="{target}">Back to the shop</a>' in await page.text()
 
@@ -185,6 +186,7 @@ async def test_bank_pages_link_back_to_the_shop(tmp_path: Path, decision: str) -
                 await assert_links_to(target, 200, method, response["charge"]["action_url"])
         for method, path in (("GET", "guess"), ("POST", "guess"), ("GET", ""), ("GET", "a/b")):
             await assert_links_to(SHOP_URL, 404, method, f"{psp.url}/actions/{path}")
+        await assert_links_to(SHOP_URL, 401, "GET", f"{psp.url}/act", {"Accept": "text/html"})
 
 
 async def test_duplicate_requests_create_one_charge(tmp_path: Path) -> None:

@@ -14,7 +14,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import AsyncExitStack
 
 from msgspec.structs import replace
@@ -59,15 +59,18 @@ _DRAIN_POLL_INTERVAL_S = 0.01
 _log = logging.getLogger("kvstore")
 
 
-def connect_to(cluster: Cluster) -> Connect:
-    """Return a client factory for `cluster` that overrides the access key in its URL."""
+def connect_to(cluster: Cluster, get_members: Callable[[], Iterable[str]] = tuple) -> Connect:
+    """Return a client factory for `cluster` that overrides the access key in its URL.
+
+    A new client also tries the addresses that `get_members` returns, because the configured nodes may have left.
+    """
     cluster_pin = create_pin(cluster.cluster_file)  # shared, so that a new login cannot reach an unrelated cluster
 
     def connect(credentials: Credentials | None) -> Client:
         if credentials is not None and not cluster.ca:
             credentials = replace(credentials, loopback_only=True)  # the connections are not encrypted
         return Client(
-            cluster.addresses,
+            list(dict.fromkeys([*cluster.addresses, *get_members()])),
             cluster_pin=cluster_pin,
             credentials=credentials,
             tls=create_client_tls(cluster),
@@ -89,6 +92,7 @@ class Gateway:
         """`credentials` is the gateway's own access key. With `needs_auth`, even local clients must authenticate."""
         self.backend = Backend(connect, credentials, sandboxes or Sandboxes(), lambda: self.connections.stores())
         self.connections: Connections = Connections(self.backend, needs_auth=needs_auth)
+        self.members: list[str] = []  # the nodes' latest client addresses
         self._server: asyncio.Server | None = None
         self._probes = AsyncExitStack()
         self._replied_at = -math.inf
@@ -171,6 +175,7 @@ class Gateway:
             try:
                 status = await self.backend.default_store.client.status()
                 self.backend.replica_count = sum(member.voter for member in status.members) // 2
+                self.members = [member.client_address for member in status.members if member.client_address]
                 if await self.delete_expired():
                     continue
             except (KvError, ValueError) as failure:

@@ -19,7 +19,7 @@ def _is_run_by_make() -> bool:
     return "SHOP_RUN_BY_MAKE" in os.environ  # set by the Makefile
 
 
-def find_program() -> list[str]:
+def _program() -> list[str]:
     """Return the shortest command that runs this installation's `kvstore-shop`."""
     script = Path(sys.executable).with_name("kvstore-shop")
     if not script.exists():
@@ -45,7 +45,7 @@ def format_command(name: Literal["start", "restore"], shop_dir: Path, **options:
     elif _is_run_by_make():
         command = "make shop"
     else:
-        command = shlex.join([*find_program(), name])
+        command = shlex.join([*_program(), name])
         if shop_dir != DEFAULT_DIR.resolve():
             options["directory"] = shop_dir
     return " ".join([command, *(format_option(option, value) for option, value in options.items() if value)])

@@ -44,6 +44,7 @@ ORIGIN_FILE: Final = Path("origin")
 RETIRED_MARKER: Final = Path("retired")
 TRIAL_MARKER: Final = Path("trial")
 KVSTORE_COMMAND: Final = (sys.executable, "-P", "-m", "kvstore.cli.main")
+STORE_PORT: Final = 7411
 CLIENT_PORT_OFFSET: Final = 10  # `kvstore dev` listens for clients this far above its base port
 # These override both the settings file and the environment. SHOP_IS_TRIAL disables webhooks (services/shared/events).
 _TRIAL_OVERRIDES: Final = {"MAIL_URL": "", "PAYMENT_PROVIDERS": "", "SHOP_IS_TRIAL": "1"}

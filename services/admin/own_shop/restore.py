@@ -52,6 +52,7 @@ from services.admin.own_shop.layout import (
     KEYS_FILE,
     KVSTORE_COMMAND,
     SETTINGS,
+    STORE_PORT,
     TOKEN_FILE,
     TRIAL_MARKER,
     exit_if_installed,
@@ -113,7 +114,7 @@ _TRIAL_SETTINGS = (
 @only_copy_option
 @click.option("--trial", is_flag=True, help="Restore a copy with emails, webhooks, payments and backups disabled.")
 @click.option("--directory", type=Path, default=DEFAULT_DIR, show_default=True)
-@click.option("--store-port", type=click.IntRange(1024, 65000), default=7411, show_default=True)
+@click.option("--store-port", type=click.IntRange(1024, 65000), default=STORE_PORT, show_default=True)
 @click.option("--draft-only", is_flag=True, hidden=True)  # for `server.py`, which runs this without privileges
 def main(directory: Path, draft_only: bool, **options: Any) -> None:
     """Restore a shop to its latest state, or to a point in time."""
@@ -125,6 +126,8 @@ def main(directory: Path, draft_only: bool, **options: Any) -> None:
     exit_if_not_a_shop(directory)
     with replace_shop_dir(directory.resolve()):
         _restore_to_staging(directory, **options)
+    store_port = None if options["store_port"] == STORE_PORT else options["store_port"]
+    click.echo(f"Run `{format_command('start', directory.resolve(), store_port=store_port)}` to start the shop.")
 
 
 @contextmanager
@@ -224,8 +227,7 @@ def _restore_to_staging(
         for name in _NODE_DIRS:
             _require_current_backup(shop_dir / name, restore_info)
     _save_later_states(shop_dir, all_generations, Path(restore_args[0]).parent, parse_time(restore_info["time"]))
-    start = format_command("start", shop_dir)
-    next_step = f"Run `{start}` to start this trial" if trial else f"New backups will be written to {source}"
+    next_step = "This is a trial" if trial else f"New backups will be written to {source}"
     click.echo(f"Restored {directory} to its state at {restore_info['time']}. {next_step}.")
     _describe_restored_shop(restore_info["backup_end"], saved_ms, has_kept_files=keep_current_files)
 

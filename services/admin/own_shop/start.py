@@ -29,6 +29,7 @@ from services.admin.own_shop.layout import (
     KEYS_FILE,
     SERVER_DIR,
     SETTINGS,
+    STORE_PORT,
     TRIAL_MARKER,
     apply_settings,
     exit_if_installed,
@@ -56,7 +57,6 @@ from services.shared.time_zone import shop_zone
 from services.shared.transfer_image import transfer_image_url
 
 _PORT: Final = 8000
-_STORE_PORT: Final = 7411
 _WELCOME_PROCESS: Final = "welcome"
 _ROLLBACK_PROCESS: Final = "rollback-check"
 
@@ -68,7 +68,7 @@ _ROLLBACK_PROCESS: Final = "rollback-check"
     "--port", type=click.IntRange(1024, 65000), default=_PORT, show_default=True,
     help="The storefront's port. The services use the next two ports.",
 )  # fmt: skip
-@click.option("--store-port", type=click.IntRange(1024, 65000), default=_STORE_PORT, show_default=True)
+@click.option("--store-port", type=click.IntRange(1024, 65000), default=STORE_PORT, show_default=True)
 @only_copy_option
 def main(email: str, directory: Path, port: int, store_port: int, only_copy: bool) -> None:
     """Run your own shop until you press Ctrl-C. The first run creates an empty shop."""
@@ -79,8 +79,17 @@ def main(email: str, directory: Path, port: int, store_port: int, only_copy: boo
     if (directory / TRIAL_MARKER).exists() and SERVER_DIR.exists():
         sys.exit("This server's proxy would expose the trial to your customers. Run it on another machine.")
     if (directory / FIRST_ADMIN_MARKER).exists():
+        if email:
+            click.echo(
+                "The email address is ignored, because the shop has its first admin. To add another, see "
+                '"Everyday tasks" in `kvstore docs shop/start`.'
+            )
         email = ""
-    elif email_or_none(email) is None:
+    elif SETTINGS.exists() and directory == DEFAULT_DIR:
+        sys.exit("This is the directory of a shop. Start it from the one above: run `cd ..` first.")
+    elif email and email_or_none(email) is None:
+        sys.exit(f"{email!r} is not a valid email address. Write it as you@example.com, and try again.")
+    elif not email:
         sys.exit(
             f"There is no shop in {directory.resolve()} yet. To create one, give an email address for your admin "
             f"account: add {format_option('email', 'you@example.com')}"
@@ -90,7 +99,7 @@ def main(email: str, directory: Path, port: int, store_port: int, only_copy: boo
         "start",
         directory.resolve(),
         port=None if port == _PORT else port,
-        store_port=None if store_port == _STORE_PORT else store_port,
+        store_port=None if store_port == STORE_PORT else store_port,
     )
     try:
         make_private_directory(directory)

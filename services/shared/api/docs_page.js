@@ -71,14 +71,25 @@ function resolve(node) {
   return Object.fromEntries(Object.entries(fields).map(([name, value]) => [name, resolve(value)]));
 }
 
+// The links reload the other tab, so each tab keeps the tokens and ids that it has received until it is closed.
+const created = JSON.parse(sessionStorage.getItem(own) ?? "{}");
+function remember(path, method, { status, body }) {
+  const { id, account_token, access_token } = body ?? {};
+  if (!account_token && !(status === 201 && id)) return;
+  delete created[path]; // keep them in the order of their arrival
+  created[path] = [path, method, { status, body: { id, account_token, access_token } }];
+  sessionStorage.setItem(own, JSON.stringify(created));
+  useResponse(...created[path]);
+}
+
 // Use the tokens of a new session, and fill in a new record's id wherever it is needed.
 function useResponse(path, method, { status, body }) {
-  if (body?.account_token) {
+  if (body.account_token) {
     authorize(body.account_token);
     accessToken = body.access_token;
     greetOtherTab();
   }
-  if (status !== 201 || !body?.id) return;
+  if (status !== 201 || !body.id) return;
   const { links = {} } = spec.paths[path][method].responses[status];
   for (const entry of ui.specSelectors.operations()) {
     const { operationId, parameters } = entry.get("operation").toObject();
@@ -138,7 +149,7 @@ function plugin(system) {
         wrapActions: {
           setResponse: (original) => (...args) => {
             original(...args);
-            useResponse(...args);
+            remember(...args);
           },
         },
       },
@@ -158,5 +169,8 @@ const ui = SwaggerUIBundle({
   plugins: [plugin],
   requestInterceptor: generateKey,
   responseInterceptor: loadDocument,
-  onComplete: greetOtherTab,
+  onComplete() {
+    for (const response of Object.values(created)) useResponse(...response);
+    greetOtherTab();
+  },
 });

@@ -183,8 +183,16 @@ async def test_scrub_repairs_latent_damage_until_it_recurs_too_often(tmp_path: P
             recovery_count = node.log().rpartition("the state is repaired")[0].count("the node has recovered")
             await asyncio.to_thread(node.wait_for_log, "the node has recovered", recovery_count + 1)
         flip_bit(cluster, "n3")
-        await asyncio.to_thread(node.wait_for_log, "the damage recurs after 2 repairs")
-        await wait_for_alarm(cluster, "n3", "state_damaged:n3")
+
+        async def has_given_up() -> bool:
+            if not node.running:  # a compaction has met the damage before the scrub, and the node cannot write
+                return "The damage recurs after 2 repairs" in node.log()
+            status = await cluster.status("n3")
+            has_alarm = status is not None and "state_damaged:n3" in status.alarms
+            return has_alarm and "the damage recurs after 2 repairs" in node.log()
+
+        await until(has_given_up, PATIENCE_S, "n3 to give up its repairs")
+        assert node.log().count("the state is repaired") == 2
         assert not any("replicas differ" in replica.log() for replica in cluster.nodes.values())
 
 

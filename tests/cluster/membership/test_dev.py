@@ -12,6 +12,7 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 
 import pytest
+from redis import Redis
 
 from bench.rig.cluster import CLI_MODULE, free_base_port, free_ports, run_command
 from bench.rig.environment import ROOT
@@ -182,3 +183,19 @@ async def test_console_names_the_key_file_and_outlives_the_nodes(dev: Dev, tmp_p
                 assert (visitor.texts("#key-file"), visitor.page.select("[name=guest]")) == ([str(key_file)], [])
                 assert key.partition(":")[2] not in str(visitor.page)
                 await (await visitor.sign_in(key)).wait_for("n2 is the leader")
+
+
+@pytest.mark.slow
+async def test_redis_gateway_accepts_a_first_login_after_its_nodes_have_left(dev: Dev, tmp_path: Path) -> None:
+    key_file = dev.data / "access" / ADMIN
+    name, _, secret = key_file.read_text().strip().partition(":")
+    (port,) = free_ports(1)
+    async with dev.running("--nodes", "1"):
+        url = f"kvstore://{dev.nodes()['n1'].client_address}?secret_file={key_file}"
+        command = python(CLI_MODULE, "redis", "--endpoints", url, "--listen", f"127.0.0.1:{port}")
+        with Process(tmp_path / "gateway.log", command) as gateway:
+            gateway.wait_for_log("Redis clients can connect")
+            await dev.run("join")
+            await dev.run("leave", "n1")
+            with Redis(port=port, username=name, password=secret) as redis:
+                assert redis.set("a", "b")

@@ -81,6 +81,8 @@ def test_command_says_plainly_that_the_store_is_down(
     monkeypatch.setattr(kvstore, "connect", Mock(side_effect=kvstore.Unavailable("nothing is listening")))
     assert "Check that the store in ./data is running" in output()
     assert "./data" not in output("--endpoints", "127.0.0.1:1")
+    monkeypatch.setattr(kvstore, "connect", Mock(side_effect=kvstore.Refused("who?", code="unauthenticated")))
+    assert "--shop my-shop" in CliRunner().invoke(command).output
 
 
 async def test_examples_key_cannot_access_shop_records(tmp_path: Path) -> None:

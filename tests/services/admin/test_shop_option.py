@@ -104,5 +104,22 @@ def test_directory_with_other_files_does_not_become_a_shop(tmp_path: Path, argum
     assert list(tmp_path.iterdir()) == [tmp_path / "thesis.txt"]
 
 
+@pytest.mark.parametrize(
+    ("email", "file", "message"),
+    [
+        ("", "notes.txt", "add --email you@example.com"),
+        ("ada.example.com", "notes.txt", "is not a valid email address"),
+        ("ada@example.com", "settings.env", "cd .."),
+    ],
+)
+def test_no_shop_is_created_by_mistake(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, email: str, file: str, message: str
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    Path(file).touch()
+    assert message in CliRunner().invoke(main, ["start", "--email", email]).output
+    assert not Path("my-shop").exists()
+
+
 def test_demo_does_not_run_in_a_shop(tmp_path: Path) -> None:
     assert "cannot be used with --shop" in CliRunner().invoke(main, ["--shop", str(tmp_path), "demo"]).output
