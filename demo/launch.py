@@ -31,7 +31,7 @@ from services.shared.private_files import ADMIN, access_key, replace_file
 _STORES_FILE: Final = MAIN_STORE.directory / "stores"
 _CLIENTS_LOCK: Final = MAIN_STORE.directory / "clients.lock"
 # What the services' own commands create in ./data, possibly before the demo first runs.
-_SERVICE_FILES: Final = {"secrets", "sandbox-psp", "mail", "erased-accounts"}
+_SERVICE_FILES: Final = {"access", "secrets", "sandbox-psp", "mail", "erased-accounts"}
 _PROGRAMS: Final = {"python": (sys.executable,), "kvstore": KVSTORE_COMMAND}  # the PATH may lead to others
 _POLL_INTERVAL_S: Final = 0.05
 _STORE_TIMEOUT_S: Final = 120.0  # a store publishes its addresses within seconds, even on a busy machine

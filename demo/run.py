@@ -26,10 +26,10 @@ def find_procfile() -> Path:
 
 def run_procfile(procfile: Path, stores: int) -> None:
     """Run the processes until Ctrl-C, or until one of them exits."""
+    claim_data_directory(stores)  # before writing logs into it
     processes = parse_procfile(procfile.read_text(encoding="utf-8")).processes
     active = [command for command in processes.values() if stores == 2 or "--if-two-stores" not in command]
     exit_if_ports_in_use(map(int, _PORT_OPTION.findall(" ".join(active))))
-    claim_data_directory(stores)  # before writing logs into it
     click.echo("Starting the demo. Data is in ./data and logs are in ./data/logs. Press Ctrl-C to stop.")
     # Use this Python even if it is not on the PATH, and never import the user's files from the working directory.
     launcher = f"{shlex.quote(sys.executable)} -m demo.launch"

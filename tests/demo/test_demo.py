@@ -210,7 +210,7 @@ async def test_port_in_use_is_reported_before_anything_starts(tmp_path: Path) ->
         port = server.getsockname()[1]
         async with running_procfile(tmp_path, f"demo: true --port {port}\n") as process:
             assert (await process.communicate())[1].decode().startswith(f"Port {port} is in use")
-    assert not (tmp_path / "data").exists()
+    assert not (tmp_path / "data/logs").exists()
 
 
 @pytest.mark.slow

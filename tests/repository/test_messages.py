@@ -26,7 +26,10 @@ _EXEMPT = {
 
 def texts_in(path: Path) -> Iterator[str]:
     """Yield a module's strings. A docstring counts if a decorator may publish it, as for commands and endpoints."""
-    nodes = list(ast.walk(ast.parse(path.read_text(encoding="utf-8"))))
+    source = path.read_text(encoding="utf-8")
+    if not (_NEEDS_CHECKOUT.search(source) or "kvstore docs" in source):  # parsing every module takes seconds
+        return
+    nodes = list(ast.walk(ast.parse(source)))
     private = {
         node.body[0].value
         for node in nodes

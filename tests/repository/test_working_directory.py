@@ -20,6 +20,7 @@ _RUNS_IN_CHECKOUT = re.compile(r"(cwd=|directory ?= ?|chdir\()(_?ROOT|CHECKOUT|P
 _EXEMPT_FILES = {
     "tests/repository/test_layers.py",
     "tests/repository/test_package.py",
+    "tests/repository/test_venv.py",
     "tests/affected.py",
     "bench/rig/forks.py",  # each child changes to its own directory
 }

@@ -7,7 +7,6 @@ import re
 import shlex
 import shutil
 import subprocess
-import sys
 import time
 from pathlib import Path
 from unittest.mock import Mock
@@ -52,9 +51,10 @@ def printed_commands(output: str) -> list[list[str]]:
     return [shlex.split(line) for line in re.findall(r"^    (.+)", output, re.M)]
 
 
-def run_module(command: list[str]) -> None:
-    assert command[:3] == [sys.executable, "-m", restore.__name__]
-    result = CliRunner().invoke(restore.main, command[3:], catch_exceptions=False)
+def run_restore(command: list[str]) -> None:
+    program, name, *arguments = command[: command.index("&&")]
+    assert (Path(program).name, name) == ("kvstore-shop", "restore")
+    result = CliRunner().invoke(restore.main, arguments, catch_exceptions=False)
     assert result.exit_code == 0, result.output
 
 
@@ -73,7 +73,7 @@ def test_owner_chooses_between_the_servers(
     assert replaced_directories(machine.shop_dir) == []
     assert ("--at" in commands[0]) == (days_ago == 3), "a time is repeated only if that history covers it"
     for command, cluster in zip(commands, ("new", "old"), strict=True):
-        run_module(command)
+        run_restore(command)
         assert restored_cluster(restore_store) == read_settings(machine.shop_dir / SETTINGS)["SERVER"] == cluster
 
 
@@ -154,12 +154,12 @@ async def test_orders_since_the_move_survive_the_old_server(machine: Machine) ->
     await sell("stray")
     replacement, old_server = printed_commands(machine.restore(code=1))
 
-    run_module(old_server)
+    run_restore(old_server)
     assert await sell("mistake") == {"before", "stray", "mistake"}
     for segment in machine.shop_dir.glob("data/n1/wal/*.wal"):
         os.utime(segment, (0, time.time() + 3600))
     assert "--allow-data-loss" in machine.restore(*replacement[3:], code=1)
-    run_module([*replacement, "--allow-data-loss"])
+    run_restore([*replacement, "--allow-data-loss"])
     assert read_settings(machine.shop_dir / SETTINGS)["SERVER"] == "moved"
     assert (machine.shop_dir / MASTER_KEYS[0]).read_text().split() == [FIRST_KEY, ROTATED_KEY]
     assert "stray" in (machine.shop_dir / ERASURES).read_text()

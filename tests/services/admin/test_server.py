@@ -155,7 +155,7 @@ def test_demo_does_not_start_on_a_server(tmp_path: Path, monkeypatch: pytest.Mon
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr("demo.launch.SERVER_DIR", tmp_path)
     with pytest.raises(SystemExit, match="another machine"):
-        demo.run([])
+        demo.run_procfile(demo.find_procfile(), 1)
 
 
 async def test_wait_for_the_backup_grows_with_the_store(store: kvstore.Client, monkeypatch: pytest.MonkeyPatch) -> None:
