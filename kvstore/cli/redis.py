@@ -79,8 +79,8 @@ def redis(
         if needs_auth is None:
             # Behind a load balancer or a sidecar on this machine, every client appears to be local.
             needs_auth = bool(cluster.credentials or cluster.certificate or certificate)
-        connect = connect_to(cluster, lambda: gateway.members)
-        gateway: Gateway = Gateway(connect, cluster.credentials, needs_auth=needs_auth)
+        members: list[str] = []
+        gateway = Gateway(connect_to(cluster, members), cluster.credentials, needs_auth=needs_auth, members=members)
     except ValueError as error:
         raise click.UsageError(str(error)) from None
     if certificate is None and not is_loopback(host):

@@ -118,7 +118,7 @@ async def open_step(page: Page, operation_id: str) -> Locator:
 
 
 async def execute(step: Locator) -> Response:
-    async with step.page.expect_response(re.compile("/v1/|/order/")) as response:
+    async with step.page.expect_response(re.compile("/v1/|/order/|/user/")) as response:
         await step.get_by_role("button", name="Execute").click()
     await expect(step.locator(".live-responses-table")).to_be_visible()
     return await response.value

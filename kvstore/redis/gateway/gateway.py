@@ -59,10 +59,10 @@ _DRAIN_POLL_INTERVAL_S = 0.01
 _log = logging.getLogger("kvstore")
 
 
-def connect_to(cluster: Cluster, get_members: Callable[[], Iterable[str]] = tuple) -> Connect:
+def connect_to(cluster: Cluster, members: Iterable[str] = ()) -> Connect:
     """Return a client factory for `cluster` that overrides the access key in its URL.
 
-    A new client also tries the addresses that `get_members` returns, because the configured nodes may have left.
+    A new client also tries the addresses that are then in `members`, because the configured nodes may have left.
     """
     cluster_pin = create_pin(cluster.cluster_file)  # shared, so that a new login cannot reach an unrelated cluster
 
@@ -70,7 +70,7 @@ def connect_to(cluster: Cluster, get_members: Callable[[], Iterable[str]] = tupl
         if credentials is not None and not cluster.ca:
             credentials = replace(credentials, loopback_only=True)  # the connections are not encrypted
         return Client(
-            list(dict.fromkeys([*cluster.addresses, *get_members()])),
+            list(dict.fromkeys([*cluster.addresses, *members])),
             cluster_pin=cluster_pin,
             credentials=credentials,
             tls=create_client_tls(cluster),
@@ -88,11 +88,15 @@ class Gateway:
         *,
         needs_auth: bool = False,
         sandboxes: Sandboxes | None = None,
+        members: list[str] | None = None,
     ) -> None:
-        """`credentials` is the gateway's own access key. With `needs_auth`, even local clients must authenticate."""
+        """`credentials` is the gateway's own access key. With `needs_auth`, even local clients must authenticate.
+
+        The gateway keeps the nodes' latest client addresses in `members`, for `connect_to`.
+        """
         self.backend = Backend(connect, credentials, sandboxes or Sandboxes(), lambda: self.connections.stores())
         self.connections: Connections = Connections(self.backend, needs_auth=needs_auth)
-        self.members: list[str] = []  # the nodes' latest client addresses
+        self._members = [] if members is None else members
         self._server: asyncio.Server | None = None
         self._probes = AsyncExitStack()
         self._replied_at = -math.inf
@@ -175,7 +179,7 @@ class Gateway:
             try:
                 status = await self.backend.default_store.client.status()
                 self.backend.replica_count = sum(member.voter for member in status.members) // 2
-                self.members = [member.client_address for member in status.members if member.client_address]
+                self._members[:] = [member.client_address for member in status.members if member.client_address]
                 if await self.delete_expired():
                     continue
             except (KvError, ValueError) as failure:

@@ -343,7 +343,7 @@ def _require_current_backup(node_dir: Path, restore_info: dict[str, Any]) -> Non
         f"the backups end at {restore_info['time']}, but the shop ran until {written_at}. Restoring would lose all "
         "orders and changes in between, including paid orders, so nothing was changed. The review will list them "
         'for you to handle by hand, unless the database is damaged (see "Damaged database" in '
-        f"`kvstore docs shop/troubleshooting`). To continue, add {format_option('allow_data_loss')}",
+        f"`kvstore docs shop/troubleshooting`). To continue, run:\n    {_command_with(allow_data_loss=True)}\n",
         code="backup_incomplete",
     )
 

@@ -158,8 +158,9 @@ async def test_orders_since_the_move_survive_the_old_server(machine: Machine) ->
     assert await sell("mistake") == {"before", "stray", "mistake"}
     for segment in machine.shop_dir.glob("data/n1/wal/*.wal"):
         os.utime(segment, (0, time.time() + 3600))
-    assert "--allow-data-loss" in machine.restore(*replacement[3:], code=1)
-    run_restore([*replacement, "--allow-data-loss"])
+    refusal = machine.restore(*replacement[2 : replacement.index("&&")], code=1)
+    (command,) = re.findall(r"^    (.+ --allow-data-loss .+)", refusal, re.M)
+    run_restore(shlex.split(command))
     assert read_settings(machine.shop_dir / SETTINGS)["SERVER"] == "moved"
     assert (machine.shop_dir / MASTER_KEYS[0]).read_text().split() == [FIRST_KEY, ROTATED_KEY]
     assert "stray" in (machine.shop_dir / ERASURES).read_text()
