@@ -17,7 +17,7 @@ from redis import Redis
 from bench.rig.cluster import CLI_MODULE, free_base_port, free_ports, run_command
 from bench.rig.environment import ROOT
 from bench.rig.patience import until
-from bench.rig.process import Process, python
+from bench.rig.process import Process, python, wait_until
 from kvstore.cli.shared.dev_cluster import DevNode, read_dev_cluster
 from kvstore.protocol.secret import new_secret
 from services.shared.private_files import ADMIN, access_key
@@ -192,10 +192,12 @@ async def test_redis_gateway_accepts_a_first_login_after_its_nodes_have_left(dev
     (port,) = free_ports(1)
     async with dev.running("--nodes", "1"):
         url = f"kvstore://{dev.nodes()['n1'].client_address}?secret_file={key_file}"
-        command = python(CLI_MODULE, "redis", "--endpoints", url, "--listen", f"127.0.0.1:{port}")
+        command = python(CLI_MODULE, "redis", "--no-auth", "--endpoints", url, "--listen", f"127.0.0.1:{port}")
         with Process(tmp_path / "gateway.log", command) as gateway:
             gateway.wait_for_log("Redis clients can connect")
             await dev.run("join")
+            with Redis(port=port) as anonymous:
+                wait_until("the gateway to see n2", lambda: anonymous.wait(1, 1) == 1, [gateway])
             await dev.run("leave", "n1")
             with Redis(port=port, username=name, password=secret) as redis:
                 assert redis.set("a", "b")
