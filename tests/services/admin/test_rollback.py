@@ -129,7 +129,7 @@ async def test_old_server_stays_closed_after_a_restore_on_a_new_one(machine: Mac
 @pytest.mark.slow
 async def test_shop_opens_after_a_deliberate_restore_of_the_earlier_state(machine: Machine) -> None:
     await roll_back(machine)
-    machine.restore("--keep-current-files", "--at", re.findall(r"AT=(\S+)", (await start(machine)).output)[0])
+    machine.restore("--keep-current-files", "--at", re.findall(r"--at (\S+)", (await start(machine)).output)[0])
     assert (await start(machine)).exit_code == 0
     await sell(machine, "later")
     assert (await start(machine)).exit_code == 0
