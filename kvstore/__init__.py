@@ -41,7 +41,7 @@ else:
         return list(globals())
 
 
-__version__ = "3.6.0"
+__version__ = "4.0.0"
 
 
 def _load_api() -> None:

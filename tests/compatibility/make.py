@@ -30,6 +30,7 @@ from services.admin.audit.run import audit
 from services.contracts.catalogue.products import quote_segment
 from services.orders.api.queue import COUNTERS_KEY
 from services.orders.invoices.issuing import issue_all
+from services.orders.lost_period.copying import copy_lost_period
 from services.orders.order.contacts import replace_link_key
 from services.orders.order.order_store import OrderStore
 from services.orders.payments.reconciliation_rounds import ensure_reconciliation_jobs
@@ -53,8 +54,10 @@ from services.shared.work import jobs
 from services.users.orders_service import store_alarm_event
 from services.users.service import create_staff
 from tests.compatibility.archive import RELEASES, Manifest, pack
+from tests.compatibility.typed_records import write_typed_records
 from tests.kvstore.backup.encryption_keys import generate_key as new_write_key
 from tests.kvstore.backup.sites import Site
+from tests.services.restoring import restored_shop
 from tests.support.fakes.gateway import InProcessGateway
 from tests.support.shop.busy_shop import run_scenarios
 from tests.support.shop.job_runs import create_job_run, decode_job
@@ -123,6 +126,7 @@ async def _populate(directory: Path, keys: dict[str, str]) -> Manifest:
             | await _add_replaced_order(paid_shop)
             | await _add_orders_awaiting_stock(paid_shop)
             | await _add_limited_release(paid_shop)
+            | await _add_undelivered_order(paid_shop)
         )
         await _correct_email(paid_shop, orders["guest"])
         erased_email, orders["erased"] = await _add_erased_customer(paid_shop)
@@ -132,6 +136,8 @@ async def _populate(directory: Path, keys: dict[str, str]) -> Manifest:
         await _add_served_queue(store)
         await replace_link_key(store)
         paths += await _add_announced_release(paid_shop)
+        paths += await _add_catalogue_history(paid_shop)
+        await write_typed_records(store)
         await store.put(BACKUP_KEY, encode(StoredBackup(has_failed=True, has_check_failed=True)))
         stuck_order = await paid_shop.place_paid_order({"cup": 1})
         await paid_shop.stop_workers()
@@ -141,6 +147,7 @@ async def _populate(directory: Path, keys: dict[str, str]) -> Manifest:
             paid_shop.staff, f"/v1/orders/{orders['express']}/refunds", {"shipping": 1290, "reason": "late"}
         )
         await issue_all(store)
+        paths += await _add_lost_order(store)
         assert await OrderIndex(store).catch_up()
         await sync_erased_list(store, directory / "erased-accounts")
         for name in (
@@ -497,6 +504,41 @@ async def _add_limited_release(paid_shop: PaidShop) -> dict[str, int]:
     assert await paid_shop.attention_codes(order) == ["email_rejected"]
     await _detach_from_lease(paid_shop.shop.store, MAILBOXES)
     return {"limited": order["id"]}
+
+
+async def _add_undelivered_order(paid_shop: PaidShop) -> dict[str, int]:
+    """Add an order that is on hold because its parcel came back. Return {scenario: id}."""
+    order = await paid_shop.place_paid_order({"cup": 1})
+    path = f"/v1/orders/{order['id']}/shipments"
+    await paid_shop.post_ok(paid_shop.staff, path, {})
+    body = {"reason": "moved away", "restocked": [{"sku": "cup", "quantity": 1}]}
+    await paid_shop.post_ok(paid_shop.staff, f"{path}/1/take-back", body)
+    return {"undelivered": order["id"]}
+
+
+async def _add_catalogue_history(paid_shop: PaidShop) -> list[str]:
+    """Rename a category, and write off a removed variant's stock. Return the API paths that read them back."""
+    category = await paid_shop.post_ok(paid_shop.staff, "/v1/categories", {"name": "Jugs"})
+    await _staff_request(paid_shop, "PUT", f"/v1/categories/{category['id']}", json={"name": "Pitchers"})
+    await paid_shop.shop.stock(paid_shop.staff, "jug", 4)
+    path = f"/v1/catalogue/products/{(await paid_shop.get('/v1/products/jug'))['product_id']}"
+    variants = [{"sku": "pitcher", "price": 100}]
+    product = {"name": "Pitcher", "currency": "EUR", "variants": variants, "discard_stock": ["jug"]}
+    await paid_shop.put_ok(paid_shop.staff, path, product)
+    return [path, "/v1/category-redirects"]
+
+
+async def _add_lost_order(store: kvstore.Client) -> list[str]:
+    """Add an invoiced order that exists only in a later state of the shop. Return the API paths that read it back."""
+    backup = working_directory() / "later" / "shop.backup"
+    backup.parent.mkdir()
+    await store.backup(backup)
+    async with restored_shop(backup) as later:
+        order = await later.place_paid_order({"cup": 1})
+        await later.stop_workers()
+        await issue_all(later.shop.store)
+        await copy_lost_period(later.shop.store, store, click.echo)
+    return [f"/v1/lost-orders/{order['id']}", "/v1/lost-documents"]
 
 
 async def _add_announced_release(paid_shop: PaidShop) -> list[str]:

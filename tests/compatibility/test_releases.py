@@ -43,6 +43,7 @@ from services.shared.store.records import revision_of
 from services.shared.work.jobs import queue_of
 from services.shared.work.worker import Worker
 from tests.compatibility.archive import RELEASES, Manifest, unpack
+from tests.compatibility.typed_records import check_typed_records
 from tests.support.fakes.gateway import InProcessGateway
 from tests.support.shop.job_runs import create_job_run
 from tests.support.shop.paid_shop import PaidShop
@@ -109,6 +110,8 @@ async def test_archived_shop_keeps_its_data_and_takes_orders(
         is_new = int(archive.stem.partition(".")[0]) >= 4
         assert (await Pricing(store).read()).tables.policy.is_new is is_new  # or an upgraded shop could stop selling
         assert await RELEASE_4_0.is_enabled(store) is is_new
+        if is_new:
+            await check_typed_records(store)
         assert (await audit(store)).violations == []
         assert await _find_unknown_fields(store) == {}
         await sync_erased_list(store, tmp_path / "erased-accounts")

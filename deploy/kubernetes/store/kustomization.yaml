@@ -7,4 +7,4 @@ components: [../hardening]
 images:
   - name: kvstore
     newName: registry.example/kvstore
-    newTag: "3.6.0"
+    newTag: "4.0.0"
