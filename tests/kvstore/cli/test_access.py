@@ -62,11 +62,13 @@ async def test_old_secret_stays_valid_until_clients_have_reread_their_files(
 ) -> None:
     async with running_cluster(tmp_path) as cluster:
         shell = Shell(monkeypatch, capsys, cluster.address)
-        shell.use(await shell("access", "add", "ops", "--admin"))
-        await shell("access", "rotate", "ops")
+        old_url = await shell("access", "add", "ops", "--admin")
+        shell.use(old_url)
+        shell.use(await shell("access", "rotate", "ops"))
         pauses = []
 
         def use_old_secret(seconds: float) -> None:
+            shell.use(old_url)
             pauses.append((seconds, run(["put", "a", "1"])))
 
         monkeypatch.setattr("kvstore.cli.access.time", SimpleNamespace(sleep=use_old_secret))
