@@ -16,7 +16,7 @@ from msgspec.structs import replace
 
 from kvstore.client.refusals import is_unknown_request
 from kvstore.client.transport.pool import Route
-from kvstore.protocol import codec
+from kvstore.protocol import codec, limits
 from kvstore.protocol.errors import AccessDenied, NotUnique, OutcomeUnknown, Refused, Unavailable
 from kvstore.protocol.indexes import StoredIndex
 from kvstore.protocol.intents import written_keys
@@ -62,6 +62,8 @@ class UniqueIndexes:
 
     def required_by(self, request: Mutation) -> list[StoredIndex]:
         """Return the indexes that `request` could violate."""
+        if isinstance(request, Txn):
+            limits.check_mutation(request, 0)  # its branches may contain anything that the caller passed
         declared = list(self.declared.values())
         keys = written_keys(request, with_deletes=False)
         return list({index: None for key in keys for index in declared if key.startswith(index.prefix)})

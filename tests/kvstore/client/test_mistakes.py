@@ -6,7 +6,9 @@ import asyncio
 import pickle
 from collections.abc import AsyncIterator
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -14,6 +16,11 @@ import kvstore
 from bench.rig.patience import PATIENCE_S
 from kvstore import Add, Client, Put, Refused, SyncTransaction, Txn
 from kvstore.protocol import model
+
+
+@dataclass
+class User:
+    name: str
 
 
 async def test_empty_or_failed_results_are_falsy(kv: Client) -> None:
@@ -170,3 +177,11 @@ async def test_deleting_a_range_needs_a_named_end(kv: Client) -> None:
     assert (await kv.range()).count == 3
     operation = pickle.loads(pickle.dumps(kvstore.Delete("cart/7", end="session/7")))
     assert (await kv.txn(success=[operation])).results[0].deleted == 2
+
+
+@pytest.mark.parametrize("indexes", [{}, {"name": kvstore.Unique("name")}], ids=["plain", "unique"])
+async def test_result_in_place_of_an_operation_raises_type_error(kv: Client, indexes: dict[str, kvstore.Index]) -> None:
+    kv.collection("users", User, indexes=indexes)
+    result: Any = await kv.put("greeting", "hello")
+    with pytest.raises(TypeError, match=r"an operation must be a Put, .* not PutResult \(operation 0\)"):
+        await kv.txn(success=[result])
