@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import inspect
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Set
 from typing import Any, Literal, TypeVar
 
 from kvstore.protocol.keys import Key, KeyPart, Value, key_bytes, value_bytes
@@ -156,7 +156,14 @@ def _check_number(name: str, value: object) -> None:
 
 
 def iter_pairs(items: Pairs[_K, _V]) -> Iterable[tuple[_K, _V]]:
-    return items.items() if isinstance(items, Mapping) else items
+    return items.items() if isinstance(items, Mapping) else map(_check_pair, items)
+
+
+def _check_pair(item: tuple[_K, _V]) -> tuple[_K, _V]:
+    """Return `item`, unless unpacking it would yield characters, a dictionary's keys, or parts in no fixed order."""
+    if type(item) is not tuple and isinstance(item, (str, bytes, Mapping, Set)):
+        raise TypeError(f"each item must be a (key, value) pair, not {type(item).__name__}")
+    return item
 
 
 def check_limit(limit: int, minimum: int = 0) -> None:

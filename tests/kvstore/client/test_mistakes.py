@@ -185,3 +185,13 @@ async def test_result_in_place_of_an_operation_raises_type_error(kv: Client, ind
     result: Any = await kv.put("greeting", "hello")
     with pytest.raises(TypeError, match=r"an operation must be a Put, .* not PutResult \(operation 0\)"):
         await kv.txn(success=[result])
+
+
+@pytest.mark.parametrize("item", ["de", b"de", {"id": "1", "name": "Ada"}, {"a", "b"}])
+async def test_put_many_does_not_unpack_other_items_of_length_two(kv: Client, item: Any) -> None:
+    for target in (kv, kv.collection("rows")):
+        with pytest.raises(TypeError, match=r"\(key, value\) pair"):
+            await target.put_many([item])
+    assert (await kv.range()).count == 0
+    row: Any = ["1", "Ada"]  # as from `csv.reader`
+    assert await kv.put_many([row]) == 1
