@@ -377,3 +377,7 @@ def _encode(request: model.Mutation | model.Read) -> bytes:
         return codec.encode_request(request)
     except (OverflowError, RecursionError) as error:
         raise Refused(f"this request cannot be encoded: {error}", code="invalid_request") from None
+    except TypeError:
+        if isinstance(request, model.Txn):
+            limits.check_mutation(request, 0)  # unlike the encoder, it says which operation is wrong
+        raise

@@ -6,6 +6,7 @@ import asyncio
 import pickle
 from collections.abc import AsyncIterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -185,6 +186,9 @@ async def test_result_in_place_of_an_operation_raises_type_error(kv: Client, ind
     result: Any = await kv.put("greeting", "hello")
     with pytest.raises(TypeError, match=r"an operation must be a Put, .* not PutResult \(operation 0\)"):
         await kv.txn(success=[result])
+    call: Any = kv.put("greeting", "hello")
+    with closing(call), pytest.raises(TypeError, match=r"an operation must be a Put, .* not coroutine \(operation 0\)"):
+        await kv.txn(success=[call])
 
 
 @pytest.mark.parametrize("item", ["de", b"de", {"id": "1", "name": "Ada"}, {"a", "b"}])
