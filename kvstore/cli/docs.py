@@ -33,7 +33,7 @@ def docs(page: str | None) -> None:
         for name, path in sorted(pages.items()):
             title = path.read_text(encoding="utf-8").partition("# ")[2].partition("\n")[0]
             echo(f"{name:28}{title}")
-        echo(f"\nThe files are Markdown, in {pages['README'].parent}")
+        echo(f"\nThe files are Markdown, in {pages['README'].parent}", keep="\n")
         return
     # Links between pages are relative, as in ../operate/backups.md#restore, so the last part of a name is enough.
     wanted = page.partition("#")[0].removesuffix(".md").removeprefix("../").removeprefix("docs/")

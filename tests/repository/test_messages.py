@@ -70,5 +70,6 @@ def test_docs_command_shows_a_page_by_any_of_its_names() -> None:
     for name in ("operate/backups", "backups", "docs/operate/backups.md", "../operate/backups.md#restore"):
         assert CliRunner().invoke(docs, [name]).stdout.rstrip() == page.rstrip()
     assert re.search(r"(?m)^shop/start +Your own shop$", CliRunner().invoke(docs).stdout)
+    assert "\n\nThe files are Markdown" in CliRunner().invoke(docs).stdout
     assert "Choose reference/redis or store/redis" in CliRunner().invoke(docs, ["redis"]).stderr
     assert "to list the pages" in CliRunner().invoke(docs, ["../../LICENSE"]).stderr

@@ -67,7 +67,7 @@ def export(prefix: str, file: str, force: bool, data_dir: str | None, connection
             "the export is incomplete, because its revision was compacted while it ran. Export again to a faster "
             "destination or with a narrower prefix, or raise the nodes' --history-age and --history-size"
         ) from None
-    echo(f"exported {count:,} records at revision {revision}", err=True)
+    echo(f"{count:,} exported, at revision {revision}", err=True)
     if not count and prefix:
         echo(f"""No key starts with {prefix}. The prefix of a collection is a tuple: '("users",)'.""", err=True)
 
