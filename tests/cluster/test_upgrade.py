@@ -337,6 +337,28 @@ async def test_grown_cluster_upgrades_and_replaces_its_first_node(tmp_path: Path
         await cluster.converged()
 
 
+@pytest.mark.slow
+@pytest.mark.skipif(not PREVIOUS, reason="run with `make verify NAME=upgrade`")
+@pytest.mark.parametrize("nodes", [1, 3])
+async def test_previous_release_killed_under_load_keeps_acknowledged_writes(tmp_path: Path, nodes: int) -> None:
+    """With the default limits, the writes are only in the log, so this release must replay them."""
+    async with GrownCluster(tmp_path, nodes) as cluster, cluster.client() as kv:
+        load = UpgradeLoad(cluster, kv)
+        await load.wait_for_round()
+        cluster.kill_all()
+        acknowledged_count = len(load.acknowledged)
+
+        cluster.upgraded.update(cluster.nodes)
+        for name in cluster.nodes:
+            cluster.start(name)
+        await wait_for_version(cluster, versions.VERSION)
+        await load.wait_for_round()
+        await load.stop()
+        assert 0 < acknowledged_count < len(load.acknowledged)
+        await load.check()
+        await run_cli(cluster, "verify")
+
+
 async def test_older_version_cannot_join(tmp_path: Path) -> None:
     """Otherwise it would become a voter and exit on the next write, leaving a two-node cluster without a quorum."""
     async with Cluster(tmp_path, nodes=1, main=NEXT_MAIN) as cluster, cluster.client() as kv:
