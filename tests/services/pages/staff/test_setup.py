@@ -231,6 +231,11 @@ async def test_pasted_legal_html_keeps_its_structure_on_the_page_and_in_emails(p
         assert '<div>Shop Ltd</div><div id="user-content-main">Scope</div>' in html
 
 
+async def test_email_instructions_suggest_the_address_in_use(pages: Pages) -> None:
+    admin = await pages.staff(Role.ADMIN)
+    assert f"SHOP_URL=&#39;{admin.url.origin()}&#39;" in (await admin.open("/staff/setup")).html
+
+
 async def test_editors_warn_when_they_remove_an_image(pages: Pages) -> None:
     admin = await pages.staff(Role.ADMIN)
     await (await admin.open("/staff/new-product")).submit("save", {"sku": "tee", "name": "Tee", "price": "15"})
