@@ -28,7 +28,7 @@ OBSTACLES: Final[dict[ObstacleCode, str]] = {
     "no_shipping_currency": "No shipping rate is set up in their currency. Add one.",
     "too_heavy": "These exceed the maximum weight. Add a shipping rate without a weight limit.",
     "below_least_price": "These cost less than the minimum order amount. Add a shipping rate without a minimum.",
-    "no_payment": "No payment method accepts their price or currency. Offer bank transfer as well.",
+    "no_payment": "No payment method accepts their price or currency. Offer bank transfer.",
     "no_tax_rate": "These cannot be sold to this country until you add a rate for their tax class.",
     "standard_rate": "Their tax class has no rate in this country. Add one, or choose the standard rate under “Setup”.",
     "untaxed": "These are sold without VAT. To charge it, change their tax class, or “Variant Taxable” in the file.",
