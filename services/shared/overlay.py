@@ -200,7 +200,8 @@ class OverlaidTemplates:
                 self._add_error(name, f"not a complete page. Start it with {{% extends 'original/{name}' %}}")
                 del self.sources[name]  # it would render without error, so there would be no fallback
             others = [*reference_trees, *(other for other in trees.values() if other is not tree)]
-            for error in _inheritance_errors(tree, original, others):
+            extends_original = f"original/{name}" in meta.find_referenced_templates(tree)
+            for error in _inheritance_errors(tree, original if extends_original else None, others):
                 self._add_error(name, error)
 
     def _expression_errors(self, tree: nodes.Template, attributes: dict[str, list[str]]) -> Iterator[str]:

@@ -98,9 +98,8 @@ async def test_overlay_can_fill_blocks_next_to_price_and_buttons(pages: Pages, t
 
 
 def test_copies_of_builtin_templates_are_valid(tmp_path: Path) -> None:
-    write_files(
-        tmp_path, {f"templates/{name}": (TEMPLATES / name).read_text() for name in ("base.html", "shop/cart.html")}
-    )
+    names = ("base.html", "shop/cart.html", "invoice.html")  # the invoice extends a template and defines a macro
+    write_files(tmp_path, {f"templates/{name}": (TEMPLATES / name).read_text() for name in names})
     validate_overlay(tmp_path)
 
 
