@@ -96,7 +96,7 @@ def migrate_with_power_cuts(machine: Machine) -> None:
         error = machine.run(INSTALL, fails=True)
         machine.run(f"kill {pid}")
         shop.communicate()
-    assert "stop it" in error
+    assert "Port 8000 is in use" in error, error
     machine.run(f"tee -a {_OLD_COPY}/settings.env", _SETTINGS)
     command = f"{INSTALL} --host {HOST} --backups ''"
     assert "shop_not_retired" in machine.run(f"cp -a {_OLD_COPY} . && {command}", fails=True)
