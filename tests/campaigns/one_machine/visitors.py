@@ -165,6 +165,7 @@ class Visitors(ProxyClient):
             page = person.page
             page.goto(f"{USERS}/")
             path = "/.well-known/jwks.json"
+            page.get_by_role("searchbox").fill(path)
             page.locator(f".opblock-get [data-path='{path}']").click()
             with page.expect_response(re.compile(path)) as response:
                 page.locator("button.execute").click()
