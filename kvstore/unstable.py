@@ -6,6 +6,7 @@ together with the store. It contains:
 - the low-level queue that `Client.queue` is built on: `Queue`, `Worker`, its task factory and the types of jobs;
 - `max_staleness`, which moves the reads in a block to a replica;
 - `outside_blocks`, which keeps linearizable reads out of the enclosing transaction;
+- `clean_up`, which finishes its work even if the caller is cancelled;
 - helpers for TLS servers, for the expiry of certificates, and for the keys and revisions that the store generates;
 - what is needed to read backup keys, to verify a continuous backup's manifest, to compare it with the store, and to
   name a restore point;
@@ -55,6 +56,7 @@ from kvstore.protocol.model import (
     SlowRequest,
     append_key,
 )
+from kvstore.system.cancellation import clean_up
 from kvstore.system.files.disk import sync as sync_file
 from kvstore.system.files.disk import sync_directory
 from kvstore.system.files.private import is_private, make_private_directory, private_opener
@@ -101,6 +103,7 @@ __all__ = [
     "WriteKey",
     "accept_tls",
     "append_key",
+    "clean_up",
     "client_certificate_expiry",
     "create_isolated_task",
     "format_time",

@@ -349,7 +349,7 @@ class Backup:
         finally:
             with suppress(ProcessLookupError):
                 child.terminate()
-            await child.wait()
+            await unstable.clean_up(child.wait())
 
 
 def require_disk(target: Path, default_target: Path) -> None:

@@ -573,3 +573,25 @@ async def test_backup_failure_is_reported_at_the_quota(tmp_path: Path, monkeypat
 def test_trial_keeps_the_quota_that_its_data_needs(tmp_path: Path) -> None:
     restore._convert_to_trial(tmp_path, {"KVSTORE_QUOTA": "32GiB", "KVSTORE_URL": "secret"})
     assert read_settings(tmp_path / SETTINGS) == {"KVSTORE_QUOTA": "32GiB"}
+
+
+async def test_follower_has_exited_even_if_the_backup_is_cancelled_while_stopping_it(
+    machine: Machine, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    slow_to_stop = "trap 'echo stopping; read line; sleep 0.1; exit' TERM; echo ready; while :; do sleep 0.05; done"
+    monkeypatch.setattr(backup, "KVSTORE_COMMAND", ("sh", "-c", slow_to_stop))
+    started = asyncio.Future()
+
+    async def start_and_stop() -> None:
+        async with machine.backup._spawn_backup(output=asyncio.subprocess.PIPE) as child:
+            await child.stdout.readline()
+            started.set_result(child)
+
+    task = asyncio.create_task(start_and_stop())
+    child = await started
+    assert await child.stdout.readline() == b"stopping\n"
+    task.cancel()
+    child.stdin.close()
+    with pytest.raises(asyncio.CancelledError):
+        await task
+    assert child.returncode is not None
