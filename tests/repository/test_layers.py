@@ -44,7 +44,7 @@ KVSTORE_LAYERS = {
     "cli": {"protocol", "system", "state", "raft", "backup", "server", "client", "console", "redis", ""},
     "unstable": {"protocol", "client", "embedded"}
     | {"backup.authentication", "backup.key_file", "backup.times", "system.tls.certificates", "system.tls.https"}
-    | {"system.files.disk", "system.files.private"},
+    | {"system.cancellation", "system.files.disk", "system.files.private"},
     "api": {"protocol", "client", "embedded"},
     "": {"api", "client", "system.installed"},
 }
