@@ -43,6 +43,7 @@ from tests.campaigns.upgrade.limited_release import BUYERS, LimitedSale
 from tests.campaigns.upgrade.progress import (
     count_orders,
     read_position,
+    wait_for_accounts_notice,
     wait_for_exit,
     wait_for_position,
     wait_for_unlocked_accounts,
@@ -251,6 +252,7 @@ class ShopUpgrade(Campaign[Options]):
             self.log(f"selling again: {await count_orders(self._store)}")
             admin = self._simulation.staff_account
             payments = await refund_lost_payments(admin, ProviderControl(session, self._shop.url("psp")))
+            await wait_for_accounts_notice(admin)
             await confirm_restore(admin)
             self.log(f"refunded {len(payments)} lost payments, and confirmed the restore")
             await self._run(NEXT, "orders", "finish-upgrade")

@@ -12,6 +12,7 @@ import kvstore
 from bench.rig.cluster import until
 from bench.rig.patience import PATIENCE_S
 from bench.rig.process import Process
+from demo.shoppers.accounts import Account
 from services.admin.audit.orders.orders import ORDERS
 from services.orders.migrations import MIGRATIONS
 from services.shared.store.migrations import Position
@@ -61,6 +62,15 @@ async def wait_for_unlocked_accounts(store: kvstore.Client) -> None:
         return not result.is_from_backup(result.records[0])
 
     await until(are_unlocked, PATIENCE_S, "the customers' keys to be unlocked")
+
+
+async def wait_for_accounts_notice(admin: Account) -> None:
+    """Wait until the order service knows that the accounts were restored too, which supersedes any confirmation."""
+
+    async def has_arrived() -> bool:
+        return (await admin.get("/v1/restore"))["accounts"] is not None
+
+    await until(has_arrived, PATIENCE_S, "the user service to report the restore", poll_s=0.5)
 
 
 async def wait_for_exit(command: Process, within_s: float = PATIENCE_S) -> None:
