@@ -23,8 +23,8 @@ def test_every_command_and_request_type_has_inputs() -> None:
 
 @pytest.mark.slow
 def test_sample_of_hostile_inputs_stays_within_limits() -> None:
-    names = ["SINTERCARD", "ZINTER", "PFADD", "SORT", "KEYS", "LCS", "GEOSEARCH", "XREAD", "Txn", "Range"]
+    names = ["SINTERCARD", "ZINTER", "PFADD", "SORT", "KEYS", "LCS", "GEOSEARCH", "XREAD", *inputs.NATIVE]
     command = [sys.executable, "-m", "tests.campaigns.costs", *names, "--minutes=0", "--scale=0.05", "--slack=10"]
     result = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
     assert result.returncode == 0, result.stdout + result.stderr
-    assert "The worst of 10 inputs" in result.stdout
+    assert f"The worst of {len(names)} inputs" in result.stdout
