@@ -16,8 +16,9 @@ import asyncio
 import re
 import shutil
 import signal
+import tempfile
 import time
-from collections.abc import Container
+from collections.abc import Collection
 from contextlib import suppress
 from pathlib import Path
 from random import Random
@@ -28,6 +29,7 @@ import kvstore
 from bench.rig.cluster import until
 from kvstore.protocol import codec, model
 from kvstore.raft.log.wal import Wal
+from kvstore.state.storage.storage import _list_tables
 from kvstore.system.env import SystemFiles
 from tests.campaigns.damage.cases import FILES, Case, damage
 from tests.campaigns.damage.nodes import ForkedCluster, ForkedNode
@@ -295,7 +297,7 @@ class Trial:
         assert code == 0, f"advice: `kvstore {arguments[0]}` exited with {code}: {output}"
 
 
-def check_files(node: ForkedNode, damaged: Container[Path]) -> None:
+def check_files(node: ForkedNode, damaged: Collection[Path]) -> None:
     """Raise AssertionError if the node lost an intact table since it started, or changed any file without serving."""
     has_served = "raft started" in node.output()
     for path, content in node.files_at_start.items():
@@ -303,8 +305,22 @@ def check_files(node: ForkedNode, damaged: Container[Path]) -> None:
         if has_served and is_in_checkpoint and any(node.data_dir.glob(f"state/state-*/{path.name}")):
             continue  # a temporary link to a table that the state still contains
         if not has_served or (path.suffix == ".sst" and path not in damaged):
+            if has_served and not path.exists() and _was_unfinished(path, node.files_at_start, damaged):
+                continue
             assert path.exists(), f"lost file: {path} was deleted"
             assert path.read_bytes() == content, f"lost file: {path} was changed"
+
+
+def _was_unfinished(table: Path, files: dict[Path, bytes], damaged: Collection[Path]) -> bool:
+    """Return whether an intact manifest among `files` omits the table, because a kill interrupted its flush."""
+    current = table.with_name("CURRENT")
+    if current not in files or current in damaged or any(path.match(FILES["manifest"]) for path in damaged):
+        return False
+    with tempfile.TemporaryDirectory() as copy:
+        for path, content in files.items():
+            if path.parent == table.parent:
+                Path(copy, path.name).write_bytes(content)
+        return table.name not in _list_tables(copy)
 
 
 def _values(result: model.RangeResult) -> dict[bytes, bytes]:
