@@ -232,7 +232,7 @@ bench: $(VENV)/installed-to-test
 	@echo "python -m bench $(BENCH)"
 	@$(BIN)/python -m bench $(BENCH)
 
-BENCH_PACKAGES := caddy etcd-server etcd-client gcc libc6-dev nginx postgresql redis-server redis-tools sqlite3 strace wrk
+BENCH_PACKAGES := caddy etcd-server etcd-client gcc libc6-dev nginx postgresql redis-server redis-tools sqlite3 strace time wrk
 SUDO := $(shell test "$$(id -u)" = 0 || echo sudo)
 define apt_install
 	@echo "Installing $(1)"

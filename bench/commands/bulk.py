@@ -58,7 +58,7 @@ def _round_trip(name: str, target: list[str], file: Path, records: int, console:
         command = [_TIME, "--format", "%e %U %S %M", sys.executable, "-m", "kvstore.cli.main", *arguments, *target]
         environment = os.environ | {"KVSTORE_CLUSTER_FILE": "none"}
         result = subprocess.run(command, env=environment, capture_output=True, text=True, check=False)
-        if result.returncode or f" {records:,} " not in result.stdout + result.stderr:
+        if result.returncode or f"{records:,}" not in (result.stdout + result.stderr).split():
             raise BenchError(f"{step} failed: {result.stdout}{result.stderr[-1000:]}")
         elapsed_s, user_s, system_s, peak_kib = map(float, result.stderr.split()[-4:])
         rows.append((step, f"{elapsed_s:.1f}", f"{user_s + system_s:.1f}", f"{peak_kib * 1024 / 1e6:.0f}"))

@@ -142,6 +142,14 @@ def test_import_measures_both_formats(tmp_path: Path) -> None:
     assert all(row in output for row in ("| CSV", "| workbook")), output
 
 
+@needs("time")
+def test_bulk_measures_both_directions_with_both_stores(tmp_path: Path) -> None:
+    output = run_bench(tmp_path, "bulk --records 1000")
+    for store in ("cluster", "embedded"):
+        assert f"| import, {store} " in output
+        assert f"| export, {store} " in output
+
+
 def test_features_times_the_embedded_store_and_sqlite(tmp_path: Path) -> None:
     options = "--only ^embedded.blocking:.(get|put|read.*)$ --scale 0.01 --window 0.001 --rounds 1"
     output = run_bench(tmp_path, f"features {options} --json results.json")
