@@ -94,6 +94,7 @@ def released_version(version: Migrations, last_step: int) -> Migrations:
 
 
 # Where 3.6.0 may stand if `finish-upgrade` was never run, or is still running. Its last steps are 20 and 6.
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("version", "last_step", "position"),
     [

@@ -228,6 +228,7 @@ def assert_no_slower(results: list[Failover], baselines: list[Failover]) -> None
         assert result.elections <= baseline.elections
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     "condition",
     [
@@ -249,6 +250,7 @@ def test_unfit_successor_leaves_the_election_to_the_random_timeouts(condition: C
     assert_no_slower(results, baselines)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("voters", ["abc", "abcde"])
 @pytest.mark.parametrize(
     ("condition", "random_only"), [(slow_disks, ""), (long_round_trips, ""), (write, "b"), (behind, "c")]

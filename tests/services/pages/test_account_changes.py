@@ -22,6 +22,8 @@ from tests.services.pages.conftest import Pages
 from tests.support.shop.paid_shop import PaidShop
 from tests.support.shop.shop import PASSWORD, Outbox
 
+pytestmark = pytest.mark.integration
+
 OLD, NEW = "old@example.com", "new@example.com"
 
 
@@ -99,7 +101,6 @@ async def test_order_emails_follow_a_confirmed_change_of_address(mailing: Pages,
     await mailing.paid_shop.assert_audit_clean()
 
 
-@pytest.mark.integration
 async def test_orders_end_at_the_last_of_several_addresses(mailing: Pages) -> None:
     customer = await mailing.customer(OLD)
     first = await buy(customer)
@@ -112,7 +113,6 @@ async def test_orders_end_at_the_last_of_several_addresses(mailing: Pages) -> No
     assert not [record.key async for record in mailing.store.scan(b"", b"\xff") if NEW.encode() in record.value]
 
 
-@pytest.mark.integration
 async def test_released_order_can_still_be_shipped_after_an_email_change(mailing: Pages, order_mails: Outbox) -> None:
     customer, staff = await mailing.customer(OLD), await mailing.staff()
     path = await buy(customer)
@@ -124,7 +124,6 @@ async def test_released_order_can_still_be_shipped_after_an_email_change(mailing
     assert (await order_mails.next("order-shipped")).to == NEW
 
 
-@pytest.mark.integration
 async def test_open_checkout_does_not_order_with_the_former_address(mailing: Pages, order_mails: Outbox) -> None:
     customer = await mailing.customer(OLD)
     other_tab = await Visitor(customer.session, customer.url).start_checkout("cup")
@@ -134,7 +133,6 @@ async def test_open_checkout_does_not_order_with_the_former_address(mailing: Pag
     assert (await order_mails.next("order-paid")).to == NEW
 
 
-@pytest.mark.integration
 async def test_confirmation_link_explains_how_to_sign_in_on_another_device(pages: Pages) -> None:
     mail = await request_email_change(pages, await pages.customer(OLD), NEW)
     assert "use your previous email address" in mail.text
@@ -170,7 +168,6 @@ async def test_customer_is_warned_and_reaches_the_open_order_after_deleting_the_
     await mailing.paid_shop.assert_audit_clean()
 
 
-@pytest.mark.integration
 async def test_no_link_is_promised_if_the_shop_sends_no_emails(pages: Pages) -> None:
     customer = await pages.customer()
     assert not (await customer.open("/account/data")).text("#open-orders")
@@ -178,7 +175,6 @@ async def test_no_link_is_promised_if_the_shop_sends_no_emails(pages: Pages) -> 
     assert "We cannot email you a link" in (await customer.open("/account/data")).text("#open-orders")
 
 
-@pytest.mark.integration
 async def test_admin_sees_what_remains_before_and_after_an_erasure(mailing: Pages, order_mails: Outbox) -> None:
     admin = await mailing.staff(Role.ADMIN)
     path = await buy(await mailing.customer(OLD))
@@ -196,7 +192,6 @@ async def test_admin_sees_what_remains_before_and_after_an_erasure(mailing: Page
     assert (await (await mailing.guest()).open(link)).status != 200
 
 
-@pytest.mark.integration
 async def test_admin_sees_which_guest_orders_remain(pages: Pages) -> None:
     admin = await pages.staff(Role.ADMIN)
     await pages.guest_with_paid_order(OLD)
@@ -208,7 +203,6 @@ async def test_admin_sees_which_guest_orders_remain(pages: Pages) -> None:
     assert f"awaiting a refund: 1 ({number})" in admin.text("body")
 
 
-@pytest.mark.integration
 async def test_signed_in_customer_gets_emails_while_the_user_service_is_down(
     mailing: Pages, order_mails: Outbox, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -224,7 +218,6 @@ async def test_signed_in_customer_gets_emails_while_the_user_service_is_down(
     assert (await order_mails.next("order-paid")).to == OLD
 
 
-@pytest.mark.integration
 async def test_account_emails_use_the_language_of_the_page(pages: Pages) -> None:
     outbox = pages.paid_shop.shop.outbox
     customer = await pages.customer(OLD)

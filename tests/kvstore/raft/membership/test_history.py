@@ -311,6 +311,7 @@ def start_apart(cluster: Cluster, *, restart_count: int = 0) -> RaftNode:
     return node
 
 
+@pytest.mark.integration
 @pytest.mark.usefixtures("earlier_release")
 @pytest.mark.parametrize("had_learners", [False, True])
 @pytest.mark.parametrize(("election_count", "restart_count"), [(1, 0), (3, 0), (1, 4)])
@@ -335,6 +336,7 @@ def test_others_reject_the_snapshot_of_a_rolled_back_sole_voter() -> None:
     assert_others_survive(cluster)
 
 
+@pytest.mark.integration
 @pytest.mark.usefixtures("earlier_release")
 @pytest.mark.parametrize("absent", ["c", "d"])
 def test_others_survive_if_one_is_down_when_the_rolled_back_sole_voter_returns(absent: str) -> None:

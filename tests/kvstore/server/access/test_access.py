@@ -117,6 +117,7 @@ async def test_initial_admin_key_applies_only_to_new_cluster(tmp_path: Path) -> 
         assert [key.name for key in await boss.access_list()] == ["boss"]
 
 
+@pytest.mark.integration
 async def test_rescue_file_creates_admin_key(tmp_path: Path) -> None:
     path = str(tmp_path / "n1")
     async with running_cluster(tmp_path, admin_key=ADMIN_KEY) as cluster:

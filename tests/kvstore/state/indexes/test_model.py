@@ -44,6 +44,8 @@ from tests.kvstore.state.model import error_code
 from tests.kvstore.state.node import StateNode
 from tests.support.checkers.indexes import check_read, expected_rows, field_values
 
+pytestmark = pytest.mark.integration
+
 OUTER = key_bytes(("shop",))
 INNER = key_bytes(("shop", "orders"))
 UNINDEXED = key_bytes(("shopping",))

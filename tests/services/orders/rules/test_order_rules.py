@@ -39,6 +39,7 @@ def test_random_commands_preserve_order_invariants() -> None:
     run_rules(length(short=50, long=150))
 
 
+@pytest.mark.integration
 def test_state_machine_reports_the_root_cause_of_an_injected_bug(monkeypatch: pytest.MonkeyPatch) -> None:
     """An off-by-one stock error used to run for minutes and then be reported as a flaky test."""
     monkeypatch.setattr(engine, "MAX_SHRINKING_SECONDS", length(short=1, long=engine.MAX_SHRINKING_SECONDS))

@@ -11,6 +11,8 @@ from tests.services.pages.browsing import ADDRESS, Visitor
 from tests.services.pages.conftest import Pages
 from tests.support.shop.shop import PASSWORD
 
+pytestmark = pytest.mark.integration
+
 BY_TRANSFER = {**ADDRESS, "email": "ada@example.com", "way": "bank_transfer"}
 
 
@@ -25,9 +27,7 @@ async def check_out_with_coupon(visitor: Visitor, quantity: int = 1) -> Visitor:
     return visitor
 
 
-@pytest.mark.parametrize(
-    "quantity", [1, pytest.param(6, marks=pytest.mark.integration)], ids=["reserved", "unreserved"]
-)
+@pytest.mark.parametrize("quantity", [1, 6], ids=["reserved", "unreserved"])
 async def test_single_use_coupon_goes_to_one_of_three_transfers(pages: Pages, quantity: int) -> None:
     await set_coupon(pages, limit=1)
     first, *others = [await check_out_with_coupon(await pages.guest(), quantity) for _ in range(3)]
@@ -37,7 +37,6 @@ async def test_single_use_coupon_goes_to_one_of_three_transfers(pages: Pages, qu
     assert "1 / 1" in (await (await pages.staff()).open("/staff/coupons")).text("#coupons")
 
 
-@pytest.mark.integration
 async def test_transfers_may_hold_only_half_of_the_uses(pages: Pages) -> None:
     await set_coupon(pages, limit=3)
     await place_order(pages.paid_shop, {"cup": 1}, TRANSFER, coupon="TEN")
@@ -48,7 +47,6 @@ async def test_transfers_may_hold_only_half_of_the_uses(pages: Pages) -> None:
     await guest.wait_for_text("Paid €11.25", "#sums")
 
 
-@pytest.mark.integration
 async def test_shop_with_only_transfers_offers_the_total_without_the_coupon(
     pages: Pages, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -64,7 +62,6 @@ async def test_shop_with_only_transfers_offers_the_total_without_the_coupon(
     assert "Total €12.50" in (await guest.submit("order")).text("#sums")
 
 
-@pytest.mark.integration
 @pytest.mark.parametrize("change", [{"limit": 1}, {"is_active": False}, {"ends_at": "2020-01-01T00:00:00Z"}], ids=str)
 @pytest.mark.parametrize("step", ["order", "update", "other tab"])
 async def test_new_total_can_be_ordered_once_the_coupon_is_gone(
@@ -87,7 +84,6 @@ async def test_new_total_can_be_ordered_once_the_coupon_is_gone(
     assert guest.url.path.startswith("/orders/")
 
 
-@pytest.mark.integration
 async def test_removed_coupon_is_a_warning(pages: Pages) -> None:
     await set_coupon(pages)
     guest = await check_out_with_coupon(await pages.guest())
@@ -96,7 +92,6 @@ async def test_removed_coupon_is_a_warning(pages: Pages) -> None:
     assert "updated" in (await guest.submit("update")).text("#notice.good")
 
 
-@pytest.mark.integration
 async def test_password_change_keeps_the_coupon(pages: Pages) -> None:
     await set_coupon(pages)
     customer = await check_out_with_coupon(await pages.customer())

@@ -3,6 +3,7 @@ from __future__ import annotations
 import io
 from typing import Any
 
+import pytest
 from python_calamine import CalamineWorkbook
 
 from services.orders.staff.shipping_export import COLUMNS
@@ -14,6 +15,8 @@ from tests.services.orders.staff.api_keys import new_key
 from tests.services.pages.conftest import Pages
 from tests.services.pages.staff.workbooks import workbook
 from tests.support.shop.paid_shop import ADDRESS
+
+pytestmark = pytest.mark.integration
 
 PATH = "/v1/shipping-export.xlsx"
 DRESDEN = {"name": "=1+1", "line1": "Weg 1", "postal_code": "01067", "city": "Dresden", "country": "DE"}

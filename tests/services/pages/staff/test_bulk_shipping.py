@@ -15,6 +15,8 @@ from tests.services.pages.conftest import Pages
 from tests.services.pages.staff.workbooks import workbook
 from tests.support.shop.paid_shop import ADDRESS
 
+pytestmark = pytest.mark.integration
+
 DHL = "00340434161094042557"
 HEADER = "Reference;Tracking number;Carrier"
 
@@ -179,7 +181,6 @@ async def test_staff_choose_among_labels_and_a_file_never_ships_twice(pages: Pag
     assert [shipment["tracking"] for shipment in shipments] == ["EDITED", "NEW001"]
 
 
-@pytest.mark.integration
 async def test_staff_confirm_a_label_if_the_order_changed_after_the_export(pages: Pages) -> None:
     paid_shop = pages.paid_shop
     staff = await pages.staff()

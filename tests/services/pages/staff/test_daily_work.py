@@ -12,6 +12,8 @@ from tests.services.orders.ordering import configure_eu_shop
 from tests.services.pages.conftest import Pages
 from tests.services.pages.purchases import open_paid_order
 
+pytestmark = pytest.mark.integration
+
 
 async def test_staff_can_record_transfer_count_stock_and_send_replacement(pages: Pages) -> None:
     placement = await place_guest_order(pages.paid_shop, payment={"provider": "bank_transfer"})

@@ -26,6 +26,8 @@ from tests.services.pages.staff.importing import upload
 from tests.support.shop import paid_shop
 from tests.support.shop.shop import problem
 
+pytestmark = pytest.mark.integration
+
 PUBLIC = "--shop-url=https://lamps.example"
 SHIPPING = {"countries": ["AT", "DE"], "currency": "EUR", "price": 490}
 STANDARD = {"countries": ["AT", "DE"], "rate": 19000}

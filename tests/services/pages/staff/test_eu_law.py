@@ -16,6 +16,8 @@ from tests.services.orders.catalogue.products import RED, encode, solid_image
 from tests.services.pages.browsing import Visitor
 from tests.services.pages.conftest import Pages
 
+pytestmark = pytest.mark.integration
+
 SHOPIFY = (
     "Handle,Title,Vendor,Variant SKU,Variant Price,Variant Compare At Price,Unit Price Total Measure,"
     "Unit Price Total Measure Unit\noil,Oil,A/B & Co,oil,6,9,750.00,ML\nsalt,Salt,a/b & co,salt,2,3,8,oz\n"

@@ -17,7 +17,7 @@ from tests.support.browser import NO_CHROMIUM, TIMEOUT_MS, find_chromium
 from tests.support.shop.psp import API_KEY
 from tests.support.shop.shop import PASSWORD
 
-integration = pytest.mark.integration
+pytestmark = pytest.mark.integration
 needs_chromium = pytest.mark.skipif(find_chromium() is None, reason=NO_CHROMIUM)
 
 
@@ -55,7 +55,6 @@ async def test_form_names_the_colleague_who_cancelled_the_order(pages: Pages) ->
     assert "Grace" not in customer.html
 
 
-@integration
 async def test_bulk_cancellation_says_why_each_order_was_skipped(pages: Pages) -> None:
     cancelled, paid, untouched = [await order_by_transfer(pages) for _ in range(3)]
     staff = await (await pages.staff()).open("/staff/orders")
@@ -71,7 +70,6 @@ async def test_bulk_cancellation_says_why_each_order_was_skipped(pages: Pages) -
     assert untouched.text("h1") not in report
 
 
-@integration
 @pytest.mark.parametrize(
     ("form", "theirs", "mine", "event"),
     [
@@ -95,7 +93,6 @@ async def test_second_colleague_is_stopped_once(
     await staff.submit(form)
 
 
-@integration
 async def test_parts_are_not_shipped_twice_nor_tracking_overwritten(pages: Pages) -> None:
     _, staff = await open_paid_order(pages, cups=3)
     grace = await sign_in_grace(pages, staff.url.path)
@@ -108,7 +105,6 @@ async def test_parts_are_not_shipped_twice_nor_tracking_overwritten(pages: Pages
     assert "MINE" in (await staff.submit("tracking-1")).text("#shipment-1")
 
 
-@integration
 async def test_hold_is_not_released_after_the_customer_changed_the_address(pages: Pages) -> None:
     customer, staff = await open_paid_order(pages)
     await staff.submit("hold")
@@ -119,7 +115,6 @@ async def test_hold_is_not_released_after_the_customer_changed_the_address(pages
     await staff.submit("release")
 
 
-@integration
 async def test_invalid_form_also_reports_the_change(pages: Pages) -> None:
     _, staff = await open_paid_order(pages)
     await (await sign_in_grace(pages, staff.url.path)).submit("refund", {"amount": "1", "reason": "a scratch"})
@@ -127,7 +122,6 @@ async def test_invalid_form_also_reports_the_change(pages: Pages) -> None:
     assert GRACE in staff.text("#refusal")
 
 
-@integration
 async def test_staff_do_not_cancel_an_order_that_was_paid_meanwhile(pages: Pages) -> None:
     shop = pages.paid_shop
     order = await shop.place_order()
@@ -138,7 +132,6 @@ async def test_staff_do_not_cancel_an_order_that_was_paid_meanwhile(pages: Pages
     assert "Order confirmed" in (await staff.submit("cancel", status=412)).text("#refusal")
 
 
-@integration
 async def test_customer_neither_overwrites_an_address_nor_repeats_a_return(pages: Pages) -> None:
     customer, staff = await open_paid_order(pages, cups=2)
     await staff.submit("address", {"line1": "1 Their Road"})
@@ -153,7 +146,6 @@ async def test_customer_neither_overwrites_an_address_nor_repeats_a_return(pages
     assert not customer.page.select("#return-2")
 
 
-@integration
 async def test_customer_is_told_why_an_order_can_no_longer_be_paid(pages: Pages) -> None:
     buyer = await order_by_transfer(pages)
     grace = await (await sign_in_grace(pages, f"/staff{buyer.url.path}")).submit("cancel", {"reason": "a duplicate"})
@@ -161,7 +153,6 @@ async def test_customer_is_told_why_an_order_can_no_longer_be_paid(pages: Pages)
     assert "a duplicate" in (await buyer.submit("pay", {"way": "sandbox:tok_ok"}, 409)).text("#refusal")
 
 
-@integration
 async def test_irrelevant_changes_block_nothing(pages: Pages) -> None:
     customer, staff = await open_paid_order(pages, cups=2)
     bulk = await copy(staff).open("/staff/packing")
@@ -181,7 +172,6 @@ async def test_irrelevant_changes_block_nothing(pages: Pages) -> None:
     await staff.submit("ship")
 
 
-@integration
 async def test_payout_of_a_refund_that_staff_have_seen_blocks_nothing(pages: Pages) -> None:
     customer, staff = await open_paid_order(pages, cups=2, card="tok_refund_pending")
     await pages.paid_shop.control_sandbox("failures", {"settle_ms": 60_000}, "PUT")
@@ -193,7 +183,6 @@ async def test_payout_of_a_refund_that_staff_have_seen_blocks_nothing(pages: Pag
     await staff.submit("ship")
 
 
-@integration
 async def test_each_refund_at_the_provider_stops_a_refund_form(pages: Pages) -> None:
     shop = pages.paid_shop
     _, staff = await open_paid_order(pages)
@@ -205,7 +194,6 @@ async def test_each_refund_at_the_provider_stops_a_refund_form(pages: Pages) -> 
         await staff.submit("refund", {"amount": "1", "reason": "a scratch"}, 412)
 
 
-@integration
 @pytest.mark.parametrize(("form", "values"), [("lose-1", {}), ("refund", {"everything": "on"})])
 async def test_delivery_is_not_recorded_over_an_unseen_loss_or_refund(
     pages: Pages, form: str, values: dict[str, str]
@@ -217,7 +205,6 @@ async def test_delivery_is_not_recorded_over_an_unseen_loss_or_refund(
     await staff.submit("deliver-1")
 
 
-@integration
 async def test_resubmitted_form_does_not_conflict_with_itself(pages: Pages) -> None:
     _, staff = await open_paid_order(pages)
     form = staff.fields("refund", {"amount": "1", "reason": "a scratch"})
@@ -237,7 +224,6 @@ async def open_in_browser(pages: Pages, browser: Browser, path: str) -> Page:
     return page
 
 
-@integration
 @needs_chromium
 async def test_back_button_does_not_refill_a_refund_that_was_issued(pages: Pages, browser: Browser) -> None:
     _, staff = await open_paid_order(pages)
@@ -252,7 +238,6 @@ async def test_back_button_does_not_refill_a_refund_that_was_issued(pages: Pages
     assert await page.input_value("#refund-amount") == ""
 
 
-@integration
 @needs_chromium
 async def test_live_page_reports_a_cancellation_after_a_slip_was_printed(pages: Pages, browser: Browser) -> None:
     _, staff = await open_paid_order(pages)
@@ -265,7 +250,6 @@ async def test_live_page_reports_a_cancellation_after_a_slip_was_printed(pages: 
     await expect(page.get_by_role("alert")).to_contain_text("a duplicate", timeout=TIMEOUT_MS)
 
 
-@integration
 @needs_chromium
 async def test_live_page_explains_why_an_open_form_has_gone(pages: Pages, browser: Browser) -> None:
     customer, staff = await open_paid_order(pages)

@@ -16,7 +16,7 @@ from tests.services.pages.order_stories import Story, story
 from tests.support.shop.shop import problem
 
 __all__ = ["story"]
-integration = pytest.mark.integration
+pytestmark = pytest.mark.integration
 
 
 async def deliver_if_old(story: Story, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -52,7 +52,6 @@ async def test_chargeback_stops_the_handover_of_a_ready_pickup(story: Story, mon
     assert story.customer.text("#state") == "Completed"
 
 
-@integration
 @pytest.mark.parametrize("refund", [{"everything": "on"}, {"pieces:cup": 1}, {"reduction:cup": "12.50"}])
 async def test_refund_stops_the_handover_of_a_ready_pickup(story: Story, refund: dict[str, object]) -> None:
     await story.place("card", "pickup")
@@ -67,7 +66,6 @@ async def test_refund_stops_the_handover_of_a_ready_pickup(story: Story, refund:
     await story.pages.paid_shop.assert_audit_clean()
 
 
-@integration
 async def test_reduced_or_released_pickup_can_be_handed_over(story: Story) -> None:
     await story.place("card", "pickup")
     await story.do("ship")
@@ -81,7 +79,6 @@ async def test_reduced_or_released_pickup_can_be_handed_over(story: Story) -> No
     await story.customer.wait_for_text("Completed", "#state")
 
 
-@integration
 async def test_old_pickup_is_not_taken_for_collected(story: Story, monkeypatch: pytest.MonkeyPatch) -> None:
     await story.place("cash", "pickup")
     await story.do("ship")
@@ -90,7 +87,6 @@ async def test_old_pickup_is_not_taken_for_collected(story: Story, monkeypatch: 
     assert (await story.staff.open("/staff")).page.select(f"#list-delivery a[href$='/{story.order_id}']")
 
 
-@integration
 async def test_partly_refused_cash_order_shows_the_amount_paid(story: Story) -> None:
     await story.place("cash", "parcel", cup=2, pot=1)
     await story.do("ship", {"pieces:cup": 1, "pieces:pot": 0})
@@ -113,7 +109,6 @@ async def test_partly_refused_cash_order_shows_the_amount_paid(story: Story) -> 
     await story.pages.paid_shop.assert_audit_clean()
 
 
-@integration
 @pytest.mark.parametrize(
     ("payment", "delivery", "cause"),
     [("cash", "parcel", "were not delivered and have been returned"), ("card", "pickup", "were not picked up")],
@@ -149,7 +144,6 @@ async def test_staff_decide_about_goods_that_came_back(story: Story, payment: st
     await shop.assert_audit_clean()
 
 
-@integration
 @pytest.mark.parametrize("cause", ["staff", "fraud", "withdrawal", "lost dispute"])
 async def test_cancelled_order_is_no_longer_on_hold(story: Story, cause: str) -> None:
     await story.place("card", "parcel")
@@ -171,7 +165,6 @@ async def test_cancelled_order_is_no_longer_on_hold(story: Story, cause: str) ->
     await story.pages.paid_shop.assert_audit_clean()
 
 
-@integration
 async def test_cancelled_order_keeps_its_open_dispute_until_it_is_lost(story: Story) -> None:
     await story.place("card", "parcel")
     await story.at_provider("chargeback", {}, shows="issued a chargeback")
@@ -182,7 +175,6 @@ async def test_cancelled_order_keeps_its_open_dispute_until_it_is_lost(story: St
     assert not await needs_attention(story)
 
 
-@integration
 async def test_lost_dispute_has_the_same_amounts_on_the_page_and_in_the_export(story: Story) -> None:
     await story.place("card", "parcel")
     await story.at_provider("chargeback", {}, shows="issued a chargeback")
@@ -193,7 +185,6 @@ async def test_lost_dispute_has_the_same_amounts_on_the_page_and_in_the_export(s
     assert "counts as zero" in (await story.staff.follow_link("#documents a", "Dispute lost")).text("#document")
 
 
-@integration
 async def test_refund_forms_of_a_shop_with_net_prices_say_that_amounts_include_tax(story: Story) -> None:
     shop = story.pages.paid_shop
     await shop.put_ok(shop.staff, "/v1/price-tables", TABLES | {"prices": "net"})
@@ -204,7 +195,6 @@ async def test_refund_forms_of_a_shop_with_net_prices_say_that_amounts_include_t
     assert all("include tax" in story.staff.text(form) for form in ("#refund", "#receive-1"))
 
 
-@integration
 async def test_approved_return_shows_the_return_address(story: Story) -> None:
     await story.place("card", "parcel")
     await story.do("ship")
@@ -214,7 +204,6 @@ async def test_approved_return_shows_the_return_address(story: Story) -> None:
     assert "Example Shop GmbH Musterstraße 1" in story.customer.text("#return-1")
 
 
-@integration
 async def test_each_cancellation_email_lists_only_its_own_items(story: Story) -> None:
     await story.place("cash", "parcel", cup=4, pot=1)
     await story.emails()

@@ -8,6 +8,8 @@ from tests.services.pages.browsing import Visitor
 from tests.services.pages.conftest import Pages
 from tests.support.shop.paid_shop import ADDRESS
 
+pytestmark = pytest.mark.integration
+
 COLLECTS_ALL = "The carrier will collect €65.00 on delivery."
 FOLLOW_UP = "including earlier shipments, is €65.00. You only need to pay it once."
 
@@ -62,7 +64,6 @@ async def test_each_parcel_has_its_own_slip_before_and_after_it_ships(pages: Pag
     assert (await reprint(staff, order, 2)).text(".sheet .sheet") == second_slip
 
 
-@pytest.mark.integration
 async def test_cash_is_collected_by_the_first_parcel_that_has_not_failed(pages: Pages) -> None:
     order = await cash_order(pages)
     staff = await open_order(await pages.staff(), order)
@@ -79,7 +80,6 @@ async def test_cash_is_collected_by_the_first_parcel_that_has_not_failed(pages: 
     assert "€" not in (await reprint(staff, order, 3)).text()
 
 
-@pytest.mark.integration
 async def test_no_slip_is_printed_for_items_that_cannot_ship(pages: Pages) -> None:
     order = await pages.paid_shop.place_paid_order({"cup": 2})
     staff = await open_order(await pages.staff(), order)
@@ -91,7 +91,6 @@ async def test_no_slip_is_printed_for_items_that_cannot_ship(pages: Pages) -> No
     assert not staff.text(".sheet")
 
 
-@pytest.mark.integration
 async def test_pick_list_totals_what_may_be_packed_and_hands_nothing_over(pages: Pages) -> None:
     paid_shop = pages.paid_shop
     await paid_shop.shop.stock(paid_shop.staff, "cup", 100)
@@ -125,7 +124,6 @@ async def test_pick_list_totals_what_may_be_packed_and_hands_nothing_over(pages:
     assert staff.text("tbody") == "3 cup A cup 1"
 
 
-@pytest.mark.integration
 async def test_pick_list_has_only_physical_goods(pages: Pages) -> None:
     paid_shop = pages.paid_shop
     course = {"name": "A course", "price": 1250, "currency": "EUR", "needs_shipping": False}
@@ -137,7 +135,6 @@ async def test_pick_list_has_only_physical_goods(pages: Pages) -> None:
     assert staff.text("tbody, tfoot, #omitted") == "2 cup A cup 1 2 Total 1"
 
 
-@pytest.mark.integration
 async def test_pick_list_covers_more_orders_than_the_packing_page(
     pages: Pages, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -23,6 +23,8 @@ from services.shared.store.owners import Service
 from services.shared.work.worker import Worker
 from tests.kvstore.client.queue.workers import wait_for_key_count, wait_until
 
+pytestmark = pytest.mark.integration
+
 _QUEUE = unstable.Queue(b"queue/", partitions=2, attempts_max=10**6, pause_min_s=0.01, pause_max_s=0.01)
 _TIMEOUT = ProviderUnknown("timeout", "")
 _REVOKED = ProviderRefused("refused", "", is_retryable=True, account_fault=AccountFault.KEY_REJECTED)
