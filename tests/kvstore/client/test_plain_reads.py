@@ -16,6 +16,8 @@ from kvstore.client.transactions.intents import RetryState
 from kvstore.protocol import model
 from tests.kvstore.client.slips import contents, elsewhere
 
+pytestmark = pytest.mark.integration
+
 KEYS = ("k/1", "k/3", "k/5")
 
 

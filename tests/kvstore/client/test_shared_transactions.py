@@ -14,6 +14,8 @@ from bench.rig.patience import PATIENCE_S, block_until
 from kvstore import Client, Put, SyncClient, SyncTransaction, Transaction
 from tests.kvstore.client.slips import contents
 
+pytestmark = pytest.mark.integration
+
 START = {"ada": "100", "bob": "100"}
 
 

@@ -17,6 +17,8 @@ from kvstore.raft.wire.messages import PreVote
 from tests.kvstore.raft.fixtures import ELECTION_MIN_S, FixedRandom, Outcome
 from tests.kvstore.raft.slow_disks import SlowDiskCluster
 
+pytestmark = pytest.mark.integration
+
 EARLY_PAUSE_MAX_S = ELECTION_MIN_S + 0.03
 
 Condition = Callable[[SlowDiskCluster], None]
@@ -228,7 +230,6 @@ def assert_no_slower(results: list[Failover], baselines: list[Failover]) -> None
         assert result.elections <= baseline.elections
 
 
-@pytest.mark.integration
 @pytest.mark.parametrize(
     "condition",
     [
@@ -250,7 +251,6 @@ def test_unfit_successor_leaves_the_election_to_the_random_timeouts(condition: C
     assert_no_slower(results, baselines)
 
 
-@pytest.mark.integration
 @pytest.mark.parametrize("voters", ["abc", "abcde"])
 @pytest.mark.parametrize(
     ("condition", "random_only"), [(slow_disks, ""), (long_round_trips, ""), (write, "b"), (behind, "c")]

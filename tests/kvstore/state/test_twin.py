@@ -22,6 +22,8 @@ from tests.kvstore.state.model import Call, decode_results, encode_entry, error_
 from tests.kvstore.state.twin import REQUESTS_PER_ENTRY_MAX, Outcome, Twin, apply_as_leader, low_limits, start_twin
 from tests.support.fakes.storage import MemoryDisk
 
+pytestmark = pytest.mark.integration
+
 SEED_COUNT = int(os.environ.get("TWIN_SEEDS", "20"))
 ENTRIES_PER_LOG = 100
 APP = SetAccess("app", True, (b"",), (b"data/", REDIS_ROOT), append=(b"audit/",), retention_ms=1000)
@@ -202,7 +204,6 @@ def leader() -> Iterator[Leader]:
 
 
 @pytest.mark.parametrize("seed", range(SEED_COUNT))
-@pytest.mark.integration
 def test_random_log(leader: Leader, twin: Twin, seed: int) -> None:
     workload = Workload(leader, seed)
     for _ in range(ENTRIES_PER_LOG):

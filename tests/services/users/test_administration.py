@@ -15,6 +15,8 @@ from services.users.service import create_staff, rotate_keys
 from tests.services.users.accounts import block, is_signed_in, set_role
 from tests.support.shop.shop import PASSWORD, Person, Shop, problem
 
+pytestmark = pytest.mark.integration
+
 
 async def get_json(shop: Shop, path: str, person: Person) -> Any:
     response = await shop.users.get(path, headers=person.account_headers)

@@ -28,6 +28,8 @@ from services.users.records import sessions_prefix
 from tests.services.users.accounts import refresh, sign_in
 from tests.support.shop.shop import PASSWORD, Person, Shop, problem
 
+pytestmark = pytest.mark.integration
+
 TRACE = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01"
 
 

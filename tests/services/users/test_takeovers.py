@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
+import pytest
+
 from bench.rig.cluster import until
 from bench.rig.patience import PATIENCE_S
 from services.shared.auth.tokens import Role
@@ -24,6 +26,8 @@ from tests.services.users.accounts import (
     wait_for_empty_queue,
 )
 from tests.support.shop.shop import PASSWORD, Person, Shop, problem
+
+pytestmark = pytest.mark.integration
 
 
 async def test_securing_an_account_invalidates_queued_emails(shop: Shop) -> None:

@@ -15,6 +15,8 @@ from kvstore.raft.log.record_format import RECORD_HEADER_BYTES, decode_segment_h
 from kvstore.raft.log.wal import Wal
 from tests.support.fakes.files import FaultyFiles, Stopped, keep_prefix, keep_random
 
+pytestmark = pytest.mark.integration
+
 DIRECTORY = "data/wal"
 SEGMENT_BYTES = 500
 SYNCED_INDEX = 17  # the last entry that is synced before the final batch

@@ -12,6 +12,7 @@ import random
 from typing import NamedTuple
 
 import hypothesis.strategies as st
+import pytest
 from hypothesis import HealthCheck, settings
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
@@ -26,6 +27,8 @@ from tests.support.fakes.files import (
     keep_random,
 )
 from tests.support.length import length
+
+pytestmark = pytest.mark.integration
 
 DIRECTORY = "data/wal"
 

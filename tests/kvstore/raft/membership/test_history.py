@@ -20,6 +20,8 @@ from tests.kvstore.raft.fixtures import ELECTION_MAX_S, Outcome, configuration
 from tests.kvstore.raft.membership.changes import add_learner, has_caught_up, promote, remove
 from tests.support.fakes.files import FaultyFiles
 
+pytestmark = pytest.mark.integration
+
 # Long enough for every reconnection, election and conflict timeout.
 SETTLE_S = 4 * CONFLICT_TIMEOUTS * ELECTION_MAX_S
 
@@ -311,7 +313,6 @@ def start_apart(cluster: Cluster, *, restart_count: int = 0) -> RaftNode:
     return node
 
 
-@pytest.mark.integration
 @pytest.mark.usefixtures("earlier_release")
 @pytest.mark.parametrize("had_learners", [False, True])
 @pytest.mark.parametrize(("election_count", "restart_count"), [(1, 0), (3, 0), (1, 4)])
@@ -336,7 +337,6 @@ def test_others_reject_the_snapshot_of_a_rolled_back_sole_voter() -> None:
     assert_others_survive(cluster)
 
 
-@pytest.mark.integration
 @pytest.mark.usefixtures("earlier_release")
 @pytest.mark.parametrize("absent", ["c", "d"])
 def test_others_survive_if_one_is_down_when_the_rolled_back_sole_voter_returns(absent: str) -> None:

@@ -17,6 +17,8 @@ from kvstore.raft.wire.transport import Purpose
 from tests.kvstore.raft.snapshot.world import MIB, Node, World
 from tests.support.fakes.files import FaultyFile
 
+pytestmark = pytest.mark.integration
+
 SIZE_BYTES = 3 * MIB
 
 

@@ -31,6 +31,8 @@ from services.shared.store.records import encode
 from tests.support.shop.paid_shop import ADDRESS, PaidShop
 from tests.support.shop.shop import problem
 
+pytestmark = pytest.mark.integration
+
 LONGEST_REASON = "😀" * 500
 
 

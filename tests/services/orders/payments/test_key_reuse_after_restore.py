@@ -12,6 +12,8 @@ from services.orders.providers.provider import Capture, Refund
 from tests.support.fakes.fake_stripe import RETURN_URL, fake_stripe
 from tests.support.shop.paid_shop import PaidShop
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.fixture(autouse=True)
 def _no_webhooks(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -8,6 +8,7 @@ from typing import Any
 from unittest.mock import patch
 
 import msgspec
+import pytest
 
 import kvstore
 from bench.rig.patience import until
@@ -25,6 +26,8 @@ from tests.support.shop.event_history import check_changes_emit_events
 from tests.support.shop.paid_shop import ADDRESS, PaidShop
 from tests.support.shop.psp import WEBHOOK_SECRET
 from tests.support.shop.shop import problem
+
+pytestmark = pytest.mark.integration
 
 
 def sale(token: str = "tok_ok", **options: str) -> dict[str, Any]:

@@ -21,6 +21,8 @@ from services.orders.rules.refund_parts import NO_PURPOSE, allocate_by_rate
 from tests.services.orders.rules.order_rules import ADDRESS, OrderRules
 from tests.support.length import length
 
+pytestmark = pytest.mark.integration
+
 
 def run_rules(examples: int = 150) -> None:
     run_state_machine_as_test(
@@ -34,12 +36,10 @@ def run_rules(examples: int = 150) -> None:
     )
 
 
-@pytest.mark.integration
 def test_random_commands_preserve_order_invariants() -> None:
     run_rules(length(short=50, long=150))
 
 
-@pytest.mark.integration
 def test_state_machine_reports_the_root_cause_of_an_injected_bug(monkeypatch: pytest.MonkeyPatch) -> None:
     """An off-by-one stock error used to run for minutes and then be reported as a flaky test."""
     monkeypatch.setattr(engine, "MAX_SHRINKING_SECONDS", length(short=1, long=engine.MAX_SHRINKING_SECONDS))

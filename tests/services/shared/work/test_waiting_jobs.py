@@ -26,6 +26,8 @@ from tests.support.shop.paid_shop import PaidShop
 from tests.support.shop.psp import API_KEY
 from tests.support.shop.shop import Person, Shop, problem
 
+pytestmark = pytest.mark.integration
+
 LIST_PATH = "/v1/waiting-jobs"
 RUN_PATH = "/v1/waiting-jobs/{}/{}/run"
 FOUR_MINUTES_MS = 240_000
