@@ -14,7 +14,6 @@ from typing import Protocol, cast
 
 from msgspec.structs import replace
 
-from kvstore.client.refusals import is_unknown_request
 from kvstore.client.transport.pool import Route
 from kvstore.protocol import codec, limits
 from kvstore.protocol.errors import AccessDenied, NotUnique, OutcomeUnknown, Refused, Unavailable
@@ -25,11 +24,9 @@ from kvstore.protocol.model import (
     IndexList,
     IndexState,
     IndexStatus,
-    ListIndexes,
     Mutation,
     Operation,
     Read,
-    ReadIndex,
     SetIndex,
     Txn,
     TxnResult,
@@ -145,13 +142,8 @@ async def run_steps(sender: Sender, request: SetIndex, timeout: float | None) ->
             _log.warning("%s %s: %s records so far", status.state.name.lower(), subject, f"{status.done:,}")
 
 
-def explain_index_error(request: object, error: Refused) -> None:
-    """Update `error` in place if it concerns an index. The store's own messages show keys as bytes.
-
-    Raises `Unavailable(upgrade_pending)` if a node does not know the request.
-    """
-    if isinstance(request, (SetIndex, ReadIndex, ListIndexes)) and is_unknown_request(error):
-        raise Unavailable("indexes need kvstore 4.0.0 on all nodes: upgrade them first", code="upgrade_pending")
+def explain_index_error(error: Refused) -> None:
+    """Update `error` in place if it concerns an index. The store's own messages show keys as bytes."""
     if error.code not in ("not_unique", "record_mismatch"):
         return
     keys = [ast.literal_eval(literal) for literal in _RECORD.findall(error.message)]

@@ -41,11 +41,6 @@ def find_rejected_key(request: object, error: Refused) -> bytes | None:
     return keys.pop() if len(keys) == 1 else None
 
 
-def is_unknown_request(error: Refused) -> bool:
-    """Return whether a node could not decode the request, as happens if its release predates the request's type."""
-    return error.message.startswith("not a valid")
-
-
 def _operation_key(operation: object) -> bytes:
     if isinstance(operation, (Put, Add)):
         return operation.key

@@ -21,7 +21,7 @@ from kvstore.client.denials import explain_denial
 from kvstore.client.direct_reads import DirectReads
 from kvstore.client.fence import required_fences, write_fenced
 from kvstore.client.index_building import UniqueIndexes, explain_index_error, write_guarded
-from kvstore.client.refusals import find_rejected_key, is_unknown_request, show_quoted_key
+from kvstore.client.refusals import find_rejected_key, show_quoted_key
 from kvstore.client.staleness import Freshness
 from kvstore.client.tracing import Traceable
 from kvstore.client.transport.call import AdminCall, Call, ReadCall
@@ -206,17 +206,12 @@ class Submitter:
         sent = request
         if type(request) is Range and request.end is not None and not counts_ahead:
             sent = _without_counting_ahead(request)
-        try:
-            if self._client._tracing.around_request is not None:
-                with self._client._tracing.around_request(request):
-                    return await self.await_result(
-                        self.submit_read(sent, level, revision, timeout, route, address), request
-                    )
-            return await self.await_result(self.submit_read(sent, level, revision, timeout, route, address), request)
-        except Refused as error:
-            if sent is request or not is_unknown_request(error):
-                raise
-        return await self.read(request, level, revision, timeout, route, address, counts_ahead=True)  # a 3.6.0 node
+        if self._client._tracing.around_request is not None:
+            with self._client._tracing.around_request(request):
+                return await self.await_result(
+                    self.submit_read(sent, level, revision, timeout, route, address), request
+                )
+        return await self.await_result(self.submit_read(sent, level, revision, timeout, route, address), request)
 
     def submit_read(
         self, request: model.Read, level: int, revision: int, timeout: float | None, route: Route, address: str = ""
@@ -290,7 +285,7 @@ class Submitter:
             error.key = find_rejected_key(request, error)
             show_quoted_key(error)
             explain_denial(request, error)
-            explain_index_error(request, error)
+            explain_index_error(error)
             raise
         revision: int = getattr(result, "revision", 0)
         if revision > self.revision:

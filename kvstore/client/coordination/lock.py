@@ -10,9 +10,6 @@ order of arrival, so a waiter finds its two nearest predecessors without scannin
 A waiter watches the earlier of the two, which avoids a thundering herd on release. Once a single predecessor is left,
 the waiter is next in line, and takes over as soon as it sees that key deleted, without another request.
 
-3.6.0 clients name their keys after their leases, outside the lanes. Each read scans all such keys. Those clients sort
-the whole prefix by create revision, so they need not know about lanes.
-
 Guarantees and limitations:
 
 - While `lock.valid_for_s` is positive (see `lease.py`), no other client holds the lock, unless it is broken externally.
@@ -39,7 +36,7 @@ import math
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from functools import partial
 from types import TracebackType
-from typing import Protocol, TypeVar
+from typing import Protocol, TypeVar, cast
 
 from kvstore.client.blocks import enclosing, outside_blocks
 from kvstore.client.checks.arguments import TIMEOUT_MAX_S, check_callback, ttl_ms, validate_wait
@@ -72,7 +69,7 @@ _T = TypeVar("_T")
 # Long enough to survive a Raft election and a lost keep-alive. Waiters are blocked this long if the holder dies.
 LOCK_TTL_S = 10.0
 _READ_RETRY_DELAY_S = 0.5
-# The two lanes. Both sort after the keys of 3.6.0 clients, which are hexadecimal.
+# The two lanes.
 _PLAIN = b"p"
 _IN_TRANSACTION = b"t"
 # A range counts up to `COUNT_AHEAD_MAX` records past its limit, which would triple the cost of joining a long queue. A
@@ -270,18 +267,13 @@ class Lock(AsyncOnlyContext):
         """
         reads: list[Operation] = [
             Range(self.key, keys_only=True),
-            Range(self._prefix, self._prefix + _PLAIN, limit=2, keys_only=True, sort=SortBy.CREATE_REVISION),
             _last_two_before(self._prefix + _PLAIN, token),
             _last_two_before(self._prefix + _IN_TRANSACTION, token),
         ]
         response = await waiter.read(lambda timeout_s: self._client.txn(success=reads, timeout=timeout_s))
-        own, outside_lanes = response.ranges
-        if not own.records:
+        if not response.ranges[0].records:
             raise _lock_lost_error()
-        older = [record for record in outside_lanes.records if record.create_revision < token]
-        for lane in response.results:
-            if isinstance(lane, TxnResult):
-                older += lane.ranges[0].records
+        older = [record for lane in response.results[1:] for record in cast(TxnResult, lane).ranges[0].records]
         older.sort(key=lambda record: record.create_revision, reverse=True)
         return [record.key for record in older], response.revision
 

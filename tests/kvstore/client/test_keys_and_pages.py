@@ -4,13 +4,11 @@ from __future__ import annotations
 
 from typing import Any
 
-import msgspec
 import pytest
 
 import kvstore
 from kvstore import Client, Position, Put, key_bytes
 from kvstore.client.collections.pages import cursor_after
-from kvstore.protocol import codec
 from kvstore.protocol.keys import KEY_BYTES_MAX
 
 
@@ -113,10 +111,3 @@ async def test_only_a_range_with_a_limit_counts_past_its_page(kv: Client, monkey
     assert len([record async for record in kv.scan(prefix=("k",), page_records=20, reverse=True)]) == 30
     await kv.range(prefix=("k",), limit=5)
     assert counts == [5, 20, 10, 30]
-
-
-async def test_pages_are_read_from_a_node_that_lacks_their_read_type(kv: Client, monkeypatch) -> None:
-    await kv.put_many({("k", number): "" for number in range(30)})
-    monkeypatch.setattr(codec, "_read_decoder", msgspec.msgpack.Decoder(kvstore.Range | kvstore.Txn))
-    assert len((await kv.page(("k",), limit=5)).records) == 5
-    assert len([record async for record in kv.scan(prefix=("k",), page_records=20)]) == 30

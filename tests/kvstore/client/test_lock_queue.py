@@ -1,4 +1,4 @@
-"""The queue of a lock: its order among all kinds of contenders, and the cost of joining and leaving it."""
+"""The queue of a lock: its order among both kinds of contenders, and the cost of joining and leaving it."""
 
 from __future__ import annotations
 
@@ -13,7 +13,6 @@ from bench.rig.patience import PATIENCE_S
 from kvstore import Append, Client, Delete, Unavailable
 from kvstore.client.coordination.lock import lock_prefix
 from kvstore.state.budget import Budget
-from tests.support.fakes.old_lock import OldLock
 
 PREFIX = lock_prefix("a")
 
@@ -49,8 +48,7 @@ class Contenders:
         async with AsyncExitStack() as stack:
             if kind == "in_transaction":
                 await stack.enter_async_context(self._kv.transaction())
-            lock = OldLock(self._kv, "a", b"", 60, None, None) if kind == "old" else self._kv.lock("a", ttl_s=60)
-            async with lock:
+            async with self._kv.lock("a", ttl_s=60) as lock:
                 self.tokens[asyncio.current_task()] = lock.token
                 self._settled.put_nowait(None)
                 await asyncio.Event().wait()
@@ -67,9 +65,9 @@ async def cancel(task: asyncio.Task[None]) -> None:
         await task
 
 
-async def test_all_kinds_of_contenders_take_turns_in_order(contenders: Contenders) -> None:
-    names = {"o": "old", "p": "plain", "t": "in_transaction"}
-    queue = [await contenders.join(names[letter]) for letter in "ooopotpppttopttoppto"]
+async def test_both_kinds_of_contenders_take_turns_in_order(contenders: Contenders) -> None:
+    names = {"p": "plain", "t": "in_transaction"}
+    queue = [await contenders.join(names[letter]) for letter in "ppptptpppttppttppptt"]
     for position in (14, 8, 7, 1):
         await cancel(queue.pop(position))
     for turn, task in enumerate(queue, 1):

@@ -21,7 +21,6 @@ from kvstore.protocol.model import (
     Record,
     TxnResult,
     append_key,
-    in_range,
 )
 from tests.campaigns.simulation.cluster.loop import VirtualLoop
 from tests.support.fakes.virtual_time import VirtualTime
@@ -29,7 +28,7 @@ from tests.support.fakes.virtual_time import VirtualTime
 T = TypeVar("T")
 CALL_TIMEOUT_S = 5.0
 WATCH_TIMEOUT_S = 5.0
-HOLDER_KEY = lock_prefix("a") + b"%016x" % 1
+HOLDER_KEY = append_key(lock_prefix("a") + b"p", 1)
 
 
 class Store:
@@ -92,8 +91,10 @@ class Store:
         if failure:  # a request to join the queue
             self.queue.append(append_key(success[0].prefix, 2))
             return TxnResult(2, len(self.queue) == 1, (AppendResult(2, self.queue[-1]),))
-        pages = [_records(*(key for key in self.queue if in_range(key, read.start, read.end))) for read in success[:2]]
-        return TxnResult(3, True, tuple(pages))  # the other client's key is outside the lanes
+        own_key = success[0].start
+        own = _records(*(key for key in self.queue if key == own_key))
+        older = _records(*(key for key in self.queue if key < own_key))
+        return TxnResult(3, True, (own, TxnResult(3, True, (older,))))
 
     async def range(self, *, timeout: float | None = None, **_: object) -> RangeResult:
         await self._wait_until_up(timeout)

@@ -244,7 +244,7 @@ def ctrl_c() -> Iterator[None]:
 @pytest.mark.usefixtures("ctrl_c")
 def test_ctrl_c_while_waiting_for_lock_leaves_queue(kv: SyncClient) -> None:
     queue = lock_prefix("a")
-    kv.put(queue + b"another holder", b"")
+    kv.append(queue + b"p", b"")
     for delay_s in (0.0, 0.002, 0.01, 0.1):
         interrupt = threading.Timer(delay_s, signal.pthread_kill, (threading.get_ident(), signal.SIGINT))
         with pytest.raises(KeyboardInterrupt):  # noqa: PT012  # the signal can arrive on any line
@@ -315,12 +315,12 @@ def test_exception_from_signal_handler_cancels_call(kv: SyncClient, alarm: Calla
             next(watch)
         kv.put(b"k", b"")
         assert next(watch).key == b"k", "the interrupted call must not consume the event"
-    kv.put(lock_prefix("a") + b"another holder", b"")
+    holder = kv.append(lock_prefix("a") + b"p", b"")
     with pytest.raises(TimeoutError):  # noqa: PT012
         alarm()
         with kv.lock("a"):
             raise AssertionError("acquired a lock that is already held")
-    kv.delete(lock_prefix("a") + b"another holder")
+    kv.delete(holder.key)
     with kv.lock("a", wait_s=PATIENCE_S):
         pass
 

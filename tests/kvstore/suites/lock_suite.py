@@ -8,9 +8,9 @@ from itertools import pairwise
 import pytest
 
 from bench.rig.patience import PATIENCE_S
-from kvstore import Client, Delete, KvError, OutcomeUnknown, Put, Record, Refused, Unavailable, Watch
+from kvstore import Append, Client, Delete, KvError, OutcomeUnknown, Put, Record, Refused, Unavailable, Watch
 from kvstore.client.coordination.lock import lock_prefix
-from kvstore.protocol.model import LEASE_KEYS_MAX, TXN_OPERATIONS_MAX
+from kvstore.protocol.model import LEASE_KEYS_MAX
 from kvstore.unstable import DoneResult
 from tests.kvstore.suites.client_suite import ClientSuite, KvFactory, assert_rejected, drop_connections, value_of
 from tests.kvstore.suites.lease_suite import TTL_S
@@ -86,7 +86,7 @@ class LockSuite(ClientSuite):
         loop = asyncio.get_running_loop()
         started_at = loop.time()
         abandoned_grant = await kv.grant_lease(TTL_S)
-        await kv.put(b"_lock/" + prefix + b"\x00%016x" % abandoned_grant.lease, b"", lease=abandoned_grant.lease)
+        await kv.append(lock_prefix(prefix) + b"p", b"", lease=abandoned_grant.lease)
         async with asyncio.timeout(PATIENCE_S), kv.lock(prefix):
             assert loop.time() - started_at > 0.9 * TTL_S
 
@@ -96,9 +96,8 @@ class LockSuite(ClientSuite):
         other = await kv_factory()
         lease = (await other.grant_lease(2 * PATIENCE_S)).lease
         queue_prefix = lock_prefix(prefix)
-        for first in range(0, LEASE_KEYS_MAX, TXN_OPERATIONS_MAX):
-            puts = [Put(queue_prefix + b"%016d" % n, b"", lease) for n in range(first, first + TXN_OPERATIONS_MAX)]
-            await other.txn(success=puts)
+        for _ in range(2):
+            await other.txn(success=[Append(queue_prefix + b"p", b"", lease)] * (LEASE_KEYS_MAX // 2))
         assert (await kv.range(prefix=queue_prefix, keys_only=True, limit=10**6)).more, (
             "the queue should be too long for one response"
         )
@@ -118,10 +117,7 @@ class LockSuite(ClientSuite):
         self, kv: Client, kv_factory: KvFactory, prefix: bytes
     ) -> None:
         other = await kv_factory()
-        keys = [lock_prefix(prefix) + b"%016x" % number for number in range(30)]
-        for key in reversed(keys):
-            await other.put(key, b"")
-        queue = keys[::-1]
+        queue = [(await other.append(lock_prefix(prefix) + b"p", b"")).key for _ in range(30)]
         async with asyncio.timeout(PATIENCE_S):
             waiter = asyncio.ensure_future(self._acquire_and_release(kv, prefix))
             await self._wait_for_queue_length(other, prefix, 31)

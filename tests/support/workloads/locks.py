@@ -1,8 +1,8 @@
 """A workload in which clients compete for locks through the real `Client.lock`.
 
 Holders write to a register, fenced by `lock.held`, and some try again after releasing the lock. Other clients crash
-while waiting or have their lease revoked, and some behave like 3.6.0 clients. Contenders run in background tasks, so
-that waiting for a lock does not block a worker.
+while waiting or have their lease revoked. Contenders run in background tasks, so that waiting for a lock does not
+block a worker.
 """
 
 from __future__ import annotations
@@ -33,7 +33,6 @@ from tests.support.checkers.locks import (
     check_lock,
 )
 from tests.support.checkers.verdict import Inconsistent
-from tests.support.fakes.old_lock import OldLock
 from tests.support.workloads.base import try_call
 
 # Short TTLs make many locks expire during a run, and the longer ones survive an election.
@@ -45,7 +44,6 @@ CONTENDERS_MAX = 4
 CONTEND_PROBABILITY = 0.3
 ABANDON_PROBABILITY = 0.15
 LAG_PROBABILITY = 0.1
-OLD_CLIENT_PROBABILITY = 0.2
 REVOKE_PROBABILITY = 0.02
 # A delayed grant uses up most of the TTL, which the holder must take into account.
 LAG_TTL_FRACTION = 0.7
@@ -196,8 +194,7 @@ class LockWorkload:
         With `writes=-1`, write nothing and hold the lock until it is lost.
         """
         observer = _LeaseObserver(kv)
-        lock_type = OldLock if rng.random() < OLD_CLIENT_PROBABILITY else Lock
-        lock = observer.lock = lock_type(cast(Client, observer), self._full_name(name), b"", ttl_s, wait_s, None)
+        lock = observer.lock = Lock(cast(Client, observer), self._full_name(name), b"", ttl_s, wait_s, None)
         entry = self.history.begin(worker, Acquire(name, ttl_s))
         if await try_call(entry, lock.__aenter__()) is None:
             return False
@@ -223,12 +220,12 @@ class LockWorkload:
         return True
 
     async def _abandon(self, kv: Client, worker: int, name: str) -> None:
-        """Join the lock's queue as `OldLock` does, but never renew the lease."""
+        """Join the lock's queue, but never renew the lease."""
         entry = self.history.begin(worker, Abandon(name))
 
         async def enqueue() -> bool:
             lease = (await kv.grant_lease(TTLS_S[0], timeout=self._timeout_s)).lease
-            await kv.put(self._queue_prefix(name) + b"%016x" % lease, b"", lease=lease, timeout=self._timeout_s)
+            await kv.append(self._queue_prefix(name) + b"p", b"", lease=lease, timeout=self._timeout_s)
             return True
 
         if await try_call(entry, enqueue()):
