@@ -92,7 +92,8 @@ def get(
 
 @click.command(cls=DataCommand, dashes_after=1)
 @click.argument("key")
-@click.argument("value")
+@click.argument("value", required=False)
+@click.option("--stdin", is_flag=True, help="Read the value from standard input, and take no VALUE.")
 @click.option(
     "--lease",
     type=Integer(0, model.LEASE_ID_MAX),
@@ -105,7 +106,16 @@ def get(
 @encoding_option
 @output_option
 @connection_options
-def put(key: str, value: str, lease: int, ttl: int | None, encoding: str, output: str, connection: Connection) -> None:
+def put(
+    key: str,
+    value: str | None,
+    stdin: bool,
+    lease: int,
+    ttl: int | None,
+    encoding: str,
+    output: str,
+    connection: Connection,
+) -> None:
     """Set KEY to VALUE.
 
     \b
@@ -114,18 +124,20 @@ def put(key: str, value: str, lease: int, ttl: int | None, encoding: str, output
       kvstore put logo - < logo.png          read the value from standard input
       kvstore put -- "$KEY" "$VALUE"         in a script
 
-    VALUE may begin with a dash. Write -- before both arguments if KEY may also begin with a dash, or if VALUE may be
-    one of the long options below.
-
-    A VALUE that is only a dash means standard input, even after --. If a script may pass this value, write:
+    After --, neither argument is taken for an option or for standard input, and the VALUE - is rejected as ambiguous.
+    This form stores every value:
 
     \b
-      printf %s "$VALUE" | kvstore put -- "$KEY" -
+      printf %s "$VALUE" | kvstore put --stdin -- "$KEY"
     """
+    if stdin == (value is not None):
+        raise click.UsageError("pass either VALUE or --stdin")
     if ttl and lease:
         raise click.UsageError("--ttl and --lease are mutually exclusive")
     raw_key = to_key(key, encoding)
-    data = sys.stdin.buffer.read(model.VALUE_BYTES_MAX + 1) if value == "-" else to_bytes(value, encoding)
+    data = (
+        sys.stdin.buffer.read(model.VALUE_BYTES_MAX + 1) if value is None or value == "-" else to_bytes(value, encoding)
+    )
     result = connection.call(lambda client: client.put(raw_key, data, ttl=ttl, lease=lease))
     print_result(output, {"revision": result.revision}, f"revision {result.revision}")
 

@@ -41,6 +41,7 @@ class DataCommand(click.Command):
 
     - A negative number is always an argument.
     - With `dashes_after=1`, the word after the first argument is an argument, unless it is a known long option.
+      It may be `-` for standard input, except after `--`, where a script could mean either that or the text.
     - With `rest_after=2`, all words after the second argument are arguments, as with `sudo` or `timeout`.
 
     Other unknown options are rejected, as is `--help` after an argument, because a script would mistake its exit code
@@ -85,6 +86,12 @@ class DataCommand(click.Command):
                     advice = "; to pass it literally, put -- before the first argument" if data else ""
                     raise click.BadOptionUsage(arg, f"Option {arg} requires a value{advice}.", ctx)
                 options.append(rest.popleft())
+        if self._dashes_after and len(data) <= self._dashes_after and [*data, *rest][self._dashes_after :] == ["-"]:
+            raise click.UsageError(
+                "the value - is ambiguous after --, so nothing was done. To read standard input, omit the value and "
+                f'put --stdin before --. To store any text: printf %s "$VALUE" | {ctx.command_path} --stdin -- "$KEY"',
+                ctx,
+            )
         return super().parse_args(ctx, [*options, "--", *data, *rest])
 
 

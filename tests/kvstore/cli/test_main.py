@@ -247,9 +247,7 @@ def parse_key_value(command: click.Command, *args: str) -> tuple[object, object]
     return context.params["key"], context.params["value"]
 
 
-@pytest.mark.parametrize(
-    "value", ["-h", "-o", "-ojson", "-x", "-", "-5", "--", "-_-", "--value", "---", "-hello there"]
-)
+@pytest.mark.parametrize("value", ["-h", "-o", "-ojson", "-x", "-5", "--", "-_-", "--value", "---", "-hello there"])
 def test_value_may_start_with_a_dash(value: str) -> None:
     """Regression test: `put x -h` used to print the help and exit 0 without storing anything."""
     assert parse_key_value(put, "k", value) == ("k", value)
