@@ -32,10 +32,12 @@ import ast
 import re
 from collections.abc import Callable
 from datetime import UTC, date, datetime
+from functools import partial
 from typing import NamedTuple
 from uuid import UUID
 
-from kvstore.protocol.text import escape_controls, unescape_text
+from kvstore.protocol.printable import PYTHONS, is_printable
+from kvstore.protocol.text import escape_controls, unescape, unescape_text
 
 KEY_BYTES_MAX = 4 * 1024
 INTEGER_BYTES_MAX = 32  # enough for a UUID or a SHA-256 as a number
@@ -141,16 +143,33 @@ def part_end(key: bytes, start: int) -> int | None:
 def show_key(key: bytes) -> str:
     r"""Return a key as one line of printable text: `user/1`, `("user", 1)` or `b"\xff"`. `parse_key` reads it back."""
     if parts := _decode_tuple(key):
-        return _format_tuple(parts, _show_part)
+        return _format_tuple(parts, unescape_text)
     text = key.decode("utf-8", "surrogateescape")
     is_plain = text and text == escape_controls(text.strip()) and not text.startswith(LITERAL_STARTS)
     return text if is_plain else _format_part(key)
 
 
-def tuple_name(key: bytes) -> str:
-    """Return a tuple key as it is spelled in the keys of a lock or queue. It is stored, so it must never change."""
+def tuple_name(key: bytes, is_unescaped: Callable[[str], bool] = is_printable) -> str:
+    """Return a tuple key as it is spelled in the keys of a lock or queue. It is stored, so it must never change.
+
+    By default, every interpreter escapes the characters that `repr` escapes in Python 3.14.
+    """
     parts = _decode_tuple(key)
-    return _format_tuple(parts, _format_part) if parts else key.decode()  # a lone `Position` is plain text
+    if not parts:
+        return key.decode()  # a lone `Position` is plain text
+    return _format_tuple(parts, partial(unescape, is_wanted=is_unescaped))
+
+
+def tuple_spellings(key: bytes) -> list[str]:
+    """Return `tuple_name(key)`, followed by any other spellings that releases up to 4.0.0 may have stored.
+
+    They used `repr`, so this covers Python 3.11 to 3.14, and the running interpreter in case it is newer.
+    """
+    name = tuple_name(key)
+    if name.isascii() and "\\" not in name:
+        return [name]
+    rules: list[Callable[[str], bool]] = [partial(is_printable, python=python) for python in PYTHONS]
+    return list(dict.fromkeys([name, *(tuple_name(key, rule) for rule in [*rules, str.isprintable])]))
 
 
 def parse_key(text: str) -> bytes:
@@ -247,12 +266,9 @@ def _decode_tuple(key: bytes) -> tuple[KeyPart, ...] | None:
         return None
 
 
-def _format_tuple(parts: tuple[KeyPart, ...], format_part: Callable[[KeyPart], str]) -> str:
-    return f"({', '.join(map(format_part, parts))}{',' if len(parts) == 1 else ''})"
-
-
-def _show_part(part: KeyPart) -> str:
-    return unescape_text(_format_part(part)) if isinstance(part, str) else _format_part(part)
+def _format_tuple(parts: tuple[KeyPart, ...], unescape_string: Callable[[str], str]) -> str:
+    texts = [unescape_string(_format_part(part)) if isinstance(part, str) else _format_part(part) for part in parts]
+    return f"({', '.join(texts)}{',' if len(parts) == 1 else ''})"
 
 
 def _format_part(part: KeyPart) -> str:
@@ -262,7 +278,7 @@ def _format_part(part: KeyPart) -> str:
         return f'UUID("{part}")'
     if isinstance(part, date):
         return f'{type(part).__name__}("{part.isoformat()}")'
-    text = repr(part)
+    text = ascii(part)
     if text.endswith("'") and '"' not in text:
         return text.replace("'", '"')
     return text

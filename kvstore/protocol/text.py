@@ -55,8 +55,15 @@ def escape_controls(text: str, keep: str = "", escape: Callable[[str], str] = _p
 
 def unescape_text(literal: str) -> str:
     """Return the result of `repr` without the escapes that it puts in ordinary text, such as a non-breaking space."""
+    return escape_controls(unescape(literal, lambda _: True), keep="\n\t")
 
-    def unescape(match: re.Match[str]) -> str:
-        return chr(int(match[match.lastindex], 16)) if match.lastindex else match[0]
 
-    return escape_controls(re.sub(_REPR_ESCAPE, unescape, literal), keep="\n\t")
+def unescape(literal: str, is_wanted: Callable[[str], bool]) -> str:
+    """Return the result of `repr` or `ascii` without the escapes of the non-ASCII characters that are wanted."""
+
+    def replace(match: re.Match[str]) -> str:
+        if match.lastindex and is_wanted(character := chr(int(match[match.lastindex], 16))):
+            return character
+        return match[0]
+
+    return re.sub(_REPR_ESCAPE, replace, literal)

@@ -153,12 +153,12 @@ def drop(name: str, ids: tuple[str, ...], output: str, connection: Connection) -
 
 
 def _call_queue(connection: Connection, name: str, use: Callable[[TypedQueue[Any]], Awaitable[_T]]) -> _T:
-    """Return `use(queue)`, after moving any jobs that release 1.0.0 stored, so that an operator sees them too."""
+    """Return `use(queue)`, after moving any jobs that earlier releases stored, so that an operator sees them too."""
 
     async def move_and_use(client: Client) -> _T:
         queue = _open_queue(client, name)
         try:
-            await move_old_jobs(client, queue._layout.name, queue._layout.queue)
+            await move_old_jobs(client, queue._layout.old_prefixes, queue._layout.queue)
         except Refused as error:
             # With a read-only key or a full store, leave the migration to the workers.
             if error.code not in ("access_denied", "quota_exceeded"):

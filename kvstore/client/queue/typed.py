@@ -14,7 +14,7 @@ import secrets
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable
 from dataclasses import dataclass
-from typing import Final, Generic, Literal, NamedTuple, TypeVar
+from typing import Final, Generic, Literal, NamedTuple, TypeVar, cast
 
 import msgspec
 
@@ -25,12 +25,12 @@ from kvstore.client.queue.attempts import DELAY_MAX_S, AttemptOutcome, JobRun, P
 from kvstore.client.queue.jobs import UNREADABLE, Job, Queue, position_after
 from kvstore.client.queue.single_pass import SinglePassWorker
 from kvstore.client.queue.store import Store
-from kvstore.client.queue.upgrade import move_old_jobs, move_with_retries
+from kvstore.client.queue.upgrade import keep_moving, move_old_jobs
 from kvstore.client.queue.worker import LEASE_TTL_S, STOP_TIMEOUT_S, Worker
 from kvstore.client.tracing import Tracing
 from kvstore.client.transactions.transaction import Transaction, check_not_in_transaction
 from kvstore.protocol.errors import KvError, RecordMismatch
-from kvstore.protocol.keys import QUEUES_PREFIX, Key, KeyPart, key_bytes, key_parts, tuple_name
+from kvstore.protocol.keys import QUEUES_PREFIX, Key, KeyPart, key_bytes, key_parts, tuple_spellings
 from kvstore.protocol.model import VALUE_BYTES_MAX, Put, Record
 from kvstore.system.cancellation import clean_up
 
@@ -110,8 +110,8 @@ class JobCounts(NamedTuple):
     dead: int
 
 
-def queue_prefix(name: str | tuple[KeyPart, ...]) -> bytes:
-    """Return the key prefix for a queue name, such as `_queue/emails/` or `_queue/("emails", 7)/`.
+def queue_prefixes(name: str | tuple[KeyPart, ...]) -> list[bytes]:
+    """Return a queue's key prefix, such as `_queue/emails/` or `_queue/("emails", 7)/`, and then its old prefixes.
 
     `/`, `%` and a string's leading `(` are percent-encoded, so that no two queues overlap. Raises `ValueError` or
     `TypeError` if the name is not a valid key.
@@ -121,11 +121,13 @@ def queue_prefix(name: str | tuple[KeyPart, ...]) -> bytes:
         case ():
             raise ValueError("the name of a queue must not be an empty tuple")
         case (str(text),):
+            texts = [text]
             escape_pattern = r"[%/]|^\("
         case _:
-            text = tuple_name(key)
+            texts = tuple_spellings(key)
             escape_pattern = r"[%/]"
-    return b"%b%b/" % (QUEUES_PREFIX, re.sub(escape_pattern, lambda match: f"%{ord(match[0]):02X}", text).encode())
+    escaped_texts = [re.sub(escape_pattern, lambda match: f"%{ord(match[0]):02X}", text) for text in texts]
+    return [*(b"%b%b/" % (QUEUES_PREFIX, text.encode()) for text in escaped_texts), key]
 
 
 class _Queue(Queue):
@@ -155,11 +157,13 @@ class QueueLayout(Generic[T]):
     def __init__(
         self, name: Key, kind: object, attempts_max: int, pause_min_s: float, pause_max_s: float, tracing: Tracing
     ) -> None:
-        prefix = name if isinstance(name, bytes) else queue_prefix(name)
-        self.name = name
+        prefix, *self.old_prefixes = [name] if isinstance(name, bytes) else queue_prefixes(name)
         self.queue = _Queue(prefix, attempts_max=attempts_max, pause_min_s=pause_min_s, pause_max_s=pause_max_s)
         self._values: ValueCodec[T] = ValueCodec(kind)
         self._tracing = tracing
+
+    async def move_respelled_jobs(self, store: Store) -> None:
+        await move_old_jobs(store, self.old_prefixes[:-1], self.queue)  # the last prefix is that of 1.0.0
 
     def new_job(self, value: T, delay_s: float) -> tuple[str, Put]:
         """Return a new job's id and the operation that enqueues it. See `TypedQueue.put` for the errors."""
@@ -343,7 +347,7 @@ class TypedQueue(Generic[T]):
         worker = _SinglePassWorker(self._store, self._queue, handlers, at_once=at_once, lease_s=lease_s, stop_s=stop_s)
         outcomes = worker.outcomes = Counter()
         with outside_blocks(Transaction):
-            await move_old_jobs(self._store, self._layout.name, self._queue)
+            await move_old_jobs(self._store, self._layout.old_prefixes, self._queue)
             await worker.run()
             return WorkCounts(
                 finished=outcomes[AttemptOutcome.FINISHED],
@@ -374,17 +378,14 @@ class TypedQueue(Generic[T]):
         return {_KIND: handle}
 
     async def _run_worker(self, worker: Worker) -> None:
-        store = self._store
-        queue = self._queue
-        name = self._layout.name
-        if isinstance(name, bytes):
+        if not self._layout.old_prefixes:  # the name is bytes
             return await worker.run()
         try:
-            await store.delete(queue.prefix)  # a no-op that checks both read and write permission
+            await self._store.delete(self._queue.prefix)  # a no-op that checks both read and write permission
         except KvError as error:
             if error.code == "access_denied":  # the worker logs and retries all other errors
                 raise
-        migration = asyncio.create_task(move_with_retries(store, name, queue, worker))
+        migration = asyncio.create_task(keep_moving(self._store, self._layout.old_prefixes, self._queue, worker))
         try:
             await worker.run()
         finally:
@@ -397,6 +398,7 @@ class TypedQueue(Generic[T]):
         """Count the jobs in one snapshot. This takes time proportional to their number."""
         store = self._store
         queue = self._queue
+        await self._layout.move_respelled_jobs(store)
         dead_letters = await store.range(prefix=queue.parked_prefix, count_only=True)
         if not dead_letters.revision:  # the store is empty. In a request, revision 0 would mean the newest one
             return JobCounts(0, 0, 0)
@@ -412,6 +414,7 @@ class TypedQueue(Generic[T]):
     async def jobs(self) -> AsyncIterator[JobStatus]:
         """Yield the jobs in one snapshot, except for dead letters, sorted by due time. They are read in pages."""
         queue = self._queue
+        await self._layout.move_respelled_jobs(self._store)
         workers = await self._store.range(prefix=queue.workers_prefix)
         worker_keys = {record.key for record in workers.records}
         now_ms = queue.clock_ms()
@@ -429,23 +432,25 @@ class TypedQueue(Generic[T]):
 
     async def dead_letters(self) -> AsyncIterator[DeadLetter[T]]:
         """Yield the jobs that have failed permanently, sorted by id. They are kept until `retry` or `drop`."""
+        await self._layout.move_respelled_jobs(self._store)
         async for record in self._store.scan(prefix=self._queue.parked_prefix):
             yield self._layout.decode_dead_letter(record)
 
     async def retry(self, id: str) -> bool:
         """Requeue a dead letter and reset its attempt count. Return False if it does not exist or is damaged."""
         check_not_in_transaction(self._store)
-        record = await self._store.get(self._parked_key(id))
+        record = await self._store.get(await self._parked_key(id))
         change = None if record is None else self._queue.unpark(record)
         return change is not None and (await self._store.txn(*change[1:])).succeeded
 
     async def drop(self, id: str) -> bool:
         """Delete a dead letter. Return False if there is none with this id."""
-        return (await self._store.delete(self._parked_key(id))).deleted > 0
+        return (await self._store.delete(await self._parked_key(id))).deleted > 0
 
-    def _parked_key(self, id: str) -> bytes:
+    async def _parked_key(self, id: str) -> bytes:
         if not isinstance(id, str):
             raise TypeError(f"id must be the `id` of a dead letter, not {type(id).__name__}")
+        await self._layout.move_respelled_jobs(self._store)
         return self._queue.parked_key(_KIND, id)
 
 
@@ -490,6 +495,7 @@ class QueueInTransaction(Generic[T]):
             raise TypeError(f"id must be a string, not {type(id).__name__}")
         if not 1 <= len(id) <= _ID_CHARS_MAX:
             raise ValueError(f"id must have 1 to {_ID_CHARS_MAX} characters, not {len(id)}")
+        await self._layout.move_respelled_jobs(cast(Store, self._txn._client))
         queue = self._layout.queue
         keys = [queue.parked_key(_KIND, id)]
         # A stored index entry may have outlived its job, so only the job's own record counts.

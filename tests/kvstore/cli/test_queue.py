@@ -118,3 +118,9 @@ def test_failing_job_is_listed_and_counted(kv: SyncClient, capfd: Capture) -> No
         "detail": failing.detail,
     }
     assert query("counts")[0].startswith("1 due, 1 delayed, 0 dead; 1 failing")
+
+
+@pytest.mark.parametrize("spelling", ["\U0001fa77", r"\U0001fa77"])
+def test_dead_letter_is_found_under_each_spelling(kv: SyncClient, spelling: str) -> None:
+    add_dead_letter(kv, f'_queue/("room", "{spelling}")/'.encode(), "x")
+    assert run(["queue", "retry", '("room", "\U0001fa77")', "x"]) == 0

@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvstore.client.coordination.lock import lock_prefix
-from kvstore.client.queue.typed import queue_prefix
+from kvstore.client.queue.typed import queue_prefixes
 from kvstore.client.refusals import show_quoted_key
 from kvstore.protocol.errors import Refused
 from kvstore.protocol.keys import key_bytes, parse_key, show_key
@@ -37,7 +37,7 @@ def test_printed_key_round_trips(text: str) -> None:
 
 def test_stored_names_of_locks_and_queues_keep_their_escapes() -> None:
     assert lock_prefix(("é\u3000b", 1)) == '_lock/("é\\u3000b", 1)\0'.encode()
-    assert queue_prefix(("é\u00a0\u3164", 1)) == '_queue/("é\\xa0\u3164", 1)/'.encode()
+    assert queue_prefixes(("é\u00a0\u3164", 1))[0] == '_queue/("é\\xa0\u3164", 1)/'.encode()
 
 
 def test_errors_quote_keys_as_text() -> None:
