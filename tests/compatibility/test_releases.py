@@ -36,7 +36,7 @@ from services.orders.prices.pricing import Pricing
 from services.orders.records.orders import decode_order
 from services.orders.records.products import adjustments_prefix, on_hand_key
 from services.orders.records.settings import STORE_ALARMS, read_owner
-from services.orders.records.software_releases import RELEASE_4_0
+from services.orders.records.software_releases import RELEASE_4_0, RELEASE_5_0
 from services.shared.queue.counters import Counters
 from services.shared.store.owners import Service
 from services.shared.store.records import revision_of
@@ -107,9 +107,11 @@ async def test_archived_shop_keeps_its_data_and_takes_orders(
         assert devices == {("devices", device_id): name for device_id, name in manifest.devices.items()}
         stock = manifest.stock or await _read_v1_stock(store)
         await MIGRATIONS.run(store)
-        is_new = int(archive.stem.partition(".")[0]) >= 4
+        major_version = int(archive.stem.partition(".")[0])
+        is_new = major_version >= 4
         assert (await Pricing(store).read()).tables.policy.is_new is is_new  # or an upgraded shop could stop selling
         assert await RELEASE_4_0.is_enabled(store) is is_new
+        assert await RELEASE_5_0.is_enabled(store) is (major_version >= 5)
         if is_new:
             await check_typed_records(store)
         assert (await audit(store)).violations == []

@@ -19,6 +19,7 @@ from services.orders.migrations import MIGRATIONS
 from services.orders.order.order_store import OrderStore
 from services.orders.records.alerts import AlertKind, recent_alerts
 from services.orders.records.orders import decode_order, order_key, part_key
+from services.orders.records.software_releases import RELEASE_4_0
 from services.orders.rules import fulfilment_rules, refund_rules
 from services.orders.rules.draft import PAYMENT_JOB, Draft, job_subject
 from services.shared.store import migrations
@@ -224,7 +225,7 @@ async def test_migration_deletes_collected_links_but_keeps_other_emails(store: k
     await store.txn(success=[links, *retained, *(kvstore.Put(key, b"") for key in obsolete)])
     await MIGRATIONS.run(client_for(store, "worker"))
     remaining = {record.key async for record in store.scan(prefix=b"orders/")}
-    assert remaining == {MIGRATIONS.position_key, *(put.key for put in retained)}
+    assert remaining == {MIGRATIONS.position_key, RELEASE_4_0.approval_key, *(put.key for put in retained)}
 
 
 async def create_legacy_chargebacks(paid_shop: PaidShop) -> dict[str, Any]:

@@ -21,7 +21,7 @@ from services.orders.migrations import MIGRATIONS
 from services.orders.order.order_store import OrderStore
 from services.orders.records import software_releases
 from services.orders.records.orders import ATTENTION_INDEX, decode_order
-from services.orders.records.software_releases import RELEASE_4_0, OrderMigration
+from services.orders.records.software_releases import RELEASE_4_0, RELEASE_5_0, OrderMigration
 from services.shared.problems import Problem
 from services.shared.store import migrations
 from services.shared.store.migrations import (
@@ -74,14 +74,14 @@ async def is_finished(version: Migrations, store: kvstore.Client) -> bool:
 
 @pytest.mark.parametrize("version", [MIGRATIONS, USER_MIGRATIONS], ids=["orders", "users"])
 async def test_new_shop_starts_finished(store: kvstore.Client, version: Migrations) -> None:
-    await RELEASE_4_0.require(store)
+    await RELEASE_5_0.require(store)
     await version.run(store)
     assert await is_finished(version, store)
 
 
 @pytest.mark.parametrize("version", [MIGRATIONS, USER_MIGRATIONS], ids=["orders", "users"])
-def test_every_release_after_3_6_0_is_a_step(version: Migrations) -> None:
-    assert kvstore.__version__ in {"3.6.0", *(step.version for step in version.steps if isinstance(step, Release))}
+def test_every_release_after_4_0_0_is_a_step(version: Migrations) -> None:
+    assert kvstore.__version__ in {"4.0.0", *(step.version for step in version.steps if isinstance(step, Release))}
 
 
 def released_version(version: Migrations, last_step: int) -> Migrations:
@@ -93,16 +93,16 @@ def released_version(version: Migrations, last_step: int) -> Migrations:
     return Migrations(version.service, *steps)
 
 
-# Where 3.6.0 may stand if `finish-upgrade` was never run, or is still running. Its last steps are 20 and 6.
+# Where 4.0.0 may stand if `finish-upgrade` was never run, or is still running. Its last steps are 24 and 7.
 @pytest.mark.integration
 @pytest.mark.parametrize(
     ("version", "last_step", "position"),
     [
-        *((MIGRATIONS, 20, Position(done)) for done in range(13, 21)),
-        *((MIGRATIONS, 20, Position(done, b"fenced")) for done in (13, 14, 17, 18, 19)),
-        (MIGRATIONS, 20, Position(16, ATTENTION_INDEX + b"5", 1000)),
-        (USER_MIGRATIONS, 6, Position(1)),
-        (USER_MIGRATIONS, 6, Position(5, b"fenced")),
+        *((MIGRATIONS, 24, Position(done)) for done in range(20, 25)),
+        (MIGRATIONS, 24, Position(20, b"fenced")),
+        (MIGRATIONS, 24, Position(21, b"orders/order/5", 1000)),
+        (USER_MIGRATIONS, 7, Position(6)),
+        (USER_MIGRATIONS, 7, Position(6, b"fenced")),
     ],
 )
 async def test_startup_finishes_earlier_upgrades_while_the_previous_release_serves(
@@ -110,6 +110,9 @@ async def test_startup_finishes_earlier_upgrades_while_the_previous_release_serv
 ) -> None:
     async def has_polled() -> bool:
         return refresh.call_count > 5
+
+    async def has_reached_last_step() -> bool:
+        return (await store.get(version.position_key)).value == encode(Position(last_step))
 
     client = client_for(store, version.service)
     await store.put(version.position_key, encode(position))
@@ -119,16 +122,18 @@ async def test_startup_finishes_earlier_upgrades_while_the_previous_release_serv
         async with previous.running(client, is_serving):
             with patch.object(is_serving, "clear") as close:
                 await asyncio.gather(*(version.run(client) for _ in range(3)))
+                async with version.running(client, asyncio.Event()):
+                    await until(has_reached_last_step, PATIENCE_S, "the earlier upgrade to finish")
                 refresh.reset_mock()
                 await until(has_polled, PATIENCE_S, "several polls")
     assert (is_serving.is_set(), close.called, stop.called) == (True, False, False)
-    assert (await store.get(version.position_key)).value == encode(Position(last_step))
+    assert await has_reached_last_step()
     assert await version.state(store) is UpgradeState.UNFINISHED
     await previous.run(client)  # a rollback
     assert await is_finished(previous, store)
 
 
-@pytest.mark.parametrize(("version", "last_step"), [(MIGRATIONS, 19), (MIGRATIONS, 13), (USER_MIGRATIONS, 5)])
+@pytest.mark.parametrize(("version", "last_step"), [(MIGRATIONS, 20), (MIGRATIONS, 13), (USER_MIGRATIONS, 6)])
 async def test_startup_stops_a_process_older_than_the_previous_release(
     store: kvstore.Client, version: Migrations, last_step: int
 ) -> None:
@@ -148,6 +153,23 @@ async def test_startup_after_3_1_0_does_not_scan_the_orders(store: kvstore.Clien
         await MIGRATIONS.run(store)
     starts = {call.args[0] for call in read.call_args_list if call.args}
     assert starts == {b"orders/parked/refund/", ATTENTION_INDEX}
+
+
+@pytest.mark.parametrize(
+    "position",
+    [
+        *(Position(done) for done in range(13, 20)),
+        *(Position(done, b"fenced") for done in (13, 14, 17, 18, 19)),
+        Position(16, ATTENTION_INDEX + b"5", 1000),
+    ],
+)
+async def test_startup_continues_the_unfinished_upgrade_of_an_older_release(
+    store: kvstore.Client, position: Position
+) -> None:
+    await store.put(MIGRATIONS.position_key, encode(position))
+    await MIGRATIONS.run(client_for(store, Service.ORDERS))
+    assert (await store.get(MIGRATIONS.position_key)).value == encode(Position(RELEASE_4_0.number - 1, b"fenced"))
+    assert await MIGRATIONS.state(store) is UpgradeState.UNFINISHED
 
 
 async def test_startup_migrates_only_to_the_format_of_the_previous_release(store: kvstore.Client) -> None:
@@ -309,10 +331,10 @@ async def test_orders_are_converted_when_placed_or_changed(
         return {order.id for order in orders if order.was_released}
 
     store = paid_shop.shop.store
-    migration = OrderMigration(RELEASE_4_0.number + 1, "release", RELEASE_4_0, partial(replace, was_released=True))
+    migration = OrderMigration(RELEASE_5_0.number + 1, "release", RELEASE_5_0, partial(replace, was_released=True))
     monkeypatch.setattr(software_releases, "ORDER_MIGRATIONS", [migration])
-    await store.delete(RELEASE_4_0.approval_key)
-    await store.put(MIGRATIONS.position_key, encode(Position(RELEASE_4_0.number - 1)))
+    await store.delete(RELEASE_5_0.approval_key)
+    await store.put(MIGRATIONS.position_key, encode(Position(RELEASE_5_0.number - 1)))
     cancelled, flagged, _ = [(await paid_shop.place_order({"cup": 1}))["id"] for _ in range(3)]
     snapshot = await OrderStore(store).read(flagged)
     assert await converted_ids() == set()

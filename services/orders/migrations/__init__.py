@@ -11,7 +11,7 @@ from services.orders.records.damage import report_damage
 from services.orders.records.orders import ATTENTION_INDEX, EVENTS
 from services.orders.records.prices import BUMP_PRICE_VERSION, DECISIONS_REQUIRED_KEY
 from services.orders.records.products import STOCK
-from services.orders.records.software_releases import ORDER_MIGRATIONS, RELEASE_4_0
+from services.orders.records.software_releases import ORDER_MIGRATIONS, RELEASE_4_0, RELEASE_5_0
 from services.orders.records.withdrawals import DECLARATIONS
 from services.shared.store.migrations import Conversion, EmptyStep, Migration, Migrations
 from services.shared.store.owners import Service
@@ -86,10 +86,11 @@ MIGRATIONS: Final = Migrations(
     EmptyStep(18),  # 3.4.0
     EmptyStep(19),  # 3.5.0
     EmptyStep(20),  # 3.6.0
-    RELEASE_4_0,
+    RELEASE_4_0,  # as an `EmptyStep`, it would keep the service closed while the next step scans all orders
     Migration(22, "count and index unreserved orders", b"orders/order/", stock.is_unreserved, stock.adopt_unreserved),
     Migration(23, "keep unmatched withdrawals", DECLARATIONS, _expires, _remove_expiry),
     Migration(24, "keep unmatched payments", UNKNOWN_PAYMENTS, _expires, _remove_expiry),
+    RELEASE_5_0,
     *(migration.as_step() for migration in ORDER_MIGRATIONS),
     report=report_damage,
     new_shop_writes=_require_decisions,

@@ -40,6 +40,7 @@ class OrderMigration(Struct, frozen=True):
 
 
 RELEASE_4_0: Final = Release(Service.ORDERS, 21, "4.0.0")
+RELEASE_5_0: Final = Release(Service.ORDERS, 25, "5.0.0")
 
 ORDER_MIGRATIONS: Final[list[OrderMigration]] = []
 

@@ -1,8 +1,8 @@
 """Upgrades a service's records in numbered steps, which its `migrations` package lists (see CONTRIBUTING.md).
 
-A step is a `Migration`, a `Release` or an `EmptyStep`. The steps before the first `Release` bring data of any age to
-the format of the previous release. They run at startup, and the service returns 503 until they finish. Later steps wait
-for the operator's `finish-upgrade`, and run while the service is open. For a release with the number 21:
+A step is a `Migration`, a `Release` or an `EmptyStep`. The steps before the first `Release` run at startup, and the
+service returns 503 until they finish. Later steps run while the service is open. The last `Release` waits for the
+operator's `finish-upgrade`, and any earlier one is approved at startup. For a last release with the number 21:
 
 | position | meaning | ends |
 |---|---|---|
@@ -14,7 +14,7 @@ for the operator's `finish-upgrade`, and run while the service is open. For a re
 | key, under the service's prefix | value |
 |---|---|
 | `migration/position` | `Position`; absent in new stores and those from 1.0.0 |
-| `migration/approved/{version}` | empty; `finish-upgrade` was run for this release, or the shop started with it |
+| `migration/approved/{version}` | empty; set by `finish-upgrade`, by a later release, or for a new shop |
 | `migration/skipped/{number}/{key}` | empty; marks a record that could not be converted |
 
 1. Each batch commits together with a compare-and-set of the position, so every record is converted exactly once, even
@@ -22,8 +22,8 @@ for the operator's `finish-upgrade`, and run while the service is open. For a re
 2. These keys are included in backups and polled, so a restored shop continues from the backup's position. Other code
    must tolerate old records, which it can encounter during a migration, after a restore or after a skip.
 3. Damaged records are reported and skipped, then retried hourly and at each startup.
-4. A position beyond the last known step was written by a newer version, and the process refuses to run. The
-   startup steps therefore stop any process older than the previous release, at its next poll.
+4. A position beyond the last known step was written by a newer version, and the process refuses to run.
+   Starting a service therefore stops any process older than the previous release, at its next poll.
 """
 
 from __future__ import annotations
@@ -240,15 +240,18 @@ class Migrations:
 
     async def approve(self, store: kvstore.Client) -> None:
         """Give up the option to roll back, and let the running processes finish the upgrade in the background."""
+        await self._approve(store, self._pending_releases(Position()))
+
+    async def _approve(self, store: kvstore.Client, releases: Sequence[Release]) -> None:
         while True:
             cursor = await self._read_cursor(store)
             position = cursor.position
-            releases = self._pending_releases(position)
-            if not releases:
+            pending = [release for release in self._pending_releases(position) if release in releases]
+            if not pending:
                 return
-            if self.steps[position.done] is releases[0]:
+            if self.steps[position.done] is pending[0]:
                 position = Position(position.done, _FENCED)
-            if await self._commit(store, cursor, position, _approvals(releases)):
+            if await self._commit(store, cursor, position, _approvals(pending)):
                 return
 
     async def finish(self, store: kvstore.Client, show_progress: Callable[[str], None]) -> int:
@@ -286,7 +289,10 @@ class Migrations:
     # --- for services -------------------------------------------------------------------------------------------------
 
     async def run(self, store: kvstore.Client) -> None:
-        """Run pending startup migrations and retry skipped records. A new shop skips all steps."""
+        """Run pending startup migrations, approve earlier releases, and retry skipped records.
+
+        A new shop skips all steps.
+        """
         cursor = await self._read_cursor(store)
         if cursor.revision == 0 and not await _first_needed(store, self.steps):
             batch = _approvals(self._pending_releases(cursor.position))  # in case the position is ever damaged
@@ -298,6 +304,9 @@ class Migrations:
             if not await self._migrate_page(store, cursor):
                 await asyncio.sleep(_CONFLICT_DELAY_S)
                 await self._refresh(store, cursor)
+        # Their gates are gone, so their predecessors must stop without waiting for `finish-upgrade`.
+        if earlier_releases := self._pending_releases(cursor.position)[:-1]:
+            await self._approve(store, earlier_releases)
         async for marker in store.scan(prefix=self._skipped_prefix):
             await self._retry(store, marker)
 

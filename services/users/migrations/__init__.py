@@ -9,7 +9,7 @@ from services.shared.store.owners import Service
 from services.users.migrations.blocked_accounts import is_blocked, publish_block
 from services.users.records import USERS
 
-RELEASE_4_0: Final = Release(Service.USERS, 7, "4.0.0")
+RELEASE_5_0: Final = Release(Service.USERS, 8, "5.0.0")
 
 MIGRATIONS: Final = Migrations(
     Service.USERS,
@@ -19,5 +19,6 @@ MIGRATIONS: Final = Migrations(
     EmptyStep(4),  # 3.4.0
     EmptyStep(5),  # 3.5.0
     EmptyStep(6),  # 3.6.0
-    RELEASE_4_0,
+    EmptyStep(7),  # 4.0.0
+    RELEASE_5_0,
 )

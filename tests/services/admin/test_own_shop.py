@@ -25,7 +25,7 @@ from services.admin.own_shop.layout import CLIENT_PORT_OFFSET, read_settings
 from services.admin.own_shop.start import _build_commands, check_payments
 from services.orders.migrations import MIGRATIONS
 from services.orders.records.backups import read_backup
-from services.orders.records.software_releases import RELEASE_4_0
+from services.orders.records.software_releases import RELEASE_5_0
 from services.shared.local_shop import LocalStore
 from services.shared.private_files import ADMIN
 from services.shared.serving.serve import CannotServe
@@ -94,8 +94,8 @@ def test_shop_takes_its_quota_from_the_settings_and_upgrades_when_full(tmp_path:
     async def fill() -> None:
         async with kvstore.connect(store.url(ADMIN)) as client:
             assert await MIGRATIONS.state(client) is UpgradeState.FINISHED
-            await client.delete(RELEASE_4_0.approval_key)
-            await client.put(MIGRATIONS.position_key, encode(Position(RELEASE_4_0.number - 1)))
+            await client.delete(RELEASE_5_0.approval_key)
+            await client.put(MIGRATIONS.position_key, encode(Position(RELEASE_5_0.number - 1)))
             await fill_store(client)
 
     async def upgrade_state() -> UpgradeState:

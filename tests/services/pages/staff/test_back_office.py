@@ -14,7 +14,7 @@ from services.shared.store.migrations import Position
 from services.shared.store.owners import Service
 from services.shared.store.records import encode
 from services.shared.work import jobs
-from services.users.migrations import MIGRATIONS, RELEASE_4_0
+from services.users.migrations import MIGRATIONS, RELEASE_5_0
 from tests.services.pages.browsing import ADDRESS
 from tests.services.pages.conftest import Pages
 from tests.support.shop.shop import PASSWORD
@@ -153,8 +153,8 @@ async def test_only_admins_can_change_an_account(pages: Pages) -> None:
 async def test_overview_shows_unfinished_upgrade(pages: Pages) -> None:
     staff = await pages.staff()
     assert "The upgrade" not in (await staff.open("/staff")).text()
-    await pages.store.delete(RELEASE_4_0.approval_key)
-    await pages.store.put(MIGRATIONS.position_key, encode(Position(RELEASE_4_0.number - 1)))
+    await pages.store.delete(RELEASE_5_0.approval_key)
+    await pages.store.put(MIGRATIONS.position_key, encode(Position(RELEASE_5_0.number - 1)))
     notice = (await staff.open("/staff")).text("#upgrade")
     assert "services users finish-upgrade" in notice
     assert "services orders" not in notice
