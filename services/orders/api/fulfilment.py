@@ -30,7 +30,6 @@ from services.orders.providers.offline import BankTransfer
 from services.orders.providers.provider import AMOUNT_MAX
 from services.orders.records.orders import Order, Return, Shipment
 from services.orders.records.restores import Restore, read_restore
-from services.orders.records.software_releases import RELEASE_4_0
 from services.orders.rules import fulfilment_rules, payment_rules
 from services.orders.rules.actions import lines_to_pack
 from services.orders.rules.bodies import encode_order_body, part_body, redact_part
@@ -432,11 +431,10 @@ class FulfilmentEndpoints:
         Use this for an uncollected pickup too. The order is on hold (`undelivered`) until you release it, reship the
         affected lines, possibly to another address, or cancel them for a refund.
         """
-        may_hold = await RELEASE_4_0.is_enabled(self._store)
 
         def take_back(draft: Draft) -> Shipment:
             restocked = line_items(draft, body.restocked)
-            return fulfilment_rules.take_back(draft, number, restocked, body.reason, may_hold=may_hold)
+            return fulfilment_rules.take_back(draft, number, restocked, body.reason)
 
         return await self._orders.change(call.command, call.caller, id, take_back)
 

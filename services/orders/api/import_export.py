@@ -71,7 +71,7 @@ class ImportExportApi:
         {202: ImportBody},
         access=Access.STAFF,
         upload=Upload((XLSX, CSV, _ZIP), FILE_BYTES_MAX),
-        problems=("invalid_file", "import_running", "upgrade_unfinished"),
+        problems=("invalid_file", "import_running"),
     )
     async def create_import(self, call: Call, query: ImportQuery, body: bytes) -> web.Response:
         """Import products from a workbook or CSV file, such as an export of Shopify, WooCommerce or this shop
@@ -99,7 +99,7 @@ class ImportExportApi:
         "/v1/imports/{id}/answers",
         {200: ImportBody},
         access=Access.STAFF,
-        problems=("import_started", "upgrade_unfinished"),
+        problems=("import_started",),
     )
     async def answer_import(self, call: Call, id: Id, query: AnswersQuery) -> web.Response:
         """Answer an import's questions

@@ -188,7 +188,7 @@ class OrderEndpoints:
         idempotent=True,
         problems=(
             *_PLACEMENT_PROBLEMS, "not_found", "cart_ordered", "cart_changed", "cart_empty", "malformed_request",
-            "too_many_lines", "upgrade_unfinished",
+            "too_many_lines",
         ),
     )  # fmt: skip
     async def place_order(self, call: Call, body: OrderInput, query: WaitQuery) -> Response:

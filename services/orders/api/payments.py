@@ -48,7 +48,6 @@ from services.orders.providers.provider import AMOUNT_MAX, InvalidWebhook, News,
 from services.orders.records.orders import Grant, Payment, Refund, Reservation, part_key
 from services.orders.records.products import Currency
 from services.orders.records.restores import read_restore
-from services.orders.records.software_releases import RELEASE_4_0
 from services.orders.records.unpaid_counts import ReservationLimitExceeded
 from services.orders.rules import payment_rules, refund_rules
 from services.orders.rules.bodies import part_body, redact_part
@@ -444,12 +443,11 @@ class PaymentEndpoints:
         A fully refunded line can no longer be shipped. To refund unshipped units, cancel them. Refunding units that
         are ready for pickup puts the order on hold (`pickup_refunded`).
         """
-        may_hold = await RELEASE_4_0.is_enabled(self._store)
         lines = [RefundLine(line.sku, line.quantity or 0, line.amount or 0) for line in body.lines or ()]
 
         def refund(draft: Draft) -> Grant:
             self._methods.check_credit(is_needed=body.to_credit)
-            options = {"to_credit": body.to_credit, "in_addition": body.in_addition, "may_hold": may_hold}
+            options = {"to_credit": body.to_credit, "in_addition": body.in_addition}
             return refund_rules.refund(draft, body.amount, body.reason, lines, body.shipping or 0, **options)
 
         return await self._orders.change(call.command, call.caller, id, refund)

@@ -25,7 +25,7 @@ from services.contracts.carts import (
 )
 from services.orders.catalogue.limits import Limits
 from services.orders.checkout.carts import Cart, CartLine
-from services.orders.checkout.unpaid_budget import BUDGET_KEY, budget_from_record, can_reserve_lines, reservable_units
+from services.orders.checkout.unpaid_budget import BUDGET_KEY, budget_from_record, reservable_units
 from services.orders.prices.calculation import PriceResult
 from services.orders.prices.pricing import Pricing, Shopper
 from services.orders.records.orders import TOTAL_MAX
@@ -154,7 +154,7 @@ class Quotes:
             lines[product.sku] = replace(lines[product.sku], unit_price=price, total=price * quantity)
         can_be_ordered = problem is None and all(line.problem is None for line in lines.values())
         quote = QuoteBody(currency, tuple(lines.values()), priced.total, can_be_ordered, priced.quote, problem)
-        can_be_reserved = await _can_reserve(self._store, goods, offers)
+        can_be_reserved = _can_reserve(goods, offers)
         return replace(quote, shipping_options=priced.shipping_options, can_be_reserved=can_be_reserved)
 
     async def _price(
@@ -178,9 +178,8 @@ def cart_body(cart: Cart, quote: QuoteBody = _EMPTY_QUOTE) -> CartBody:
     return body_of(CartBody, cart, **asdict(quote) | {"can_be_ordered": can_be_ordered})
 
 
-async def _can_reserve(store: kvstore.Client, goods: Sequence[tuple[Item, int]], offers: Mapping[str, _Offer]) -> bool:
-    fits = [quantity <= units for item, quantity in goods if (units := offers[item.sku].reservable) is not None]
-    return all(fits) and await can_reserve_lines(store, len(fits))
+def _can_reserve(goods: Sequence[tuple[Item, int]], offers: Mapping[str, _Offer]) -> bool:
+    return all(quantity <= units for item, quantity in goods if (units := offers[item.sku].reservable) is not None)
 
 
 def _was_for_sale(item: Item, product: Product | None) -> bool:

@@ -33,7 +33,7 @@ from services.contracts.carts import CartState
 from services.contracts.orders import LINES_MAX, SHORT_ORDER_LINES_MAX, LineItem
 from services.contracts.states import ABORTED_ORDER_STATES
 from services.orders.catalogue.catalogue import product_not_found
-from services.orders.checkout.order_size import LINES_BUDGET_BYTES, accepts_long_orders, line_bytes
+from services.orders.checkout.order_size import LINES_BUDGET_BYTES, line_bytes
 from services.orders.limited_releases.eligibility import check_started
 from services.orders.records.orders import decode_order, order_key
 from services.orders.records.products import Item, decode_item, item_key
@@ -226,13 +226,11 @@ class Carts:
             lines = {line.sku: line for line in cart.lines if quantities.get(line.sku) != 0}
             currency = cart.currency if lines else ""
             size_bytes = sum(line.size_bytes for line in lines.values())
-            is_long = len(lines.keys() | skus) > SHORT_ORDER_LINES_MAX
-            lines_max = LINES_MAX if is_long and await accepts_long_orders(self._store) else SHORT_ORDER_LINES_MAX
             for sku in skus:
                 try:
                     line = _build_line(sku, quantities[sku], products.get(sku), lines, currency)
                     growth_bytes = line.size_bytes - (lines[sku].size_bytes if sku in lines else 0)
-                    _check_size(sku, len(lines) + (sku not in lines), size_bytes + growth_bytes, lines_max)
+                    _check_size(sku, len(lines) + (sku not in lines), size_bytes + growth_bytes)
                 except Problem:
                     if not skip_refused:
                         raise
@@ -328,11 +326,9 @@ def _build_line(sku: str, quantity: int, product: Item | None, lines: dict[str, 
     return CartLine(sku, quantity, product.name)
 
 
-def _check_size(sku: str, line_count: int, size_bytes: int, lines_max: int) -> None:
+def _check_size(sku: str, line_count: int, size_bytes: int) -> None:
     """Raise `Problem` `too_many_lines` if a cart of this size, which includes `sku`, could not be ordered."""
-    if line_count > lines_max:
-        until = "" if lines_max == LINES_MAX else " until the upgrade of the shop and its store is finished"
-        detail = f"A cart can contain at most {lines_max} products{until}"
-        raise Problem("too_many_lines", f"{detail}: add {sku} to another cart")
+    if line_count > LINES_MAX:
+        raise Problem("too_many_lines", f"A cart can contain at most {LINES_MAX} products: add {sku} to another cart")
     if line_count > SHORT_ORDER_LINES_MAX and size_bytes > LINES_BUDGET_BYTES:
         raise Problem("too_many_lines", f"With SKUs and names of this length, the cart is full: add {sku} to another")

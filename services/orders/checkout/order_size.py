@@ -9,22 +9,14 @@ from __future__ import annotations
 
 from typing import Final
 
-import kvstore
 from services.contracts.orders import SHORT_ORDER_LINES_MAX
 from services.orders.records.orders import Order
 from services.orders.records.products import escape_sku
-from services.orders.records.software_releases import RELEASE_4_0
 from services.shared.problems import Problem
 from services.shared.store.records import encode
 
 # The rest of a transaction is for what does not grow with the lines, such as the text of withdrawals.
 LINES_BUDGET_BYTES: Final = 1_450_000
-_LARGE_TRANSACTIONS_VERSION: Final = 16  # before this cluster version, a transaction has at most 1,024 operations
-
-
-async def accepts_long_orders(store: kvstore.Client) -> bool:
-    """Return whether no process or node of 3.6.0 remains, which could not complete a long order. Raises `KvError`."""
-    return await RELEASE_4_0.is_enabled(store) and (await store.status()).cluster_version >= _LARGE_TRANSACTIONS_VERSION
 
 
 def line_bytes(sku: str, name: str, quantity: int) -> int:
@@ -37,8 +29,8 @@ def line_bytes(sku: str, name: str, quantity: int) -> int:
     return 760 + 24 * len(str(quantity)) + 12 * sku_bytes + 2 * (len(encode(name)) - 2)
 
 
-async def check_order_size(store: kvstore.Client, order: Order) -> None:
-    """Raise `Problem` `too_many_lines` or `upgrade_unfinished` if the order could not be completed."""
+def check_order_size(order: Order) -> None:
+    """Raise `Problem` `too_many_lines` if the order could not be completed."""
     if len(order.lines) <= SHORT_ORDER_LINES_MAX:
         return
     size_bytes = sum(line_bytes(line.sku, line.name, line.quantity) for line in order.lines)
@@ -46,9 +38,3 @@ async def check_order_size(store: kvstore.Client, order: Order) -> None:
         fitting = max(SHORT_ORDER_LINES_MAX, len(order.lines) * LINES_BUDGET_BYTES // size_bytes)
         detail = f"With SKUs and names of this length, an order can contain about {fitting} products"
         raise Problem("too_many_lines", f"{detail}: split it into several orders")
-    if not await accepts_long_orders(store):
-        detail = (
-            f"An order can contain at most {SHORT_ORDER_LINES_MAX} products until the upgrade to {RELEASE_4_0.version} "
-            "is finished: split it, or ask the operator to upgrade every node of the store and run `finish-upgrade`"
-        )
-        raise Problem("upgrade_unfinished", detail, is_stored=False)

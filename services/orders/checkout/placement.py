@@ -89,7 +89,7 @@ from services.orders.records.orders import (
 from services.orders.records.prices import redeem_coupon
 from services.orders.records.products import Currency, Item, reserved_key
 from services.orders.records.restores import read_seen_restore
-from services.orders.records.software_releases import RELEASE_4_0, upgrade_order
+from services.orders.records.software_releases import upgrade_order
 from services.orders.records.stock import alert_if_reserved
 from services.orders.records.texts import with_metadata
 from services.orders.records.unpaid_counts import ReservationLimitExceeded, coupon_count_key, coupon_share
@@ -345,7 +345,7 @@ class OrderPlacement:
         self, request: _Request, loaded: _Loaded, *, after_conflict: bool, may_reserve: bool
     ) -> Attempt:
         order, payment = self._price(request, loaded)
-        await check_order_size(self._store, order)
+        check_order_size(order)
         checked = await self._check(
             request, loaded, order, payment, after_conflict=after_conflict, may_reserve=may_reserve
         )
@@ -561,15 +561,13 @@ class OrderPlacement:
 
         flow = None if payment is None else payment.flow
         limits = await reservation_limits(self._store, order, flow) if may_reserve else None
-        if limits is None:  # over the budget, or too many lines to reserve. An empty dict means no limits
+        if limits is None:  # over the budget. An empty dict means no limits
             if request.body.if_reserved is True:
                 raise Problem("not_reservable", "Warn the customer and order without if_reserved, or pay online")
             order = replace(order, reservation=None, is_unreserved=True, stock=StockHeld.NONE)
 
-        if order.quote.coupon and await RELEASE_4_0.is_enabled(self._store):
+        if order.quote.coupon:
             order = replace(order, coupon_claim=CouponClaim.WITHIN_LIMITS)
-        if order.has_uncounted_coupon and (order.coupon_max or order.coupon_limit):
-            raise coupon_needs_online_payment()  # until the upgrade is finished, its use could not be counted
         return _Checked(order, comparisons, (limits or {}) | coupon_share(order.quote.coupon, order.coupon_max))
 
     # --- 4. build the transaction -------------------------------------------------------------------------------------
@@ -589,7 +587,7 @@ class OrderPlacement:
 
         # `_explain_refusal` relies on the stock coming first, and the coupon second.
         writes = _take_stock(order, loaded.products)
-        if order.quote.coupon and not order.has_uncounted_coupon:
+        if order.quote.coupon:
             writes += redeem_coupon(order)
         ship_to = b"" if request.ship_to is None else await self._personal.encode(request.ship_to, SHOP)
         # `order` keeps the plaintext metadata for the response, whose body is never stored.
@@ -597,7 +595,7 @@ class OrderPlacement:
         writes += new_order_writes(encrypted, ship_to, payment, checked.reservation_limits)
         if order.reservation is Reservation.LONG or (order.reservation and payment is None):
             writes += [kvstore.Add(reserved_key(sku), units) for sku, units in order.units.items()]
-        if order.is_unreserved and await RELEASE_4_0.is_enabled(self._store):
+        if order.is_unreserved:
             writes.append(kvstore.Put(waiting_key(order.id), encode(waiting_entry(order))))
 
         if order.limited_release is not None:

@@ -22,7 +22,6 @@ from msgspec.structs import asdict
 import kvstore
 from services.contracts.orders import PaymentFlow
 from services.contracts.shop import Budget
-from services.orders.checkout.order_size import accepts_long_orders
 from services.orders.records import unpaid_counts as counts
 from services.orders.records.orders import Order, Reservation
 from services.orders.records.products import on_hand_key, reserved_key
@@ -44,16 +43,10 @@ def reservation_for(flow: PaymentFlow | None) -> Reservation:
     return Reservation.LONG if flow is not None and flow.is_manual else Reservation.PAYING
 
 
-async def can_reserve_lines(store: kvstore.Client, line_count: int) -> bool:
-    return line_count <= counts.LONG_RESERVATION_LINES_MAX or await accepts_long_orders(store)
-
-
-async def reservation_limits(store: kvstore.Client, order: Order, flow: PaymentFlow | None) -> dict[bytes, int] | None:
-    """Return the upper bound of each product's counter, by key, or None if the order is too large to reserve."""
+async def reservation_limits(store: kvstore.Client, order: Order, flow: PaymentFlow | None) -> dict[bytes, int]:
+    """Return the upper bound of each product's counter, by key."""
     if reservation_for(flow) is Reservation.PAYING:
         return {}
-    if not await can_reserve_lines(store, len(order.units)):
-        return None
     if (percent := budget_from_record(await store.get(BUDGET_KEY)).stock_percent) == 100:
         return {}
     limits = {}

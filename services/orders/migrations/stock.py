@@ -19,7 +19,7 @@ from services.orders.records.products import (
     total_key,
     unescape_sku,
 )
-from services.orders.records.unpaid_counts import LONG_RESERVATION_LINES_MAX, reservation_counts
+from services.orders.records.unpaid_counts import reservation_counts
 from services.orders.records.unreserved import waiting_entry, waiting_key
 from services.orders.rules.draft import Draft
 from services.shared.store.ids import now_ms
@@ -27,6 +27,8 @@ from services.shared.store.migrations import Conversion
 from services.shared.store.records import encode, read_ranges
 
 _OLD_RESERVATION: Final = re.compile(rb'"reservation":"(small|large|minutes|days)"')
+# Keeps a conversion within the 1,024 operations that every cluster version accepts.
+_LONG_RESERVATION_LINES_MAX: Final = 240
 
 
 def is_old_stock(record: kvstore.Record) -> bool:
@@ -77,7 +79,7 @@ async def convert_reservation(store: kvstore.Client, record: kvstore.Record) -> 
     match = _OLD_RESERVATION.search(record.value)
     assert match is not None
     order = decode_order(_OLD_RESERVATION.sub(b'"reservation":null', record.value, count=1))
-    if match[1] == b"days" and len(order.units) <= LONG_RESERVATION_LINES_MAX:
+    if match[1] == b"days" and len(order.units) <= _LONG_RESERVATION_LINES_MAX:
         order = replace(order, reservation=Reservation.LONG)
     increments = [kvstore.Add(key, units) for key, units in reservation_counts(order).items()]
     # Adding a comparison ends the batch, which is necessary because a transaction may write each counter only once.

@@ -23,7 +23,6 @@ from services.orders.order.contacts import read_contacts
 from services.orders.order.order_store import OrderStore
 from services.orders.records.damage import report_damage
 from services.orders.records.orders import ShipTo, order_key, user_orders_prefix
-from services.orders.records.software_releases import RELEASE_4_0
 from services.orders.rules.contact_rules import follow_account_email
 from services.orders.rules.draft import Draft
 from services.shared.store.owners import Service, use_reserve
@@ -51,7 +50,7 @@ class PendingEmailChange(Struct, frozen=True, tag_field="v", tag=1):
 
 async def record_email_change(store: kvstore.Client, txn: kvstore.Transaction, event: events.EmailChanged) -> None:
     """Record a change in `txn`, and enqueue its job. An event without addresses, as after an erasure, is ignored."""
-    if not (event.email and await RELEASE_4_0.is_enabled(store)):
+    if not event.email:
         return
     key = b"%b%d" % (EMAIL_CHANGES, event.user_id)
     earlier = await _decode_change(store, await txn.get(key))

@@ -44,7 +44,7 @@ from services.orders.records.orders import (
 from services.orders.records.prices import COUPON_USES, coupon_key, decode_coupon
 from services.orders.records.products import decode_item, item_key, on_hand_key
 from services.orders.records.restores import read_restore
-from services.orders.records.software_releases import RELEASE_4_0, upgrade_order
+from services.orders.records.software_releases import upgrade_order
 from services.orders.records.stock import alert_if_reserved
 from services.orders.records.unpaid_counts import (
     ReservationLimitExceeded,
@@ -278,7 +278,7 @@ class OrderStore:
         if await self._confirms_restored_order(draft):
             fulfilment_rules.ask_if_shipped(draft)
         operations = finalise(draft)
-        operations += await self._waiting_index_writes(draft)
+        operations += _waiting_index_writes(draft)
         compare += await write_off_discarded(self._store, draft.order, operations)
         for number, record in draft.before.dead_letters.items():
             if draft.refunds[number].state is not RefundState.PENDING:
@@ -327,14 +327,13 @@ class OrderStore:
             draft.set(coupon_max=coupon.limit, coupon_limit=coupon.customer_limit if order.coupon_limit else 0)
         return [kvstore.unchanged(record.key, record.mod_revision)]
 
-    async def _waiting_index_writes(self, draft: Draft) -> list[kvstore.Operation]:
-        entry = waiting_entry(draft.order)
-        if entry == waiting_entry(draft.before.order):
-            return []
-        key = waiting_key(draft.order.id)
-        if entry is None:
-            return [kvstore.Delete(key)]
-        return [kvstore.Put(key, encode(entry))] if await RELEASE_4_0.is_enabled(self._store) else []
+
+def _waiting_index_writes(draft: Draft) -> list[kvstore.Operation]:
+    entry = waiting_entry(draft.order)
+    if entry == waiting_entry(draft.before.order):
+        return []
+    key = waiting_key(draft.order.id)
+    return [kvstore.Delete(key) if entry is None else kvstore.Put(key, encode(entry))]
 
 
 def _reclaims_coupon(draft: Draft) -> bool:

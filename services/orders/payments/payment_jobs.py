@@ -29,7 +29,6 @@ from typing import Final
 
 import structlog
 from msgspec import Struct
-from msgspec.structs import replace
 
 import kvstore
 from kvstore import Again, Park
@@ -74,7 +73,6 @@ from services.orders.providers.rate_limit import RateLimiter
 from services.orders.records.full_order import FullOrder
 from services.orders.records.orders import Payment
 from services.orders.records.restores import LIST_PAYMENTS_JOB, RESTORE_RETRY_DELAY_MS, read_restore
-from services.orders.records.software_releases import RELEASE_4_0
 from services.orders.rules import cancellation_rules, payment_rules, reconciliation_rules, refund_rules
 from services.orders.rules.draft import EXPIRY_JOB, PAYMENT_JOB, PROVIDER_REFUSED, REFUND_JOB, Draft, reconcile_soon
 from services.shared.store.ids import now_ms, order_number
@@ -549,7 +547,7 @@ class PaymentJobs:
             if rejection.is_retryable:
                 raise Again(PROVIDER_BUSY) from rejection
             return rejection
-        return await self._gate_test_mark(result)
+        return result
 
     async def _find(self, payment: Payment, lookup: Lookup) -> Result | None:
         """Return the current result of a request, or None if the provider has none. Raises `Again`."""
@@ -562,16 +560,7 @@ class PaymentJobs:
             raise await self._mark_unknown(payment) from error
         if result is not None and payment.state is PaymentState.UNKNOWN:  # only the response was lost
             record_accepted_write(self._store, payment.provider)
-        return None if result is None else await self._gate_test_mark(result)
-
-    async def _gate_test_mark(self, result: Result) -> Result:
-        """Drop `is_test` until the upgrade is finished. Reconciliation then marks the orders that are still open."""
-        if not _is_test(result) or await RELEASE_4_0.is_enabled(self._store):
-            return result
-        if isinstance(result, Succeeded):
-            return replace(result, charge=replace(result.charge, is_test=False))
-        assert isinstance(result, Declined)
-        return replace(result, is_test=False)
+        return result
 
     def _track(self, provider_name: str, call: str, payment: Payment) -> AbstractContextManager[None]:
         is_new = payment.state in (PaymentState.AUTHORISING, PaymentState.UNKNOWN) and not payment.charge

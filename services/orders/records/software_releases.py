@@ -39,7 +39,7 @@ class OrderMigration(Struct, frozen=True):
         return Conversion([] if converted == order else [kvstore.Put(record.key, encode(converted))])
 
 
-RELEASE_4_0: Final = Release(Service.ORDERS, 21, "4.0.0")
+RELEASE_4_0: Final = Release(Service.ORDERS, 21, "4.0.0")  # only a step: it gates no writes
 RELEASE_5_0: Final = Release(Service.ORDERS, 25, "5.0.0")
 
 ORDER_MIGRATIONS: Final[list[OrderMigration]] = []

@@ -16,9 +16,6 @@ import kvstore
 from services.orders.records.orders import Order, Reservation
 
 COUNTS: Final = b"orders/unpaid/count/"
-# The limit during the upgrade from 3.6.0, when a transaction has 1,024 operations. Each order line uses four, including
-# its counter, and the rest of the order uses fewer than 50.
-LONG_RESERVATION_LINES_MAX: Final = 240
 
 
 class ReservationLimitExceeded(Exception):

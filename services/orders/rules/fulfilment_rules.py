@@ -298,12 +298,10 @@ def mark_lost(draft: Draft, number: int, lost: tuple[LineItem, ...] | None, reas
     return draft.put(shipment, state=state, missing=missing, reason=reason)
 
 
-def take_back(
-    draft: Draft, number: int, restocked: tuple[LineItem, ...], reason: str, *, may_hold: bool = False
-) -> Shipment:
+def take_back(draft: Draft, number: int, restocked: tuple[LineItem, ...], reason: str) -> Shipment:
     """Record that a parcel was returned to sender, even if it was recorded as lost, or that a pickup was not collected.
 
-    With `may_hold`, which requires `RELEASE_4_0`, the order is held until staff send the units again or cancel them.
+    The order is held until staff send the units again or cancel them.
 
     `restocked` units are allocated to this order if it still needs them, and otherwise go back on hand. The rest are
     scrapped. Raises `Problem`: `not_found`, `order_state`, `not_in_order`, `invalid_body`.
@@ -312,7 +310,7 @@ def take_back(
     state = _fail_shipment(draft, shipment, ShipmentEvent.COME_BACK)
     if shipment.state is ShipmentState.SHIPPED:
         _reopen(draft, shipment.goods)
-        if may_hold and shipment.goods:
+        if shipment.goods:
             draft.hold(HoldReason.UNDELIVERED)
     goods = {item.sku: item.quantity for item in shipment.goods or shipment.replacements}
     changed_lines = []

@@ -77,13 +77,11 @@ def refund(
     *,
     to_credit: bool = False,
     in_addition: bool = False,
-    may_hold: bool = False,
 ) -> Grant:
     """Grant a refund for `lines` and `shipping`, or `amount` as goodwill, or by default everything that remains.
 
     Each line specifies either a number of shipped units or an amount. If another grant is outstanding, staff must
-    confirm with `in_addition`. With `may_hold`, which requires `RELEASE_4_0`, refunding goods that are ready for pickup
-    puts the order on hold.
+    confirm with `in_addition`. Refunding goods that are ready for pickup puts the order on hold.
 
     Raises `Problem`: `order_state`, `not_in_order`, `invalid_body`, `amount_too_large`, `too_many_refunds`,
     `refund_outstanding`, and those of `pay_out`.
@@ -108,7 +106,7 @@ def refund(
         amount, purpose = totals.ungranted, totals.all_remaining(is_cancelled=False)
     check_grant(draft, amount)
     grant = add_grant(draft, GrantOrigin.STAFF, amount, reason, purpose)
-    if may_hold and awaits_pickup(order) and _covers_uncollected_goods(draft, grant):
+    if awaits_pickup(order) and _covers_uncollected_goods(draft, grant):
         draft.hold(HoldReason.PICKUP_REFUNDED)
     return pay_new_grant(draft, grant.number, to_credit=to_credit)
 

@@ -33,11 +33,10 @@ from msgspec.structs import asdict, replace
 
 import kvstore
 from kvstore import unstable
-from services.contracts.catalogue.imports import FieldChange, ImportBody, ImportState, Remark, RemarkCode
+from services.contracts.catalogue.imports import FieldChange, ImportBody, ImportState, Remark
 from services.orders.catalogue.import_export.header import check_header
 from services.orders.catalogue.import_export.image_sources import image_sources
 from services.orders.catalogue.import_export.importer import Batch, Importer, Report, open_file
-from services.orders.records.software_releases import RELEASE_4_0
 from services.shared.auth.tokens import TOKEN_TTL_S
 from services.shared.problems import Problem
 from services.shared.spreadsheets.questions import NO_ANSWERS, Ambiguous, Answers, Question
@@ -59,19 +58,6 @@ _DELETE_BATCH_SIZE: Final = 32  # up to 16 MiB of file chunks
 _HEARTBEAT_INTERVAL_S: Final = 2.0  # bounds how long an import takes to notice a stop request
 HEARTBEAT_TIMEOUT_MS: Final = TOKEN_TTL_S * 1000 // 2
 _ATTEMPTS_MAX: Final = 16  # on conflict; a running import rewrites its record a few times a second
-# Reported instead until the upgrade is finished, because 3.6.0 cannot decode a report with a code that it lacks.
-_CODES_BEFORE_4_0: Final[dict[RemarkCode, RemarkCode]] = {
-    "unknown_word": "invalid_value",
-    "damaged_cell": "invalid_value",
-    "moved_row": "invalid_value",
-    "totals_row": "broken_row",
-    "damaged_record": "invalid_value",
-    "changed_in_shop": "contended",
-    "blank_kept": "value_left_out",
-    "count_used": "no_place",
-    "stock_untracked": "no_place",
-    "category_left_out": "value_left_out",
-}
 
 
 class Import(Struct, frozen=True, tag_field="v", tag=1):
@@ -142,9 +128,8 @@ class Imports:
     ) -> Import:
         """Store a file and start importing it.
 
-        Raises `Problem`: `invalid_file`, `import_running`, `invalid_token`, `upgrade_unfinished`.
+        Raises `Problem`: `invalid_file`, `import_running`, `invalid_token`.
         """
-        await self._check_answers(answers)
         await asyncio.to_thread(check_header, io.BytesIO(content), answers)
         latest, revision = await self.latest()
         busy_error = Problem("import_running", "Another import is running: wait for it to finish, or stop it")
@@ -181,9 +166,8 @@ class Imports:
     async def answer(self, import_id: int, answers: Answers, staff: StaffRequest) -> Import:
         """Read a failed import's file again with other answers. Repeating an answer changes nothing.
 
-        Raises `Problem`: `not_found`, `import_started`, `contended`, `invalid_token`, `upgrade_unfinished`.
+        Raises `Problem`: `not_found`, `import_started`, `contended`, `invalid_token`.
         """
-        await self._check_answers(answers)
         for _ in range(_ATTEMPTS_MAX):
             current, revision = await self.read(import_id)
             if answers == current.answers:
@@ -212,10 +196,6 @@ class Imports:
             yield (_decode_changes if record.key.endswith(_CHANGES_SUFFIX) else _decode_remarks)(
                 zlib.decompress(record.value)
             )
-
-    async def _check_answers(self, answers: Answers) -> None:
-        if answers != NO_ANSWERS:  # a worker of 3.6.0 would ignore them, and guess
-            await RELEASE_4_0.require(self._store)
 
     async def _write(self, new: Import, revision: int, staff: StaffRequest) -> bool:
         """Save and audit a state change requested by staff. Return False on conflict."""
@@ -316,8 +296,6 @@ class _Run:
                 batches = importer.batches(file, current.place, current.report.survey, is_public=is_public)
                 async with aclosing(batches):
                     async for batch in batches:
-                        if not await RELEASE_4_0.is_enabled(self._store):
-                            batch = replace(batch, remarks=list(map(_with_earlier_code, batch.remarks)))
                         await self._save_remarks(batch)
                         await self._save_progress(place=batch.place, report=self._import.report.with_batch(batch))
 
@@ -344,10 +322,6 @@ class _Run:
             if not result.succeeded:
                 raise _Stopped
             self._import, self._revision = new, result.revision
-
-
-def _with_earlier_code(remark: Remark) -> Remark:
-    return replace(remark, code=_CODES_BEFORE_4_0.get(remark.code, remark.code))
 
 
 def _as_running(current: Import, staff: StaffRequest) -> Import:

@@ -176,7 +176,7 @@ async def test_largest_product_can_be_saved(store: kvstore.Client, monkeypatch: 
         part = msgspec.structs.replace(largest, pictures=(largest.pictures or ())[:count])
         stored = await catalogue.commit(await catalogue.prepare(part, stored, ACTOR, files=files), ACTOR)
     removal = await catalogue.prepare(msgspec.structs.replace(largest, pictures=()), stored, ACTOR)
-    with monkeypatch.context() as patch:  # it has more operations than a store accepts during its upgrade
+    with monkeypatch.context() as patch:  # it has more operations than a newly restored store accepts
         patch.setattr(kvstore.Client, "txn", AsyncMock(side_effect=kvstore.Unavailable("old", code="upgrade_pending")))
         with pytest.raises(Problem, match="two steps"):
             await catalogue.commit(removal, ACTOR)

@@ -325,13 +325,8 @@ async def test_unreserved_orders_count_towards_the_customer_limit(paid_shop: Pai
     await problem(await submit_order(paid_shop, paid_shop.buyer, {"mug": 8}, TRANSFER), 409, "unpaid_limit")
 
 
-async def test_full_budget_reserves_all_stock_unless_the_order_has_too_many_lines(
-    paid_shop: PaidShop, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("services.orders.records.unpaid_counts.LONG_RESERVATION_LINES_MAX", 1)
-    monkeypatch.setattr("services.orders.checkout.order_size._LARGE_TRANSACTIONS_VERSION", 1000)  # an old node remains
+async def test_full_budget_reserves_all_stock(paid_shop: PaidShop) -> None:
     await set_budget(paid_shop, stock_percent=100)
-    goods = await stock_products(paid_shop, products=2, units=20)
-    assert (await place_order(paid_shop, goods, TRANSFER))["is_unreserved"]
+    await stock_products(paid_shop, products=1, units=20)
     await place_order(paid_shop, {"p0": 20}, TRANSFER)
     assert await paid_shop.stock_levels("p0") == (0, 20, 0)

@@ -14,6 +14,7 @@ import kvstore
 from services.admin.audit.run import audit
 from services.orders.migrations import MIGRATIONS
 from services.orders.records.orders import decode_order, order_key
+from services.orders.records.prices import release_coupon
 from services.orders.records.software_releases import RELEASE_4_0
 from services.orders.records.unreserved import waiting_key
 from services.shared.store import migrations
@@ -30,8 +31,7 @@ UNRESERVED = {"mug": 30}
 
 
 @pytest.fixture
-async def paid_shop(store: kvstore.Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[PaidShop]:
-    monkeypatch.setattr(migrations, "GATE_CACHE_S", 0)
+async def paid_shop(store: kvstore.Client, tmp_path: Path) -> AsyncIterator[PaidShop]:
     async with PaidShop(store, tmp_path, all_methods=True) as paid_shop:
         await paid_shop.shop.stock(paid_shop.staff, "mug", 100, price=100)
         yield paid_shop
@@ -52,12 +52,15 @@ async def orders_from_3_6(paid_shop: PaidShop, store: kvstore.Client) -> list[Bo
     await store.delete(RELEASE_4_0.approval_key)
     await set_coupon(paid_shop)
     orders = [await place_order(paid_shop, UNRESERVED, TRANSFER, coupon="TEN") for _ in range(3)]
-    await set_coupon(paid_shop, limit=1, customer_limit=1)
     for order in orders:
         record = await store.get(order_key(order["id"]))
         assert record is not None
-        assert b"coupon_claim" not in record.value
-        await store.put(record.key, encode(replace(decode_order(record.value), coupon_max=1, coupon_limit=1)))
+        counted = decode_order(record.value)
+        uncounted = replace(counted, coupon_claim=None, coupon_max=1, coupon_limit=1)
+        writes = [kvstore.Put(record.key, encode(uncounted)), kvstore.Delete(waiting_key(counted.id))]
+        await store.txn(success=[*writes, *release_coupon(counted)])
+    await set_coupon(paid_shop, limit=1, customer_limit=1)
+    assert await uses(paid_shop) == 0
     return orders
 
 
@@ -102,8 +105,6 @@ async def test_old_orders_can_be_paid_before_the_upgrade_is_finished(
     paid_shop: PaidShop, store: kvstore.Client
 ) -> None:
     orders = await orders_from_3_6(paid_shop, store)
-    response = await submit_order(paid_shop, paid_shop.buyer, UNRESERVED, TRANSFER, coupon="TEN")
-    await problem(response, 409, "coupon_needs_online_payment")
     assert [(await mark_paid(paid_shop, order))["state"] for order in orders] == ["confirmed"] * 3
     await set_coupon(paid_shop, limit=1, is_active=False)
     assert await uses(paid_shop) == 3

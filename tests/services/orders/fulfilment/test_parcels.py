@@ -4,11 +4,9 @@ from __future__ import annotations
 
 import asyncio
 from typing import Any
-from unittest.mock import AsyncMock, patch
 
 import pytest
 
-from services.shared.store.migrations import Release
 from tests.services.orders.ordering import line_items, parcel
 from tests.services.orders.staff.api_keys import new_key
 from tests.support.shop.paid_shop import ADDRESS, PaidShop
@@ -70,17 +68,13 @@ async def test_an_order_whose_only_parcel_is_lost_can_be_cancelled(paid_shop: Pa
 
 
 async def test_warehouse_cannot_reship_a_returned_parcel_until_staff_release_it(paid_shop: PaidShop) -> None:
-    order, path = await shipped_order(paid_shop)
+    _, path = await shipped_order(paid_shop)
     warehouse = await new_key(paid_shop.shop, await paid_shop.shop.admin())
     body = {"reason": "refused", "restocked": line_items(2)}
     await paid_shop.post_ok(paid_shop.staff, f"{path}/shipments/1/take-back", body)
     await problem(await paid_shop.post(warehouse, f"{path}/shipments", parcel(2)), 409, "order_held")
     await paid_shop.post_ok(paid_shop.staff, f"{path}/release")
     await paid_shop.post_ok(warehouse, f"{path}/shipments", parcel(2))
-
-    with patch.object(Release, "is_enabled", AsyncMock(return_value=False)):  # 3.6.0 does not know this hold
-        await paid_shop.post_ok(paid_shop.staff, f"{path}/shipments/2/take-back", body)
-    assert await paid_shop.attention_codes(order) == []
 
 
 async def test_parcel_returned_to_sender_can_be_reshipped_to_a_new_address(paid_shop: PaidShop) -> None:

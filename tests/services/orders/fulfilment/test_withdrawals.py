@@ -177,7 +177,7 @@ def test_withdrawn_goods_returned_to_sender_are_not_reshipped(
     for number in sale.full_order.returns:
         sale.apply(fulfilment_rules.close_return, number, "refused at the door")
     sale.apply(fulfilment_rules.take_back, 1, parcel, "refused at the door")
-    assert sale.full_order.order.holds == set(holds)
+    assert sale.full_order.order.holds == {"undelivered", *holds}
     sale.audit()
 
 

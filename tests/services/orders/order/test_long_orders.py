@@ -11,23 +11,18 @@ import pytest
 from msgspec.structs import replace
 
 import kvstore
-from kvstore.protocol.model import NodeStatus
 from services.contracts.catalogue.products import QUANTITY_MAX
 from services.contracts.orders import LINES_MAX, SHORT_ORDER_LINES_MAX, Disputes, LineItem, RefundLine
 from services.orders.catalogue.catalogue import Catalogue
 from services.orders.catalogue.inputs import ProductInput, VariantInput, to_input
 from services.orders.checkout.order_size import LINES_BUDGET_BYTES, line_bytes
-from services.orders.migrations import MIGRATIONS
 from services.orders.order.order_store import OrderStore
 from services.orders.records.orders import TOTAL_MAX
 from services.orders.records.public_events import EVENT_LOG
-from services.orders.records.software_releases import RELEASE_4_0
 from services.orders.rules import cancellation_rules, fulfilment_rules, refund_rules
 from services.orders.rules.draft import Draft
 from services.shared.events.envelope import Event, is_event_id
 from services.shared.problems import Problem
-from services.shared.store import migrations
-from services.shared.store.records import encode
 from tests.support.shop.paid_shop import ADDRESS, PaidShop
 from tests.support.shop.shop import problem
 
@@ -89,41 +84,11 @@ async def test_long_order_is_paid_shipped_and_returned(paid_shop: PaidShop, stor
     assert on_hand == dict.fromkeys(skus, 9)
 
 
-@pytest.mark.parametrize("obstacle", ["unfinished upgrade", "old node"])
-async def test_long_orders_and_carts_wait_for_the_upgrade(
-    paid_shop: PaidShop, store: kvstore.Client, monkeypatch: pytest.MonkeyPatch, obstacle: str
-) -> None:
+async def test_long_cart_can_be_reserved(paid_shop: PaidShop, store: kvstore.Client) -> None:
     lines = as_lines(await add_products(store, SHORT_ORDER_LINES_MAX + 1), 1)
     buyer = paid_shop.buyer
     cart_path = f"/v1/carts/{(await paid_shop.post_ok(buyer, '/v1/carts'))['id']}"
-    client = paid_shop.shop.orders
-    headers = buyer.command_headers()
-    monkeypatch.setattr(migrations, "GATE_CACHE_S", 0)
-    position = await store.get(MIGRATIONS.position_key)
-    assert position is not None
-    old_status = replace(await store.status(), cluster_version=15)
-
-    async def status_of_old_cluster(*_: object, **__: object) -> NodeStatus:
-        return old_status
-
-    with monkeypatch.context() as patch:
-        if obstacle == "old node":
-            patch.setattr(kvstore.Client, "status", status_of_old_cluster)
-        else:
-            await store.delete(RELEASE_4_0.approval_key)
-            await store.put(MIGRATIONS.position_key, encode(migrations.Position(RELEASE_4_0.number - 1)))
-        await problem(
-            await client.post("/v1/orders", json={"lines": lines}, headers=headers), 409, "upgrade_unfinished"
-        )
-        response = await client.patch(cart_path, json={"lines": lines}, headers=buyer.headers)
-        assert "until the upgrade" in (await problem(response, 409, "too_many_lines"))["detail"]
-        response = await client.patch(cart_path, json={"lines": lines, "skip_refused": True}, headers=buyer.headers)
-        cart = await response.json()
-        assert (len(cart["lines"]), cart["can_be_reserved"]) == (SHORT_ORDER_LINES_MAX, False)
-
-    await store.put(position.key, position.value)
-    assert (await client.post("/v1/orders", json={"lines": lines}, headers=headers)).status == 201
-    cart = await (await client.patch(cart_path, json={"lines": lines}, headers=buyer.headers)).json()
+    cart = await (await paid_shop.shop.orders.patch(cart_path, json={"lines": lines}, headers=buyer.headers)).json()
     assert (len(cart["lines"]), cart["can_be_reserved"]) == (len(lines), True)
 
 

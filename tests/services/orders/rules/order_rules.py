@@ -226,7 +226,7 @@ class OrderRules(RuleBasedStateMachine):
     @rule(amount=st.none() | st.integers(1, 30))
     def refund(self, amount: int | None) -> None:
         before = total_granted(self.full_order())
-        if self.try_command(lambda draft: refund_rules.refund(draft, amount, "late", in_addition=True, may_hold=True)):
+        if self.try_command(lambda draft: refund_rules.refund(draft, amount, "late", in_addition=True)):
             assert total_granted(self.full_order()) == (self.order.captured if amount is None else before + amount)
 
     @rule(sku=st.sampled_from(SKUS), count=quantity, is_amount=st.booleans())
@@ -385,7 +385,7 @@ class OrderRules(RuleBasedStateMachine):
     def take_back(self, number: int, restocked: LineItem | None) -> None:
         before = self.full_order()
         goods = () if restocked is None else (restocked,)
-        if not self.try_command(lambda draft: fulfilment_rules.take_back(draft, number, goods, "moved", may_hold=True)):
+        if not self.try_command(lambda draft: fulfilment_rules.take_back(draft, number, goods, "moved")):
             return
         if before.shipments[number].state == "shipped":
             self.check_units_reopened(before, before.shipments[number].goods)

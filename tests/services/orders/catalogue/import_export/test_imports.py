@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 from typing import Any
-from unittest.mock import AsyncMock, patch
 
 import pytest
 
@@ -17,7 +16,6 @@ from services.orders.jobs import OrderJobs
 from services.orders.migrations import MIGRATIONS
 from services.shared.auth.tokens import Role
 from services.shared.store.ids import now_ms
-from services.shared.store.migrations import Release
 from services.shared.store.owners import Service
 from services.shared.work.jobs import queue_of
 from tests.services.orders.catalogue.import_export.files import read_products
@@ -170,14 +168,3 @@ async def test_answering_again_neither_applies_nor_changes_a_dry_run(store, shop
     await run_import_jobs(store)
     result = await latest_import(shop, staff)
     assert (result["state"], result["answers"], await read_products(store)) == ("done", {"decimal_mark": "comma"}, {})
-
-
-async def test_unfinished_upgrade_stores_nothing_that_the_last_release_would_misread(store, shop):
-    staff = await shop.staff()
-    with patch.object(Release, "is_enabled", AsyncMock(return_value=False)):
-        path = "/v1/imports?currency=EUR&decimal_mark=comma"
-        response = await shop.orders.post(path, data=AMBIGUOUS_FILE.encode(), headers=staff.headers)
-        await problem(response, 409, "upgrade_unfinished")
-        await upload(shop, staff, "SKU,Name,Price,Published\ncup,Cup,1,maybe\n")
-        await run_import_jobs(store)
-    assert [remark["code"] for remark in (await latest_import(shop, staff))["remarks"]] == ["invalid_value"]
