@@ -11,17 +11,13 @@ from typing import Any
 from unittest.mock import patch
 
 import pytest
-from msgspec.structs import replace
 
 import kvstore
 from bench.rig.cluster import until
 from bench.rig.patience import PATIENCE_S
-from services.admin.audit.run import audit
 from services.orders.migrations import MIGRATIONS
-from services.orders.order.order_store import OrderStore
-from services.orders.records import software_releases
-from services.orders.records.orders import ATTENTION_INDEX, decode_order
-from services.orders.records.software_releases import RELEASE_4_0, RELEASE_5_0, OrderMigration
+from services.orders.records.orders import ATTENTION_INDEX
+from services.orders.records.software_releases import RELEASE_4_0, RELEASE_5_0
 from services.shared.problems import Problem
 from services.shared.store import migrations
 from services.shared.store.migrations import (
@@ -38,7 +34,6 @@ from services.shared.store.records import encode
 from services.users.migrations import MIGRATIONS as USER_MIGRATIONS
 from tests.services.full_store import JUNK_PREFIX, QUOTA_BYTES, free_space
 from tests.services.sample_migration import NUMBERS_PREFIX, add_one, build_migrations, distinct_values, put_zeros
-from tests.support.shop.paid_shop import PaidShop
 from tests.support.shop.programs import client_for
 from tests.support.stores import embedded_store
 
@@ -321,30 +316,3 @@ async def test_finish_does_not_report_success_on_wrong_cluster(store: kvstore.Cl
     with pytest.raises(kvstore.StartupError, match="users service has not started"):
         await finish(USER_MIGRATIONS, store)
     assert await store.get(USER_MIGRATIONS.position_key) is None
-
-
-async def test_orders_are_converted_when_placed_or_changed(
-    paid_shop: PaidShop, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    async def converted_ids() -> set[int]:
-        orders = [decode_order(record.value) async for record in store.scan(prefix=b"orders/order/")]
-        return {order.id for order in orders if order.was_released}
-
-    store = paid_shop.shop.store
-    migration = OrderMigration(RELEASE_5_0.number + 1, "release", RELEASE_5_0, partial(replace, was_released=True))
-    monkeypatch.setattr(software_releases, "ORDER_MIGRATIONS", [migration])
-    await store.delete(RELEASE_5_0.approval_key)
-    await store.put(MIGRATIONS.position_key, encode(Position(RELEASE_5_0.number - 1)))
-    cancelled, flagged, _ = [(await paid_shop.place_order({"cup": 1}))["id"] for _ in range(3)]
-    snapshot = await OrderStore(store).read(flagged)
-    assert await converted_ids() == set()
-    assert (await audit(store)).violations == []
-
-    await finish(MIGRATIONS, store)
-    placed = (await paid_shop.place_order({"cup": 1}))["id"]
-    await paid_shop.post_ok(paid_shop.buyer, f"/v1/orders/{cancelled}/cancel", {})
-    await OrderStore(store).apply(flagged, lambda draft: draft.add_attention_code("internal"), known=snapshot)
-    assert await converted_ids() == {cancelled, flagged, placed}
-    step = migration.as_step()
-    conversions = [await step.convert(store, record) async for record in store.scan(prefix=step.prefix)]
-    assert sum(len(conversion.writes) for conversion in conversions) == 1

@@ -89,7 +89,6 @@ from services.orders.records.orders import (
 from services.orders.records.prices import redeem_coupon
 from services.orders.records.products import Currency, Item, reserved_key
 from services.orders.records.restores import read_seen_restore
-from services.orders.records.software_releases import upgrade_order
 from services.orders.records.stock import alert_if_reserved
 from services.orders.records.texts import with_metadata
 from services.orders.records.unpaid_counts import ReservationLimitExceeded, coupon_count_key, coupon_share
@@ -575,7 +574,7 @@ class OrderPlacement:
     async def _build_transaction(
         self, request: _Request, loaded: _Loaded, checked: _Checked, payment: Payment | None
     ) -> Attempt:
-        order = await upgrade_order(self._store, checked.order)
+        order = checked.order
         erasure_marker = erased_key(Service.ORDERS, order.user_id)
         compare = [
             kvstore.absent(order_key(order.id)),

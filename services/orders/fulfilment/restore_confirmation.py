@@ -38,7 +38,6 @@ from services.orders.records.id_indexes import order_id_at, state_index_prefixes
 from services.orders.records.lost_period import read_lost_events, records_prefix
 from services.orders.records.orders import decode_event, decode_order, order_events_prefix, order_key
 from services.orders.records.restores import RESTORE_KEY, LostInterval, Restore, read_stored_restore
-from services.orders.records.software_releases import upgrade_order
 from services.orders.rules.draft import Draft
 from services.shared.problems import Problem
 from services.shared.store.records import encode, read_ranges, revision_of
@@ -159,7 +158,7 @@ async def _mark_orders(store: kvstore.Client, ids: Sequence[int], txn: kvstore.T
             return list(ids[done:])
         for order in await decode_intact(store, [record], decode_order):
             if not order.is_handover_unknown:
-                value = encode(replace(await upgrade_order(store, order), is_handover_unknown=True))
+                value = encode(replace(order, is_handover_unknown=True))
                 txn.put(order_key(order_id), value)  # a damaged `order.id` must not overwrite another order
                 size_bytes += len(value)
     return []

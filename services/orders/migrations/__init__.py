@@ -11,7 +11,7 @@ from services.orders.records.damage import report_damage
 from services.orders.records.orders import ATTENTION_INDEX, EVENTS
 from services.orders.records.prices import BUMP_PRICE_VERSION, DECISIONS_REQUIRED_KEY
 from services.orders.records.products import STOCK
-from services.orders.records.software_releases import ORDER_MIGRATIONS, RELEASE_4_0, RELEASE_5_0
+from services.orders.records.software_releases import RELEASE_4_0, RELEASE_5_0
 from services.orders.records.withdrawals import DECLARATIONS
 from services.shared.store.migrations import Conversion, EmptyStep, Migration, Migrations
 from services.shared.store.owners import Service
@@ -91,7 +91,6 @@ MIGRATIONS: Final = Migrations(
     Migration(23, "keep unmatched withdrawals", DECLARATIONS, _expires, _remove_expiry),
     Migration(24, "keep unmatched payments", UNKNOWN_PAYMENTS, _expires, _remove_expiry),
     RELEASE_5_0,
-    *(migration.as_step() for migration in ORDER_MIGRATIONS),
     report=report_damage,
     new_shop_writes=_require_decisions,
 )

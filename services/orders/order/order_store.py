@@ -44,7 +44,6 @@ from services.orders.records.orders import (
 from services.orders.records.prices import COUPON_USES, coupon_key, decode_coupon
 from services.orders.records.products import decode_item, item_key, on_hand_key
 from services.orders.records.restores import read_restore
-from services.orders.records.software_releases import upgrade_order
 from services.orders.records.stock import alert_if_reserved
 from services.orders.records.unpaid_counts import (
     ReservationLimitExceeded,
@@ -110,7 +109,7 @@ class OrderStore:
         records, address, payment = (read.records for read in result.ranges)
         if not records:
             return None
-        order = await upgrade_order(self._store, decode_order(records[0].value))
+        order = decode_order(records[0].value)
         parts: dict[type[Part], Sequence[kvstore.Record]] = {Payment: payment}
         if prefixes := extra_part_prefixes(order):
             parts.update(zip(prefixes, await self._read_all(list(prefixes.values()), result.revision), strict=True))
@@ -236,8 +235,6 @@ class OrderStore:
         `write` commits the transaction and may extend it. `known` is a snapshot to use for the first attempt, which
         saves a read. `shop_key` is required to store free text. Raises `Again` after repeated conflicts.
         """
-        if known is not None:
-            known = replace(known, order=await upgrade_order(self._store, known.order))
         for _ in range(ATTEMPTS_MAX):
             snapshot = known or await self.read(order_id)
             known = None

@@ -53,7 +53,7 @@ from tests.campaigns.upgrade.visitors import SKU, Visitors
 _STAFF: Final = StaffCredentials("staff@example.com", "upgrades need no secret")
 _CUSTOMERS: Final = 2
 _ORDERS_MIN: Final = 800  # leaves several batches of the migration after the halfway point
-_EDIT_INTERVAL_S: Final = 0.2  # an edit converts its order, and most must be left to the migration
+_EDIT_INTERVAL_S: Final = 0.2
 
 
 class Options(msgspec.Struct, frozen=True, kw_only=True):

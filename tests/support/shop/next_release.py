@@ -1,6 +1,7 @@
 """`python -m tests.support.shop.next_release ARGS`: `python -m services ARGS` for an imaginary next release.
 
-Its migration adds the field `FIELD` to every order, with the number of units ordered.
+Its migration adds the field `FIELD` to every order, with the number of units ordered. Once the upgrade is finished,
+new orders are placed with that field.
 """
 
 from __future__ import annotations
@@ -10,9 +11,11 @@ from typing import Any, Final
 import msgspec
 from msgspec.structs import replace
 
+import kvstore
 from services.__main__ import main
 from services.orders.records import orders
-from services.shared.store.migrations import Migrations, Release
+from services.shared.store.migrations import Conversion, Migration, Migrations, Release
+from services.shared.store.records import encode
 
 FIELD: Final = "unit_count"
 VERSION: Final = "99.0.0"
@@ -22,10 +25,28 @@ class Order(orders.Order, frozen=True, tag=1):
     unit_count: int | None = None
 
 
-def count_units(order: Any) -> Any:
-    if order.unit_count is not None:
-        return order
+def _count_units(order: Any) -> Any:
     return replace(order, unit_count=sum(line.quantity for line in order.lines))
+
+
+def _lacks_count(record: kvstore.Record) -> bool:
+    return f'"{FIELD}":'.encode() not in record.value
+
+
+async def _convert(store: kvstore.Client, record: kvstore.Record) -> Conversion:
+    return Conversion([kvstore.Put(record.key, encode(_count_units(orders.decode_order(record.value))))])
+
+
+def _count_units_of_new_orders(release: Release) -> None:
+    from services.orders.checkout.placement import OrderPlacement
+
+    check = OrderPlacement._check
+
+    async def check_and_count(self: OrderPlacement, *arguments: Any, **options: Any) -> Any:
+        checked = await check(self, *arguments, **options)
+        return replace(checked, order=_count_units(checked.order)) if await release.is_enabled(self._store) else checked
+
+    OrderPlacement._check = check_and_count
 
 
 def _add_release(migrations: Migrations) -> Release:
@@ -39,14 +60,12 @@ def _install() -> None:
     vars(orders).update(Order=Order, decode_order=msgspec.json.Decoder(Order).decode)
 
     from services.orders.migrations import MIGRATIONS
-    from services.orders.records.software_releases import ORDER_MIGRATIONS, OrderMigration
     from services.users.migrations import MIGRATIONS as USER_MIGRATIONS
 
     _add_release(USER_MIGRATIONS)
     release = _add_release(MIGRATIONS)
-    migration = OrderMigration(release.number + 1, "count each order's units", release, count_units)
-    ORDER_MIGRATIONS.append(migration)
-    MIGRATIONS.steps.append(migration.as_step())
+    MIGRATIONS.steps.append(Migration(release.number + 1, "count units", b"orders/order/", _lacks_count, _convert))
+    _count_units_of_new_orders(release)
 
 
 if __name__ == "__main__":
