@@ -49,26 +49,8 @@ _STAFF_WORDING = {
     *(advice for _, advice in wording.LEGAL_TEXTS.values()),
     wording.OTHER_STORE_ALARM,
 }
-# Owners may have copied these email templates of the previous release, 3.6.0. Emptied at each release.
-_PREVIOUS_MESSAGES = {
-    "Your order has been cancelled, so please do not pay for it. If you have already sent your payment, we will refund "
-    "it. If the order was cancelled only because the payment was late, we may accept it and ship your items "
-    "instead.": "order-cancelled.txt",
-    "These items will not be shipped.": "order-lines-cancelled.txt",
-    "The carrier could not deliver these items and has returned them to us. Please check your delivery "
-    "address.": "order-parcel-failed.txt",
-    "We will either resend or cancel them, and will keep you updated.": "order-parcel-failed.txt",
-    "Thank you for your order. Please pay %(total)s by %(pay_by)s. We will ship as soon as we receive your "
-    "payment.": "order-payment-due.txt",
-    "The server was rolled back to an earlier copy, so orders are missing and invoice numbers may repeat. Stop "
-    "shipping, and restore a backup today.": "owner-summary.txt",
-    "A certificate of the database expires within 30 days, or has expired. The shop stops without it. Follow “Renew” "
-    "in docs/operate/certificates.md.": "owner-summary.txt",
-    "The copies of the database differ or have differed, so recent orders or changes may be missing. Follow “When "
-    "replicas differ” in docs/operate/operations.md today.": "owner-summary.txt",
-    "See “Database alarms” in docs/shop/troubleshooting.md.": "owner-summary.txt",
-    "See “Incidents” in docs/shop/troubleshooting.md.": "owner-summary.txt",
-}
+# Owners may have copied these email templates of the previous release, 4.0.0. Emptied at each release.
+_PREVIOUS_MESSAGES: dict[str, str] = {}  # each message, with the file name of its template
 
 
 def _extract_messages(directory: str) -> list[tuple[str, str]]:
