@@ -33,7 +33,7 @@ from kvstore.protocol.indexes import ENTRIES
 VERSION = 16
 OLDEST = 13
 """The oldest version of stored states and log entries. 3.6.0 writes the first entries of every cluster with it."""
-OLDEST_PEER = 15
+OLDEST_PEER = 16
 """The `VERSION` of the previous release."""
 SINCE: dict[type, int] = {model.SetIndex: 16}
 """The minimum version of each request or operation type introduced after `OLDEST`."""
@@ -42,7 +42,7 @@ CHECKSUM_VERSION = 15
 INDEXES_VERSION = 16
 """The first version with indexes (`state/indexes/`), and with transactions above `SMALL_TXN_OPERATIONS_MAX`."""
 SMALL_TXN_OPERATIONS_MAX = 1024
-"""The largest transaction that every version accepts. Work that must continue during an upgrade stays within it."""
+"""The largest transaction that every version accepts. A restored cluster may need all its members to exceed it."""
 
 
 def required_version(mutation: model.Mutation) -> int:

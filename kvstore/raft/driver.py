@@ -305,7 +305,7 @@ class Driver:
         engine = self.engine
         if self.is_leading or (engine.term, engine.commit_index) < self._renew_notices_at:
             return
-        if self._peers.version_of(engine.leader, "") >= messages.NOTICE_REQUEST_VERSION:
+        if engine.leader:
             self._renew_notices_at = (engine.term, engine.commit_index + PROMPT_ENTRIES // 2)
             self._send_now(engine.leader, NoticeRequest(engine.term))
             self._wake()

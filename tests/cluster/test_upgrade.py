@@ -276,7 +276,7 @@ async def test_rolling_upgrade_from_previous_release_under_load(tmp_path: Path) 
 
 @pytest.mark.slow
 @pytest.mark.skipif(not PREVIOUS, reason="run with `make verify NAME=upgrade`")
-async def test_previous_release_upgrades_under_load_and_then_builds_an_index(tmp_path: Path) -> None:
+async def test_previous_release_upgrades_under_load_and_keeps_its_indexes(tmp_path: Path) -> None:
     async with ReleaseCluster(tmp_path) as cluster, cluster.client() as old_kv, cluster.client() as kv:
         undeclared = old_kv.collection("transfers", Transfer)
         await undeclared.put_many((n, Transfer("ada", None, f"psp-{n}")) for n in range(3000))
@@ -291,18 +291,14 @@ async def test_previous_release_upgrades_under_load_and_then_builds_an_index(tmp
 
         writer = asyncio.ensure_future(keep_writing())
         transfers = kv.collection("transfers", Transfer, indexes=INDEXES)
+        await transfers.build_indexes()
         await cluster.restart_as("n1", new=True)
-        for leader in ("n1", "n2"):  # neither release may accept the write, or find nothing in the index
+        for leader in ("n1", "n2"):  # each release enforces the index that the previous one built
             await cluster.make_leader(kv, leader)
-            for call in (
-                transfers.put(1, Transfer("eve", None), timeout=3),
-                transfers.by("ref").get("psp-0", timeout=3),
-            ):
-                with pytest.raises(Unavailable, match=r"upgrade_pending|index_not_ready"):
-                    await call
+            with pytest.raises(NotUnique):
+                await undeclared.put(-1, Transfer("eve", None, "psp-0"))
         for name in ("n2", "n3"):
             await cluster.restart_as(name, new=True)
-        await transfers.build_indexes()
         is_upgraded = True
         await writer
         for account in ("ada", "bob"):

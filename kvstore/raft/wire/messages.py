@@ -21,9 +21,6 @@ Number = Annotated[int, msgspec.Meta(ge=0, le=NUMBER_MAX - 1)]
 # enough indexes for 55 years at 10,000 entries per second.
 SNAPSHOT_INDEX_MAX = (1 << 47) - (1 << 44)
 
-# The first node version (`versions.py`) that can decode a `NoticeRequest`.
-NOTICE_REQUEST_VERSION = 16
-
 
 def term_max(wall_ms: int) -> int:
     """Return the highest term that a node will jump to at Unix time `wall_ms`.

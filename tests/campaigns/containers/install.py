@@ -13,7 +13,7 @@ from tests.campaigns.deployed_shop import CUSTOMER
 from tests.campaigns.drill.servers import DEPLOY_GUIDES, code_blocks
 
 SERVICES: Final = ("users", "orders", "worker", "pages")
-TRAEFIK_TO_HTTPS: Final = (
+_TRAEFIK_TO_HTTPS: Final = (
     "k annotate service users orders pages traefik.ingress.kubernetes.io/service.serversscheme=https"
 )
 _INCREMENT_COMMAND: Final = (
@@ -54,11 +54,10 @@ def start_on_kubernetes(terminal: Terminal, guides: str = DEPLOY_GUIDES) -> Visi
     start, create_admin = code_blocks("Start the shop", guides)
     terminal.run(start)
     terminal.run('curl() { command curl --silent --insecure --connect-to ::127.0.0.1: "$@"; }')  # to Traefik
-    if guides == DEPLOY_GUIDES:  # 3.6.0 serves plain HTTP
-        terminal.run(f"""is_refused() {{ curl https://$DOMAIN/ | grep 'this port speaks https'; }}
-            eventually is_refused
-            {TRAEFIK_TO_HTTPS}
-            for host in $DOMAIN {{users,orders}}.$DOMAIN; do eventually curl --fail https://$host/livez; done""")
+    terminal.run(f"""is_refused() {{ curl https://$DOMAIN/ | grep 'this port speaks https'; }}
+        eventually is_refused
+        {_TRAEFIK_TO_HTTPS}
+        for host in $DOMAIN {{users,orders}}.$DOMAIN; do eventually curl --fail https://$host/livez; done""")
     visitors = Visitors("shop.example", 443)
     terminal.run("in_users() { for pod in $(k get pods -l app=users -o name); do k exec $pod -- $@ && return; done; }")
     open_shop(terminal, create_admin, visitors, "in_users", "/tmp/mail")

@@ -8,12 +8,12 @@ from typing import Final
 
 from bench.rig.environment import ROOT
 from tests.campaigns.containers.hosts import RUN_DIR, Terminal, docker, kubernetes
-from tests.campaigns.containers.install import SERVICES, TRAEFIK_TO_HTTPS, log, start_on_kubernetes, start_with_compose
+from tests.campaigns.containers.install import SERVICES, log, start_on_kubernetes, start_with_compose
 from tests.campaigns.containers.visitors import Visitors
 from tests.campaigns.drill.servers import code_blocks
 from tests.campaigns.one_machine.machine import shell
 
-_PREVIOUS_RELEASE: Final = "3737e4d6e"  # 3.6.0
+_PREVIOUS_RELEASE: Final = "ce555282e"  # 4.0.0
 
 
 def _unpack_previous_release() -> None:
@@ -88,8 +88,7 @@ def _check_late_rollback_is_harmless(terminal: Terminal, visitors: Visitors) -> 
 
 def upgrade_kubernetes() -> None:
     settings, publish_old = code_blocks("Kubernetes")
-    publish_new, use_https, upgrade_store, *later_blocks = code_blocks("Upgrade on Kubernetes")
-    blocks = [f"{use_https.rstrip()} || exit\n{TRAEFIK_TO_HTTPS}\n{upgrade_store}", *later_blocks]
+    publish_new, *blocks = code_blocks("Upgrade on Kubernetes")
     # Repeating the operator's edits in the new manifests takes the place of merging the release.
     edit_manifests = publish_old.splitlines()[-1]
     _unpack_previous_release()

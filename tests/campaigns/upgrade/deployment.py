@@ -47,7 +47,7 @@ class Release(NamedTuple):
         process.environment["PYTHONPATH"] = str(self.root)
 
 
-PREVIOUS: Final = Release("3.6.0", ROOT / "build/previous/3.6.0")
+PREVIOUS: Final = Release("4.0.0", ROOT / "build/previous/4.0.0")
 CURRENT: Final = Release("this version", ROOT)
 NEXT: Final = Release("the test-only release", ROOT, "tests.support.shop.next_release")
 

@@ -56,14 +56,14 @@ GROUPS: Final = {
     "store": (
         Campaign(
             "upgrade",
-            "rm -rf build/previous && mkdir -p build/previous/1.0.0 build/previous/3.6.0"
+            "rm -rf build/previous && mkdir -p build/previous/1.0.0 build/previous/4.0.0"
             # Its data directories are the only ones that need a conversion.
             " && git archive ec833804 kvstore services | tar -x -C build/previous/1.0.0"
             # The services of 1.0.0 read their version from the distribution, which was then named kvstore.
             " && mkdir build/previous/1.0.0/kvstore-1.0.0.dist-info"
             " && echo 'Version: 1.0.0' > build/previous/1.0.0/kvstore-1.0.0.dist-info/METADATA"
-            " && git archive 3737e4d6e kvstore services demo bench tests | tar -x -C build/previous/3.6.0"
-            ' && KVSTORE_1_0_0="$PWD/build/previous/1.0.0" KVSTORE_PREVIOUS="$PWD/build/previous/3.6.0"'
+            " && git archive ce555282e kvstore services demo bench tests | tar -x -C build/previous/4.0.0"
+            ' && KVSTORE_1_0_0="$PWD/build/previous/1.0.0" KVSTORE_PREVIOUS="$PWD/build/previous/4.0.0"'
             f" {_PYTEST} tests/cluster/test_earlier_release.py tests/cluster/test_upgrade.py"
             f" && {_RUN}.upgrade --seed {{seed}}",
             11,

@@ -8,7 +8,6 @@ from types import FrameType
 
 import pytest
 
-from kvstore.protocol.versions import OLDEST_PEER, VERSION
 from kvstore.raft.applier import APPLY_BATCH_INTERVAL_S
 from kvstore.raft.engine import NOTICE_DELAY_S, PROMPT_ENTRIES
 from kvstore.raft.log.wal import Wal
@@ -108,10 +107,8 @@ def test_skipped_follower_catches_up_after_delay_or_on_read() -> None:
     assert cluster.time.monotonic() - started_at < NOTICE_DELAY_S / 2
 
 
-@pytest.mark.parametrize(("version", "prompt_count"), [(VERSION, PROMPT_ENTRIES), (OLDEST_PEER, 0)])
-def test_follower_that_asks_learns_of_the_next_commits_promptly(version: int, prompt_count: int) -> None:
+def test_follower_that_asks_learns_of_the_next_commits_promptly() -> None:
     cluster = Cluster()
-    cluster.version = version
     cluster.start("a", "b", "c")
     leader = cluster.elect()
     watched, other = cluster.followers()
@@ -122,7 +119,7 @@ def test_follower_that_asks_learns_of_the_next_commits_promptly(version: int, pr
     for _ in range(2 * PROMPT_ENTRIES):
         cluster.time.advance(time_write(cluster, leader))
         up_to_date_counts.update(node for node in (watched, other) if node.machine.applied_index == leader.committed)
-    assert (up_to_date_counts[watched], up_to_date_counts[other]) == (prompt_count, 0)
+    assert (up_to_date_counts[watched], up_to_date_counts[other]) == (PROMPT_ENTRIES, 0)
 
 
 def test_batched_applying_does_not_delay_follower_reads() -> None:
