@@ -42,7 +42,7 @@ CHECKSUM_VERSION = 15
 INDEXES_VERSION = 16
 """The first version with indexes (`state/indexes/`), and with transactions above `SMALL_TXN_OPERATIONS_MAX`."""
 SMALL_TXN_OPERATIONS_MAX = 1024
-"""The largest transaction that every version accepts. A restored cluster may need all its members to exceed it."""
+"""The largest transaction that every version accepts. It applies to a restored cluster until all members connect."""
 
 
 def required_version(mutation: model.Mutation) -> int:

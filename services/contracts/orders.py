@@ -26,8 +26,8 @@ from services.shared.store.ids import ID_MAX, Timestamp
 # The maximum number of lines in an order, cart or command. A wholesaler's longest order in a year had 1,110. Fewer fit
 # in a transaction if SKUs and names are long (`orders/checkout/order_size.py`).
 LINES_MAX: Final = 1500
-# This many lines fit with any SKUs and names, and in the 1,024 operations of a store that is being upgraded. It is also
-# the limit for guests, because their carts are kept in cookies, and anyone can make the shop price one.
+# This many lines fit with any SKUs and names, and in the 1,024 operations that every cluster version accepts. It is
+# also the limit for guests, because their carts are kept in cookies, and anyone can make the shop price one.
 SHORT_ORDER_LINES_MAX: Final = 250
 LINES_BYTES_MAX: Final = 384 * 1024  # all lines of an order in a request body, even with JSON escapes in their SKUs
 SOLD_OUT: Final = "sold_out"  # the `cancel_reason` of an unreserved order that sold out before it was paid

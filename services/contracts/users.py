@@ -115,7 +115,7 @@ class SessionList(Struct, frozen=True):
     next_cursor: str | None = None
 
 
-# Orders per guest erasure. Each takes two of the 1,024 operations that a transaction has during an upgrade.
+# Orders per guest erasure. Each takes two of the 1,024 operations that every cluster version accepts.
 GUEST_ORDERS_MAX: Final = 100
 ERASED_CONTACTS_PATH: Final = "/v1/erased-contacts"
 

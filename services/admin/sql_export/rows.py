@@ -43,7 +43,7 @@ from services.users import credit
 from services.users.records import ERASED_CONTACTS, ERASED_ORDERS, USERS, Address, User, redacted_user
 
 ORDERS: Final = b"orders/order/"
-_CUSTOMER_KEYS_PER_READ: Final = 250  # well within a transaction's 1,024 operations during an upgrade
+_CUSTOMER_KEYS_PER_READ: Final = 250  # well within the 1,024 operations that every cluster version accepts
 
 
 @contextmanager

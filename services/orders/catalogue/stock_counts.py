@@ -31,7 +31,7 @@ from services.shared.store.ids import IdGenerator, now_ms
 from services.shared.store.records import encode, revision_of
 
 UNITS_MAX: Final = 1_000_000_000  # per count or adjustment; anything larger is a typo
-COUNTS_MAX: Final = 100  # each takes up to 8 of the 1,024 operations that a transaction has during an upgrade
+COUNTS_MAX: Final = 100  # each takes up to 8 of the 1,024 operations that every cluster version accepts
 COUNT_REASON: Final = "stock count"
 _KEY_FUNCS: Final = (item_key, on_hand_key, total_key, shrinkage_key)
 

@@ -48,7 +48,7 @@ from services.shared.store.records import encode
 
 # Fits the longest Chinese description. With its items and audit entry, a product this large fills a transaction.
 PRODUCT_BYTES_MAX: Final = 400 * 1024
-# During an upgrade, a transaction allows 1,024 operations. 250 new variants take 500, and each adjustment takes four.
+# Every cluster version accepts 1,024 operations. 250 new variants take 500, and each adjustment takes four.
 _INLINE_ADJUSTMENTS_MAX: Final = 125
 EMPTY: Final[Mapping[str, int]] = MappingProxyType({})
 

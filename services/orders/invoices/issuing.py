@@ -59,7 +59,7 @@ FAILED_JOB: Final = "failed-documents"  # the subject is an order id, or 0 for u
 DOCUMENT_FAILED: Final = Attention.DOCUMENT_FAILED.value  # the job's retry reason
 FORGET_BUYER: Final = "forget-buyer"  # the subject is an order id
 
-# Each document takes three operations, of which a transaction has 1,024 during an upgrade. The largest orders are about
+# Each document takes three of the 1,024 operations that every cluster version accepts. The largest orders are about
 # 750 KB, so a batch uses at most 75 MB of memory.
 BATCH_SIZE: Final = 100
 _BATCH_TARGET_BYTES: Final = 256 * 1024  # a batch ends once it exceeds this, so the largest invoice still fits

@@ -30,7 +30,8 @@ from services.shared.problems import Problem
 from services.shared.queue.messages import SKUS_MAX, QueueStatus
 from services.shared.store.ids import now_ms
 
-_ROUND_SIZE: Final = 29  # requests, and calls. Each takes up to 22 or 13 of the 1,024 operations during an upgrade
+# Requests, and calls. Each takes up to 22 or 13 of the 1,024 operations that every cluster version accepts.
+_ROUND_SIZE: Final = 29
 _PENDING_MAX: Final = 1000  # per variant; a few seconds of rounds
 _ATTEMPTS_MAX: Final = 16  # each conflict means that another process has made progress
 _PAUSE_MAX_S: Final = 0.25  # a longer round was delayed by an election, not by load

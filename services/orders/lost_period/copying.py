@@ -52,7 +52,7 @@ from services.shared.store.records import encode, read_values
 _ORDERS: Final = b"orders/order/"
 _PAGE_SIZE: Final = 1000
 _CONCURRENCY: Final = 50  # orders; the shop stays closed during the copy, and each takes about 20 requests
-_WRITES_MAX: Final = 500  # half of a transaction's limit during an upgrade
+_WRITES_MAX: Final = 500  # half of the 1,024 operations that every cluster version accepts
 _WRITE_BYTES_MAX: Final = 512 * 1024  # leaves room in the transaction for one more record of the largest size
 
 

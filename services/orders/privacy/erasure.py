@@ -52,7 +52,7 @@ from services.shared.work import jobs
 # runs again at `tokens_gone_ms`, because an access token can still create a cart until then.
 FORGET_CUSTOMER_JOB: Final = "forget-customer"
 
-# At three writes per order or cart, this is well within the 1,024 operations of a transaction during an upgrade. The
+# At three writes per order or cart, this is well within the 1,024 operations that every cluster version accepts. The
 # largest orders are about 750 KB, so a batch uses at most 75 MB of memory.
 _BATCH_SIZE: Final = 100
 CLOSED_STATES: Final = (OrderState.COMPLETED, OrderState.CANCELLED, OrderState.EXPIRED)

@@ -45,7 +45,7 @@ _EVENTS_SCANNED_MAX: Final = 2000  # events per read, because large orders have 
 # Records deleted per sweep step. A step takes three round trips, about a second under full load, and must delete far
 # more than the shop writes in that time.
 _SWEEP_BATCH_SIZE: Final = 5000
-_ARCHIVE_BATCH_SIZE: Final = 500  # per step; a transaction is limited to 1,024 operations during an upgrade
+_ARCHIVE_BATCH_SIZE: Final = 500  # per step; within the 1,024 operations that every cluster version accepts
 _POSITION: Final = re.compile(rb"([0-9]{19})-[0-9]{4}")
 _DECODE_ERRORS: Final = (ValueError, LookupError, TypeError, AttributeError, RecursionError)
 

@@ -47,8 +47,8 @@ from services.shared.store.sealing import SEALED_STRING_PREFIX
 RETRY_PERIOD_S: Final = 3 * 24 * 3600  # a long weekend
 _RETRY_DELAY_MAX_S: Final = 3600
 CONCURRENCY: Final = 8  # requests per receiver
-# New events per round, plus about as many held ones. At four writes per event, a round stays within the transaction
-# limit during an upgrade, which is 1,024 operations.
+# New events per round, plus about as many held ones. At four writes per event, a round stays within the 1,024
+# operations that every cluster version accepts.
 _EVENTS_MAX: Final = 100
 _SUBJECTS_MAX: Final = 50
 # A byte limit is needed too, because a large order's event can exceed 100 KB. A round writes each event at most once,

@@ -48,7 +48,7 @@ from services.shared.store.owners import Service, use_reserve
 from services.shared.store.records import encode, revision_of
 
 RECORDS_PER_PAGE: Final = 1000  # per read, up to 1 MiB
-BATCH_OPERATIONS: Final = 250  # a transaction is limited to 1,024 operations and comparisons during an upgrade
+BATCH_OPERATIONS: Final = 250  # well within the 1,024 operations and comparisons that every cluster version accepts
 _BATCH_BYTES: Final = 256 * 1024  # a request is limited to 1.5 MiB, and a batch's last record may add 1 MiB
 _STARTUP_WAIT_S: Final = 10.0  # then start listening anyway, so that liveness probes pass
 _RETRY_DELAY_S: Final = 1.0

@@ -18,7 +18,7 @@ T = TypeVar("T")
 
 encode: Final = msgspec.json.Encoder().encode
 STALENESS_MAX_S: Final = 1.0  # small next to the five-second page cache, and avoids most quorum reads under load
-_RANGES_PER_REQUEST: Final = 1024  # as many as a store accepts while it is being upgraded
+_RANGES_PER_REQUEST: Final = 1024  # as many as every cluster version accepts
 
 
 async def read_ranges(

@@ -83,7 +83,7 @@ SESSIONS_MAX: Final = 20  # more devices than one person uses, and few enough to
 REFRESH_TOKEN_CHARS_MAX: Final = 128  # real tokens have at most 83
 
 _RESTORE_MARKER_KEY: Final = b"users/sessions-ended"  # when they last were, in Unix ms. Empty before 4.0.0
-_DELETES_MAX: Final = 1000  # a transaction allows 1,024 operations during an upgrade
+_DELETES_MAX: Final = 1000  # within the 1,024 operations that every cluster version accepts
 
 
 class SessionGrant(Struct, frozen=True):

@@ -38,7 +38,7 @@ from services.shared.store.ids import now_ms
 from services.shared.store.records import revision_of
 
 _PAGE_SIZE: Final = 100  # bounds how long the export blocks other requests
-_READ_BATCH_SIZE: Final = 1000  # a transaction has at most 1,024 operations during an upgrade
+_READ_BATCH_SIZE: Final = 1000  # within the 1,024 operations that every cluster version accepts
 # `Published` is omitted because it overlaps with `Status`: editing only one of the two might have no effect.
 _OMITTED_COLUMNS: Final = ("type", "taxonomy", "published", "backorders", "taxable", "gift_card", "record")
 _HEADER: Final = {
