@@ -85,6 +85,6 @@ def check_supported(subject: str, version: int) -> None:
     if version < OLDEST:
         raise StartupError(
             f"{subject} has version {version}, but this release requires version {OLDEST} or later: use the release "
-            'that wrote it, or see "Upgrading from before 3.6.0" in `kvstore docs changelog`',
+            'that wrote it, or see "Upgrading from before 4.0.0" in `kvstore docs changelog`',
             code="data_format_older",
         )

@@ -70,7 +70,7 @@ def cluster(tmp_path: Path) -> Iterator[Cluster]:
 
 
 async def stop_cleanly(cluster: Cluster) -> None:
-    """Stop the running nodes as "Upgrading from before 3.6.0" in CHANGELOG.md describes."""
+    """Stop the running nodes as "Upgrading from before 4.0.0" in CHANGELOG.md describes."""
     await wait_until_applied(cluster)
     running = [node for node in cluster.nodes.values() if node.running]
     for node in running:
