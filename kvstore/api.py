@@ -8,10 +8,10 @@ from kvstore.client.collections.collection import Change, Collection, Collection
 from kvstore.client.collections.declarations import Index, Unique
 from kvstore.client.collections.layout import Item, ItemKey
 from kvstore.client.collections.lookups import Lookup
-from kvstore.client.collections.pages import Page
 from kvstore.client.coordination.lease import Lease
 from kvstore.client.coordination.lock import Election, Lock
 from kvstore.client.coordination.watch import Watch
+from kvstore.client.pages import Page
 from kvstore.client.queue.attempts import Again, Park
 from kvstore.client.queue.typed import DeadLetter, JobCounts, JobStatus, TypedJob, TypedQueue, WorkCounts
 from kvstore.client.sync import (

@@ -140,6 +140,7 @@ class EmbeddedClient(DualClient):
         super().__init__((_ADDRESS,), timeout_s=timeout_s, connector=self._embedded_connector)
         self._owner_loop: asyncio.AbstractEventLoop | None = None
         self._shutdown_hook: AsyncGenerator[None, None] | None = None
+        self._submitter.directory = self._real_path
         self._submitter.check_loop = self._check_loop
         self._submitter.direct_reads = self._direct_reads = DirectReads()
         register_for_forks(self)

@@ -5,7 +5,6 @@ together with the store. It contains:
 
 - the low-level queue that `Client.queue` is built on: `Queue`, `Worker`, its task factory and the types of jobs;
 - `max_staleness`, which moves the reads in a block to a replica;
-- `outside_blocks`, which keeps linearizable reads out of the enclosing transaction;
 - `clean_up`, which finishes its work even if the caller is cancelled;
 - helpers for TLS servers, for the expiry of certificates, and for the keys and revisions that the store generates;
 - what is needed to read backup keys, to verify a continuous backup's manifest, to compare it with the store, and to
@@ -21,7 +20,6 @@ from __future__ import annotations
 from kvstore.backup.authentication import WriteKey, is_signed
 from kvstore.backup.key_file import KeyFile
 from kvstore.backup.times import format_time, parse_time
-from kvstore.client.blocks import outside_blocks
 from kvstore.client.client import client_certificate_expiry
 from kvstore.client.collections.collection import TransactionCollection
 from kvstore.client.collections.lookups import TransactionLookup
@@ -112,7 +110,6 @@ __all__ = [
     "make_private_directory",
     "max_staleness",
     "open_node_copy",
-    "outside_blocks",
     "parse_time",
     "private_opener",
     "sync_directory",

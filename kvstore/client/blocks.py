@@ -1,4 +1,6 @@
-"""Tracks the transactions and locks whose blocks enclose the running code, so that a client can protect its calls.
+"""Tracks the transactions and locks whose blocks enclose the running code, so that clients can protect its calls.
+
+A block covers every client of the same store with the same credentials (`Submitter.shares_store_with`).
 
 A block is stored in a context variable, so tasks and `asyncio.to_thread` inherit it, whereas other threads and forked
 children do not. A task may outlive the block in which it started, and is then normally no longer inside it.
@@ -10,20 +12,25 @@ import os
 import threading
 import weakref
 from asyncio import Task, _get_running_loop, current_task
-from collections.abc import Awaitable, Callable, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
-from types import MappingProxyType
 from typing import Any, TypeVar
 
 _T = TypeVar("_T")
 
 Runner = Task[Any] | threading.Thread
 
-_blocks: ContextVar[tuple[Block, ...]] = ContextVar("blocks", default=())
-histories: ContextVar[Mapping[Any, Any]] = ContextVar("histories", default=MappingProxyType({}))
-"""What the running code knows of each transaction's reads. See `transactions/sharing.py`."""
+OUTSIDE_ADVICE = (
+    "To work outside the transaction, put both the reads and the writes of that work in `with kv.outside():`, as in "
+    '`with kv.outside(): kv.add("attempts", 1)`'
+)
+_BYPASS = (
+    "this call would bypass the enclosing transaction, and take effect even if that fails or is retried: write with "
+    "`txn` or `.within(txn)`, and pass `txn` to other functions"
+)
 
+_blocks: ContextVar[tuple[Block, ...]] = ContextVar("blocks", default=())
 _blocking_callers: dict[object, Runner] = {}  # maps the task that runs a blocking call to the caller who waits for it
 
 
@@ -33,10 +40,11 @@ class Block:
     The block also ends with its owner, because a signal can keep a `with` statement from calling `__exit__`.
     """
 
-    __slots__ = ("_kept_owner", "_runner", "client", "has_rejected", "owner")
+    __slots__ = ("_kept_owner", "_runner", "client", "has_rejected", "is_transaction", "owner")
 
-    def __init__(self, client: object, owner: object) -> None:
+    def __init__(self, client: Any, owner: object, *, is_transaction: bool = False) -> None:
         self.client = client
+        self.is_transaction = is_transaction
         self.owner = weakref.ref(owner)
         self.has_rejected = False
         self._runner: Runner | None = current_runner()
@@ -47,6 +55,14 @@ class Block:
     def is_callers_own(self) -> bool:
         """Whether the running task or thread entered this block itself, instead of inheriting it."""
         return self._runner is current_runner()
+
+    def is_open_in_caller(self) -> bool:
+        """Return whether the running code is the block's own, and has its context. A pool's thread may lack that."""
+        return self._runner is current_runner() and self in _blocks.get()
+
+    def take_over(self) -> None:
+        """Let the running thread count as the one that entered the block."""
+        self._runner = current_runner()
 
     def close(self, *, has_failed: bool) -> None:
         """End the block. Any task or thread may call this.
@@ -60,7 +76,7 @@ class Block:
             self._runner = None
         blocks = _blocks.get()
         if self in blocks:
-            _blocks.set(_enclosing_blocks() if len(blocks) > 1 else ())
+            _blocks.set(tuple([block for block in _enclosing_blocks() if block is not self]) if len(blocks) > 1 else ())
 
     def _encloses_caller(self) -> bool:
         if self._kept_owner is not None:
@@ -77,23 +93,61 @@ def is_inside_block() -> bool:
 
 
 def enclosing(client: object, kind: type[_T]) -> list[_T]:
-    """Return the transactions or locks of `client` whose blocks enclose the running code, outermost first."""
-    if not _blocks.get():
-        return []
-    return [
-        owner for block in _enclosing_blocks() if block.client is client and isinstance(owner := block.owner(), kind)
-    ]
+    """Return the transactions or locks whose blocks cover `client` in the running code, outermost first."""
+    return [owner for block in _covering_blocks(client) if isinstance(owner := block.owner(), kind)]
+
+
+def _covering_blocks(client: Any) -> Iterator[Block]:
+    for block in _enclosing_blocks():
+        other = block.client
+        if other is client or (other is not None and client._submitter.shares_store_with(other._submitter)):
+            yield block
+
+
+def unidentified_clients(client: Any) -> set[Any]:
+    """Return the clients that must connect before it is known which of the enclosing blocks cover `client`."""
+    return {
+        candidate
+        for block in _enclosing_blocks()
+        if (other := block.client) not in (client, None) and client._submitter.may_share_cluster_with(other._submitter)
+        for candidate in (client, other)
+        if not candidate._submitter.last_cluster_id
+    }
+
+
+async def identify_clients(client: object, timeout: float | None = None) -> None:
+    for candidate in unidentified_clients(client):
+        await candidate.status(timeout=timeout)
+
+
+def check_not_in_transaction(client: object, problem: str = _BYPASS) -> None:
+    """Raise `RuntimeError`, which describes `problem`, if a transaction covers `client` in the running code."""
+    if _blocks.get():
+        for block in _covering_blocks(client):
+            if block.is_transaction:
+                block.has_rejected = True
+                raise RuntimeError(f"{problem}. {OUTSIDE_ADVICE}")
+
+
+def check_can_build_operation(client: object) -> None:
+    check_not_in_transaction(
+        client, "this only builds an operation for `kv.txn`, which a transaction's body cannot call: use `.within(txn)`"
+    )
 
 
 @contextmanager
 def outside_blocks(kind: type = object) -> Iterator[None]:
     """Run the enclosed calls, and any tasks that they start, outside all blocks, or those of one `kind` of owner."""
-    token = _blocks.set(tuple([block for block in _blocks.get() if not isinstance(block.owner(), kind)]))
+    kept = tuple([block for block in _blocks.get() if not isinstance(block.owner(), kind)])
+    token = _blocks.set(kept)
     try:
         yield
     finally:
+        entered = [block for block in _blocks.get() if block not in kept]  # an `ExitStack` can keep them open
         with suppress(ValueError):  # the garbage collector may close a coroutine in another context
             _blocks.reset(token)
+            if entered:
+                _blocks.set((*_blocks.get(), *entered))
 
 
 def current_runner() -> Runner:
@@ -106,7 +160,7 @@ def current_runner() -> Runner:
 def call_as_caller(run: Callable[[Callable[[], Awaitable[_T]]], _T], work: Callable[[], Awaitable[_T]]) -> _T:
     """Return `run(work)`, a blocking call, but let `work` act as the calling task or thread and change its context."""
     caller = current_runner()
-    context_before = (_blocks.get(), histories.get())
+    context_before = _blocks.get()
     context_after = context_before
 
     async def work_as_caller() -> _T:
@@ -117,14 +171,13 @@ def call_as_caller(run: Callable[[Callable[[], Awaitable[_T]]], _T], work: Calla
             return await work()
         finally:
             _blocking_callers.pop(task, None)  # such calls may be nested
-            context_after = (_blocks.get(), histories.get())
+            context_after = _blocks.get()
 
     try:
         return run(work_as_caller)
     finally:
         if context_after != context_before:
-            _blocks.set(context_after[0])
-            histories.set(context_after[1])
+            _blocks.set(context_after)
 
 
 if hasattr(os, "register_at_fork"):  # Windows has no fork

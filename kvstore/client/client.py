@@ -15,14 +15,12 @@ from collections.abc import (
     Mapping,
     Sequence,
 )
-from contextlib import aclosing, suppress
+from contextlib import AbstractContextManager, aclosing, suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, Never, TypeVar, cast, overload
 
-from msgspec.structs import replace
-
 from kvstore.client import bulk, index_building
-from kvstore.client.blocks import enclosing
+from kvstore.client.blocks import check_not_in_transaction, identify_clients, is_inside_block, outside_blocks
 from kvstore.client.checks.arguments import (
     Level,
     Pairs,
@@ -45,25 +43,26 @@ from kvstore.client.collections import index_reads
 from kvstore.client.collections.collection import Collection
 from kvstore.client.collections.declarations import Index
 from kvstore.client.collections.layout import ItemKey, Layout
-from kvstore.client.collections.pages import (
-    PAGE_RECORDS,
-    SCAN_PAGE_RECORDS,
-    Page,
-    cursor_after,
-    narrow_bounds,
-    page_bounds,
-)
 from kvstore.client.coordination.lease import Lease
 from kvstore.client.coordination.lock import LOCK_TTL_S, Election, Lock
 from kvstore.client.coordination.watch import Stream, Watch, WatchOptions
-from kvstore.client.fence import Fence
+from kvstore.client.pages import (
+    PAGE_RECORDS,
+    SCAN_PAGE_RECORDS,
+    Page,
+    ReadPage,
+    cursor_after,
+    narrow_bounds,
+    page_bounds,
+    read_pages,
+    read_range,
+)
 from kvstore.client.queue.jobs import ATTEMPTS_MAX, JOB_BACKOFF_MAX_S, JOB_BACKOFF_MIN_S
 from kvstore.client.sizes import RECORDS_MAX, count_sizes
 from kvstore.client.submitter import OnSubmit, Submitter, expect
 from kvstore.client.tracing import Traceable, Tracing
 from kvstore.client.transactions.intents import RetryState, find_changed_key
-from kvstore.client.transactions.plain_reads import Seen
-from kvstore.client.transactions.transaction import Transaction, check_not_in_transaction
+from kvstore.client.transactions.transaction import Transaction, open_transaction
 from kvstore.client.transport.call import Call
 from kvstore.client.transport.cluster_pin import ClusterPin, create_pin
 from kvstore.client.transport.connection import Connector
@@ -71,7 +70,7 @@ from kvstore.client.transport.pool import Route
 from kvstore.client.transport.tls import ClientTls
 from kvstore.client.transport.url import Credentials
 from kvstore.protocol import codec, defaults, limits, model
-from kvstore.protocol.errors import InternalError, Refused
+from kvstore.protocol.errors import Refused
 from kvstore.protocol.indexes import StoredIndex
 from kvstore.protocol.keys import Key, Value, key_bytes
 from kvstore.protocol.model import (
@@ -121,7 +120,6 @@ from kvstore.protocol.model import (
     SortBy,
     Txn,
     TxnResult,
-    key_after,
     prefix_end,
 )
 from kvstore.protocol.secret import check_secret, hash_secret, new_secret
@@ -138,6 +136,9 @@ _LEVELS: dict[str, tuple[int, Route]] = {
     "linearizable": (codec.ReadLevel.LINEARIZABLE, Route.ANY),
     "local": (codec.ReadLevel.LOCAL, Route.REPLICA),
 }
+# A committed revision is immutable, so any node that has applied it can respond without a quorum. The leader is
+# preferred, because followers may lag.
+_FURTHER_PAGES = (codec.ReadLevel.LOCAL, Route.ANY)
 
 # A write intent normally lets the second attempt commit. The rest cover transactions whose read set keeps changing.
 TRANSACTION_ATTEMPTS = 32
@@ -272,7 +273,6 @@ class Client(Traceable):
 
         Raises `Refused` with the code `lease_not_found`, or `lease_full` if there are too many records under the lease.
         """
-        check_not_in_transaction(self)
         return expect(await self._submitter.write(Put(key, value, resolve_lease(lease, ttl), prev), timeout), PutResult)
 
     async def put_many(
@@ -310,7 +310,6 @@ class Client(Traceable):
         """
         if _:
             raise model.unnamed_end_error("delete")
-        check_not_in_transaction(self)
         return expect(await self._submitter.write(Delete(key, end=end, prev=prev), timeout), DeleteResult)
 
     async def delete_prefix(self, prefix: Key, *, prev: bool = False, timeout: float | None = None) -> DeleteResult:
@@ -319,7 +318,6 @@ class Client(Traceable):
         An empty prefix raises `ValueError`. To delete all keys, call `delete("", end="")`.
         """
         prefix = encode_delete_prefix(prefix)
-        check_not_in_transaction(self)
         response = await self._submitter.write(Delete(prefix, end=prefix_end(prefix), prev=prev), timeout)
         return expect(response, DeleteResult)
 
@@ -347,7 +345,6 @@ class Client(Traceable):
         for name, number in (("delta", delta), ("min", min), ("max", max)):
             if number is not None:
                 check_int(name, number)
-        check_not_in_transaction(self)
         return expect(await self._submitter.write(Add(key, delta, min, max), timeout), AddResult)
 
     async def append(
@@ -368,7 +365,6 @@ class Client(Traceable):
 
         Raises `Refused` as `put` does, and with the code `record_exists` if the new key is already taken.
         """
-        check_not_in_transaction(self)
         response = await self._submitter.write(Append(prefix, value, resolve_lease(lease, ttl)), timeout)
         return expect(response, AppendResult)
 
@@ -404,15 +400,13 @@ class Client(Traceable):
         except TypeError as error:
             raise TypeError("compare, success and failure must be lists: compare=[kvstore.absent(key)]") from error
         if limits.is_read_only(request):
+            if is_inside_block():
+                await identify_clients(self, timeout)
+                check_not_in_transaction(self)
             has_conditions = request.compare or Txn in map(type, request.success)
             read = self._submitter.read if has_conditions else self._submitter.read_records
             return expect(await read(request, codec.ReadLevel.LINEARIZABLE, 0, timeout, Route.ANY), TxnResult)
-        transactions = enclosing(self, Transaction)
-        result = expect(await self._submitter.write(request, timeout), TxnResult)
-        for txn in transactions:
-            is_conditional = bool(request.compare or enclosing(self, Fence))
-            txn._plain_reads.add_own_writes(request, result, is_conditional=is_conditional)
-        return result
+        return expect(await self._submitter.write(request, timeout), TxnResult)
 
     async def compact(self, revision: int, *, timeout: float | None = None) -> CompactResult:
         """Discard the MVCC versions that were replaced before `revision`. Returns that revision.
@@ -487,23 +481,12 @@ class Client(Traceable):
     async def _build_index(self, index: StoredIndex, timeout: float | None) -> None:
         await index_building.build(self._submitter, index, timeout)
 
-    async def _index_pages(
-        self, index: StoredIndex, request: model.ReadIndex, limit: int, level: Level, timeout: float | None
-    ) -> AsyncGenerator[RangeResult]:
-        read_level, route = _parse_level(level)
-        transactions = self._validating_transactions(level, 0)
-
-        async def fetch(page: model.ReadIndex) -> RangeResult:
-            if page.revision:
-                return await self._submitter.read_at(page, timeout)
-            return expect(await self._submitter.read_records(page, read_level, 0, timeout, route), RangeResult)
-
-        fetch_built = partial(index_reads.fetch_built, self._submitter, index, fetch, timeout)
-        async with aclosing(index_reads.read_pages(index, request, fetch_built, limit)) as pages:
-            async for seen, page in pages:
-                for txn in transactions:
-                    txn._note_plain_read(seen, page.records)
-                yield page
+    async def _index_reader(
+        self, index: StoredIndex, request: model.ReadIndex, level: Level, timeout: float | None
+    ) -> index_reads.Fetch:
+        if is_inside_block() and (txn := await self._join(level, 0, timeout)):
+            return index_reads.page_reader(txn, index, request)
+        return partial(index_reads.fetch_built, self._submitter, index, self._page_reader(level, timeout), timeout)
 
     # --- leases -------------------------------------------------------------------------------------------------------
 
@@ -609,7 +592,7 @@ class Client(Traceable):
 
         If the store stays unreachable, a waiting client raises `Unavailable` with the code `lock_lost`.
         """
-        return Lock(self, name, b"", ttl_s, wait_s, on_lost)
+        return Lock(self, name, None, ttl_s, wait_s, on_lost)
 
     def election(self, name: Key) -> Election:
         """Return an election: a lock that also publishes who holds it.
@@ -700,16 +683,15 @@ class Client(Traceable):
         """
         check_int("revision", revision)
         read_level, route = _parse_level(level)
+        if is_inside_block() and (txn := await self._join(level, revision, timeout)):
+            return await txn.get(key, default)
         fallback = default_record(key, default)
         request = Range(key, None, 0, revision)
         result = self._submitter.read_directly(request, timeout)
         if result is None:
             response = await self._submitter.read_records(request, read_level, revision, timeout, route)
             result = expect(response, RangeResult)
-        record = result.records[0] if result.records else None
-        for txn in self._validating_transactions(level, revision):
-            txn._note_plain_read(Seen.of_key(request.start, result.revision, record), result.records)
-        return record or fallback
+        return result.records[0] if result.records else fallback
 
     async def get_many(
         self, keys: Iterable[Key], *, level: Level = "linearizable", revision: int = 0, timeout: float | None = None
@@ -724,7 +706,8 @@ class Client(Traceable):
         raw_keys = encode_keys("keys", keys)
         check_int("revision", revision)
         read_level, route = _parse_level(level)
-        transactions = self._validating_transactions(level, revision)
+        if is_inside_block() and (txn := await self._join(level, revision, timeout)):
+            return await txn.get_many(raw_keys)
         records: list[Record | None] = []
         batch_size = _KEYS_PER_REQUEST
         while len(records) < len(raw_keys):
@@ -741,10 +724,7 @@ class Client(Traceable):
             if not result.revision:  # the store is empty, and a read at revision 0 would see later writes
                 records = [None] * len(raw_keys)
             revision = revision or result.revision
-            read_level, route = codec.ReadLevel.LOCAL, Route.ANY  # as in `Submitter.read_at`
-        for txn in transactions:
-            for key, record in zip(raw_keys, records, strict=True):
-                txn._note_plain_read(Seen.of_key(key, revision, record), [record] if record else [])
+            read_level, route = _FURTHER_PAGES
         return records
 
     async def range(
@@ -776,7 +756,7 @@ class Client(Traceable):
           `Refused` with the code `range_too_large`; use `scan` for those.
         - `keys_only`: return records without their values.
         - `count_only`: return only `count`, the number of records in the range. (Otherwise, when `more` is set,
-          `count` is a lower bound: the store looks at most 1,000 records ahead.)
+          `count` is a lower bound: the store looks at most 1,000 records ahead, and in a transaction none.)
         - `reverse`: return records in descending order.
         - `sort`: order by a field other than the key. A range of more than 100,000 records or 64 MiB then raises
           `Refused` with the code `range_too_large`. The result must fit into 1 MiB unless you pass a `limit`.
@@ -785,55 +765,9 @@ class Client(Traceable):
         start, end = resolve_range(start, end, prefix)
         check_int("limit", limit)
         check_int("revision", revision)
-        reverse = reverse and not count_only  # the loop below counts forwards
+        reverse = reverse and not count_only  # a large range is counted in parts, forwards
         request = Range(start, end, limit, revision, bool(keys_only), bool(count_only), bool(reverse), SortBy(sort))
-        read_level, route = _parse_level(level)
-        response = await self._submitter.read_records(
-            request, read_level, revision, timeout, route, counts_ahead=bool(limit)
-        )
-        result = expect(response, RangeResult)
-        while count_only and result.more:  # large ranges are counted in parts, all at the same revision
-            snapshot_revision = revision or result.revision
-            rest = Range(key_after(result.records[0].key), end, 0, snapshot_revision, False, True)
-            part = await self._submitter.read_at(rest, timeout)
-            result = RangeResult(result.revision, part.records, result.count + part.count, part.more)
-        if result.more and not limit:
-            result = await self._read_whole_range(request, result, timeout)
-        for txn in self._validating_transactions(level, revision):
-            txn._note_plain_read(Seen.of_page(request, result, result.revision), result.records)
-        return result
-
-    async def _read_whole_range(self, request: Range, first_page: RangeResult, timeout: float | None) -> RangeResult:
-        if request.sort is not SortBy.KEY:
-            raise Refused("a sorted range returns at most 1 MiB: pass a limit", code="result_too_large")
-        records: list[Record] = []
-        size_bytes = 0
-        async with aclosing(self._iter_pages(request, first_page, timeout)) as pages:
-            async for _, page in pages:
-                records += page.records
-                size_bytes += sum([len(record.key) + len(record.value) for record in page.records])
-                if len(records) > model.SCANNED_MAX or size_bytes > model.SCANNED_BYTES_MAX:
-                    raise Refused(
-                        f"this range contains more than {model.SCANNED_MAX} records or {model.SCANNED_BYTES_MAX} "
-                        "bytes: pass a limit, or read it with `scan`",
-                        code="range_too_large",
-                        key=request.start,
-                    )
-        return RangeResult(first_page.revision, tuple(records), len(records))
-
-    async def _iter_pages(
-        self, request: Range, page: RangeResult, timeout: float | None
-    ) -> AsyncGenerator[tuple[Range, RangeResult]]:
-        """Yield `request` with its response `page`, and then those for the remaining pages at the same revision."""
-        request = replace(request, revision=request.revision or page.revision)
-        yield request, page
-        while page.more:
-            if not page.records:
-                raise InternalError("the server returned a page without records")
-            last = page.records[-1].key
-            request = replace(request, end=last) if request.reverse else replace(request, start=key_after(last))
-            page = await self._submitter.read_at(request, timeout)
-            yield request, page
+        return await read_range(await self._range_reader(level, revision, timeout, counts_ahead=bool(limit)), request)
 
     async def scan(
         self,
@@ -899,20 +833,10 @@ class Client(Traceable):
         if page_records < 1:
             raise ValueError("page_records must be at least 1")
         check_limit(limit)
-        remaining = limit or model.INT64_MAX
-        read_level, route = _parse_level(level)
-        request = Range(start, end, min(page_records, remaining), revision, bool(keys_only), False, bool(reverse))
-        response = await self._submitter.read_records(request, read_level, revision, timeout, route)
-        first_page = expect(response, RangeResult)
-        transactions = self._validating_transactions(level, revision)
-        async with aclosing(self._iter_pages(request, first_page, timeout)) as pages:
-            async for page_request, page in pages:
-                for txn in transactions:
-                    txn._note_plain_read(Seen.of_page(page_request, page, page_request.revision), page.records)
-                yield page.records[:remaining]
-                remaining -= len(page.records)
-                if remaining <= 0:
-                    return
+        request = Range(start, end, page_records, revision, bool(keys_only), False, bool(reverse))
+        async with aclosing(read_pages(await self._range_reader(level, revision, timeout), request, limit)) as pages:
+            async for page in pages:
+                yield page.records
 
     async def page(
         self,
@@ -946,10 +870,8 @@ class Client(Traceable):
         check_limit(limit, 1)
         low, high = narrow_bounds(prefix, *page_bounds(prefix, cursor, reverse), start, end)
         request = Range(low, high, limit, 0, bool(keys_only), False, reverse)
-        read_level, route = _parse_level(level)
-        result = expect(await self._submitter.read_records(request, read_level, 0, timeout, route), RangeResult)
-        for txn in self._validating_transactions(level, 0):
-            txn._note_plain_read(Seen.of_page(request, result, result.revision), result.records)
+        fetch = await self._range_reader(level, 0, timeout)
+        result = await fetch(request)
         next_cursor = cursor_after(prefix, result.records[-1].key, reverse) if result.more else None
         return Page(result.records, next_cursor, result.revision)
 
@@ -1051,6 +973,7 @@ class Client(Traceable):
         Raises `Refused` with the code `revision_compacted` if `from_revision` was compacted, or if the store has lost
         changes that the watch has seen, for example after a restore.
         """
+        check_not_in_transaction(self, "a watch delivers changes that the enclosing transaction cannot see or validate")
         start, end = resolve_range(start, end, prefix)
         check_int("from_revision", from_revision)
         if not puts and not deletes:
@@ -1087,16 +1010,17 @@ class Client(Traceable):
         another client has changed something that was read, nothing is written, and the block raises `Conflict`. An
         exception in the block also writes nothing. `timeout` applies to each read and to the commit.
 
-        The block also protects the calls that it makes on this client, even through a collection or queue:
+        The block also covers the calls that it makes on a client of the same store with the same credentials, even
+        through a collection or queue, unless they are in `outside`:
 
-        - `get`, `get_many`, `range`, `scan` and `page` return the latest committed records, which the commit validates
-          too. With `level="local"` or a `revision`, they stay outside the transaction.
-        - `put`, `add`, `append`, `delete`, `delete_prefix` and `run_transaction` raise `RuntimeError`, and so does a
-          nested `transaction` block that writes. `txn` runs immediately, outside the transaction.
+        - A read joins the transaction, unless it has `level="local"` or a `revision`. It raises `RuntimeError` if it
+          would miss one of the transaction's own writes.
+        - A write, `txn`, `run_transaction`, `watch`, `sizes` and a method such as `put_op` raise `RuntimeError`. So
+          does a nested `transaction` that writes or has conditions.
 
         `compare` adds conditions to the commit. If one is false, nothing is written, and the block raises
-        `ConditionFailed`. A transaction with conditions or plain reads is validated even if it only reads, so it can
-        raise `Conflict` too, and each key that it reads counts towards the limit of 16,384 operations.
+        `ConditionFailed`. A transaction with conditions is validated even if it only reads, so it can raise `Conflict`
+        too, and each key that it reads counts towards the limit of 16,384 operations.
         """
         find_changed = partial(find_changed_key, self)
         conditions = validate_conditions(compare)
@@ -1154,6 +1078,18 @@ class Client(Traceable):
             with suppress(RuntimeError):  # the garbage collector may close this coroutine outside its loop
                 retries.release_intent()
 
+    @staticmethod
+    def outside() -> AbstractContextManager[None]:
+        """Return a `with` block whose reads, writes and new tasks are no part of any enclosing transaction.
+
+            with kv.outside():
+                await kv.add("attempts", 1)
+
+        Its writes take effect immediately, and again on every attempt. Put the reads that they depend on in the block
+        too, or the transaction conflicts with itself. Enclosing locks still apply.
+        """
+        return outside_blocks(Transaction)
+
     async def wait_for_others(self, attempt: int) -> None:
         """Back off after a conflict, before you retry your own `txn`. `run_transaction` does this for you.
 
@@ -1204,6 +1140,8 @@ class Client(Traceable):
         Raises `Refused` with the code `access_denied` if the client may not read all records with this prefix.
         """
         read_level, route = _parse_level(level)
+        if level != "local":
+            check_not_in_transaction(self, "`sizes` reads no snapshot, so the enclosing transaction cannot validate it")
 
         async def read(request: model.CountSizes) -> model.SizesPage:
             return expect(await self._submitter.read(request, read_level, 0, timeout, route), model.SizesPage)
@@ -1443,16 +1381,41 @@ class Client(Traceable):
             call = self._submitter.submit_read(request, codec.ReadLevel.LINEARIZABLE, 0, timeout, Route.ANY)
         return cast("asyncio.Future[CommandsResult]", call.future)
 
-    # --- internals of transactions ------------------------------------------------------------------------------------
+    # --- internals ----------------------------------------------------------------------------------------------------
 
-    def _validating_transactions(self, level: Level, revision: int) -> list[Transaction]:
-        """Return the enclosing transactions that must validate a read, or none if it deliberately stays outside."""
-        return [] if revision or level == "local" else enclosing(self, Transaction)
+    async def _join(self, level: Level, revision: int, timeout: float | None) -> Transaction | None:
+        """Return a nested transaction that serves a plain read, or None if the read is outside all transactions."""
+        if revision or level != "linearizable":
+            return None
+        await identify_clients(self, timeout)
+        outer = open_transaction(self)
+        return outer and self.transaction(timeout=self._submitter.timeout(timeout))._open(outer)
+
+    async def _range_reader(
+        self, level: Level, revision: int, timeout: float | None, *, counts_ahead: bool = False
+    ) -> ReadPage:
+        txn = await self._join(level, revision, timeout) if is_inside_block() else None
+        return txn._page_reader() if txn else self._page_reader(level, timeout, counts_ahead)
+
+    def _page_reader(
+        self, level: Level, timeout: float | None, counts_ahead: bool = False
+    ) -> Callable[[Range | model.ReadIndex], Awaitable[RangeResult]]:
+        """Return a function that reads a first page at `level`, and then further pages at that page's revision."""
+        read_level, route = _parse_level(level)
+
+        async def read_page(request: Range | model.ReadIndex) -> RangeResult:
+            nonlocal read_level, route
+            page = await self._submitter.read_records(
+                request, read_level, request.revision, timeout, route, counts_ahead
+            )
+            read_level, route = _FURTHER_PAGES
+            return expect(page, RangeResult)
+
+        return read_page
 
     async def _transaction_commit(self, request: Txn, timeout: float | None, on_submit: OnSubmit = None) -> TxnResult:
         if not request.success:
             return await self.txn(request.compare, timeout=timeout)
-        check_not_in_transaction(self)
         return expect(await self._submitter.write(request, timeout, on_submit), TxnResult)
 
 

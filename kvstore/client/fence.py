@@ -2,47 +2,42 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Sequence
-from typing import Protocol, cast
+from collections.abc import Awaitable, Callable
+from typing import Any, cast
 
-from kvstore.client.blocks import Block, enclosing
+from kvstore.client.blocks import Block, enclosing, outside_blocks
 from kvstore.protocol import limits
 from kvstore.protocol.errors import ConditionFailed, Refused
 from kvstore.protocol.keys import Key
-from kvstore.protocol.model import OPERATION_TYPES, Compare, Mutation, Operation, Txn, TxnResult
-
-
-class FenceClient(Protocol):
-    """The subset of `Client` that a fence uses."""
-
-    async def txn(self, compare: Sequence[Compare]) -> TxnResult: ...
+from kvstore.protocol.model import Compare, Mutation, Operation, Txn, TxnResult
 
 
 class Fence:
     """One acquisition of the lock `name`, whose keys start with `prefix`. Creating it enters the lock's block."""
 
-    def __init__(self, client: FenceClient, name: Key, prefix: bytes, held: Compare) -> None:
-        self._client = client
+    def __init__(self, client: object, name: Key, prefix: bytes, held: Compare) -> None:
         self.name = name
         self.prefix = prefix
         self.held = held
         self.block = Block(client, self)
 
-    async def is_held(self) -> bool:
-        return (await self._client.txn([self.held])).succeeded
+    async def is_held(self, client: Any) -> bool:
+        """Ask the store through the caller's `client`, because the lock's own may belong to another thread."""
+        with outside_blocks():
+            return bool(await client.txn([self.held]))
 
 
 def required_fences(client: object, request: Mutation) -> list[Fence]:
     """Return the fences of the locks that enclose `request`, except those whose `held` it tests itself."""
     fences = enclosing(client, Fence)
-    if not fences or type(request) not in OPERATION_TYPES:
-        return []
     innermost = {fence.prefix: fence for fence in fences}  # a lost lock may have been acquired again
     own_conditions = request.compare if isinstance(request, Txn) else ()
     return [fence for fence in innermost.values() if fence.held not in own_conditions]
 
 
-async def write_fenced(request: Mutation, fences: list[Fence], send: Callable[[Txn], Awaitable[object]]) -> object:
+async def write_fenced(
+    client: object, request: Mutation, fences: list[Fence], send: Callable[[Txn], Awaitable[object]]
+) -> object:
     """Send `request` inside a transaction that tests the locks, and return the request's own result.
 
     Raises `ConditionFailed` if a lock was lost.
@@ -57,7 +52,7 @@ async def write_fenced(request: Mutation, fences: list[Fence], send: Callable[[T
             error._add_advice("a lock's block adds one level of nesting, one operation, and one condition per lock")
         raise
     if not result.succeeded:
-        lost = await _find_lost(fences)
+        lost = await _find_lost(client, fences)
         lost.block.has_rejected = True
         raise ConditionFailed(
             f"the lock {lost.name!r} was lost, so nothing was written: leave its block, and acquire the lock again. "
@@ -67,9 +62,9 @@ async def write_fenced(request: Mutation, fences: list[Fence], send: Callable[[T
     return result.results[0]
 
 
-async def _find_lost(fences: list[Fence]) -> Fence:
+async def _find_lost(client: object, fences: list[Fence]) -> Fence:
     """Return the fence of the outermost lock that is no longer held. At least one of them is not."""
     for fence in fences[:-1]:
-        if not await fence.is_held():
+        if not await fence.is_held(client):
             return fence
     return fences[-1]

@@ -14,7 +14,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import TypeVar
 
-from kvstore.client.blocks import outside_blocks
+from kvstore.client.blocks import check_not_in_transaction, identify_clients, is_inside_block, outside_blocks
 from kvstore.client.checks.arguments import validate_timeout
 from kvstore.client.checks.forks import register_for_forks
 from kvstore.client.denials import explain_denial
@@ -79,6 +79,8 @@ class Submitter:
         self.connector = connector
         self.tls = tls
         self._rng = rng
+        self._user = credentials.name if credentials else tls.certificate_path if tls else ""
+        self.directory = ""  # the real path of an embedded store
         self.check_loop: Callable[[asyncio.AbstractEventLoop], None] = lambda loop: None
         """Called before the client starts to use a loop, which it prevents by raising an exception."""
         self.direct_reads: DirectReads | None = None  # set for an embedded store
@@ -115,13 +117,28 @@ class Submitter:
     def timeout(self, timeout: float | None) -> float:
         return self._timeout_s if timeout is None else validate_timeout(timeout)
 
+    def shares_store_with(self, other: Submitter) -> bool:
+        """Return whether both use one directory, or one cluster with the same credentials, as far as is known yet."""
+        if self.may_share_cluster_with(other):
+            return self.last_cluster_id == other.last_cluster_id != ""
+        return (self.directory, self._user) == (other.directory, other._user)
+
+    def may_share_cluster_with(self, other: Submitter) -> bool:
+        """Return whether only the clusters' ids can tell. Copies of an embedded store have the same id."""
+        has_same_nodes = self._endpoints == other._endpoints and self.connector is other.connector
+        return self._user == other._user and not (has_same_nodes or self.directory or other.directory)
+
     # --- writes -------------------------------------------------------------------------------------------------------
 
     async def write(self, request: model.Mutation, timeout: float | None, on_submit: OnSubmit = None) -> object:
-        """Return the result of a write, which is conditional on any locks whose blocks enclose the caller."""
-        if fences := required_fences(self._client, request):
-            with outside_blocks():
-                return await write_fenced(request, fences, lambda fenced: self.write(fenced, timeout, on_submit))
+        """Return the result of a write. Enclosing transactions reject it, and enclosing locks make it conditional."""
+        if is_inside_block() and type(request) in model.OPERATION_TYPES:
+            await identify_clients(self._client, timeout)
+            check_not_in_transaction(self._client)
+            if fences := required_fences(self._client, request):
+                with outside_blocks():
+                    send = partial(self.write, timeout=timeout, on_submit=on_submit)
+                    return await write_fenced(self._client, request, fences, send)
         if self.unique_indexes.declared and (indexes := self.unique_indexes.required_by(request)):
             return await write_guarded(self, request, indexes, timeout, partial(self._send_write, on_submit))
         return await self._send_write(on_submit, request, timeout)
@@ -227,15 +244,6 @@ class Submitter:
         call = ReadCall(state.dispatcher, loop, deadline, body, level, min_revision, route, address)
         state.dispatcher.submit_read(call)
         return call
-
-    async def read_at(self, request: Range | ReadIndex, timeout: float | None) -> RangeResult:
-        """Read at a revision that an earlier read returned.
-
-        A committed revision is immutable, so any node that has applied it can respond without a quorum. The leader is
-        preferred, because followers may lag.
-        """
-        result = await self.read_records(request, codec.ReadLevel.LOCAL, request.revision, timeout, Route.ANY)
-        return expect(result, RangeResult)
 
     async def read_for_transaction(self, request: Range | ReadIndex, timeout: float | None) -> RangeResult:
         """Read regardless of `max_staleness`: the commit compares only revisions, and a replica may have diverged."""

@@ -22,6 +22,13 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, Concatenate, Generic, ParamSpec, TypeVar, overload
 
 from kvstore.client import bulk
+from kvstore.client.blocks import (
+    check_can_build_operation,
+    check_not_in_transaction,
+    identify_clients,
+    is_inside_block,
+    unidentified_clients,
+)
 from kvstore.client.bridge.client_thread import ClientThread
 from kvstore.client.bridge.context import SyncContext
 from kvstore.client.bridge.loop_thread import check_native_threads
@@ -31,7 +38,6 @@ from kvstore.client.bridge.wrappers import (
     blocking_get,
     blocking_iterator,
     blocking_pages,
-    blocking_read,
     delegate,
     replace_return_type,
     wraps,
@@ -64,7 +70,6 @@ from kvstore.client.queue.sigterm import handling_sigterm
 from kvstore.client.queue.threads import HandlerThreads
 from kvstore.client.queue.typed import (
     HANDLER_CONCURRENCY,
-    DeadLetter,
     QueueInTransaction,
     QueueLayout,
     TypedJob,
@@ -72,10 +77,10 @@ from kvstore.client.queue.typed import (
     WorkCounts,
 )
 from kvstore.client.queue.worker import LEASE_TTL_S, STOP_TIMEOUT_S
-from kvstore.client.submitter import client_closed_error
+from kvstore.client.submitter import Submitter, client_closed_error
 from kvstore.client.tracing import Traceable, Tracing
 from kvstore.client.transactions.intents import RetryState
-from kvstore.client.transactions.transaction import Transaction, check_not_in_transaction
+from kvstore.client.transactions.transaction import Transaction
 from kvstore.protocol.errors import Refused, Unavailable
 from kvstore.protocol.keys import Key, Value
 from kvstore.protocol.model import Compare, Event, Fingerprint, Put, Record, TxnResult
@@ -158,6 +163,7 @@ class SyncClient(Traceable):
 
     # --- calls --------------------------------------------------------------------------------------------------------
 
+    outside = staticmethod(Client.outside)
     put = blocking(Client.put)
     delete = blocking(Client.delete)
     delete_prefix = blocking(Client.delete_prefix)
@@ -221,9 +227,8 @@ class SyncClient(Traceable):
         return self._put_many((Put(key, value, lease) for key, value in iter_pairs(items)), timeout)
 
     def _put_many(self, puts: Iterable[Put], timeout: float | None) -> int:
-        client = self._thread().client
-        check_not_in_transaction(client)
-        return bulk.put_many_blocking(self, puts, timeout=client._submitter.timeout(timeout))
+        check_not_in_transaction(self)
+        return bulk.put_many_blocking(self, puts, timeout=self._submitter.timeout(timeout))
 
     @overload
     def collection(self, name: ItemKey) -> SyncCollection[Any]: ...
@@ -288,7 +293,7 @@ class SyncClient(Traceable):
                     with txn:
                         result = body(txn)
                         # A returned generator means that the body never ran, unless the transaction was used.
-                        if not (inspect.isgenerator(result) and attempt._is_used()):
+                        if not (inspect.isgenerator(result) and (attempt.revision is not None or attempt._writes)):
                             check_callback_result("body", result)
                         return result
                 except Refused as error:
@@ -381,6 +386,10 @@ class SyncClient(Traceable):
                 self._client_thread = ClientThread(self, self._create_client, self._directory, self._tracing)
             return self._client_thread
 
+    @property
+    def _submitter(self) -> Submitter:
+        return self._thread().client._submitter
+
     def _create_client(self) -> Client:
         client = self._make_client()
         client._submitter.unique_indexes = self._unique_indexes  # declarations outlive a fork or a restart
@@ -471,6 +480,8 @@ class SyncTransaction(SyncWrapper[Transaction]):
 
     def __enter__(self) -> SyncTransaction:
         self._thread.check_usable()
+        if is_inside_block() and unidentified_clients(self._thread.client):
+            self._thread.run(lambda: identify_clients(self._thread.client))
         self._wrapped._begin()
         return self
 
@@ -502,9 +513,9 @@ class SyncTransaction(SyncWrapper[Transaction]):
     delete = delegate(Transaction.delete)
     add = delegate(Transaction.add)
     append = delegate(Transaction.append)
-    get_many = blocking_read(Transaction.get_many)
-    range = blocking_read(Transaction.range)
-    delete_range = blocking(Transaction.delete_range, uses_transaction=True)
+    get_many = blocking(Transaction.get_many)
+    range = blocking(Transaction.range)
+    delete_range = blocking(Transaction.delete_range)
 
     if TYPE_CHECKING:
 
@@ -513,7 +524,7 @@ class SyncTransaction(SyncWrapper[Transaction]):
         @overload
         def get(self, key: Key, default: Value) -> Record: ...
     else:
-        get = blocking_read(Transaction.get)
+        get = blocking(Transaction.get)
 
 
 class SyncTypedQueue(Generic[T]):
@@ -527,15 +538,12 @@ class SyncTypedQueue(Generic[T]):
         thread = self._kv._thread()
         return thread, TypedQueue(thread.client, self._layout)
 
-    def put(self, value: T, *, delay_s: float = 0.0) -> str:
-        """Add a job that is due after `delay_s` seconds, and return its id. See `TypedQueue.put`."""
-        thread, queue = self._unwrap()
-        return thread.run(lambda: queue.put(value, delay_s=delay_s))
-
     def put_op(self, value: T, *, delay_s: float = 0.0) -> Put:
         """Return the operation that adds a job, for `txn`. See `TypedQueue.put_op`."""
+        check_can_build_operation(self._kv)
         return self._layout.new_job(value, delay_s)[1]
 
+    put = blocking(TypedQueue[T].put)
     put_if_absent = blocking(TypedQueue[T].put_if_absent)
     replace = blocking(TypedQueue[T].replace)
     cancel = blocking(TypedQueue[T].cancel)
@@ -595,7 +603,7 @@ class SyncTypedQueue(Generic[T]):
         worker_tasks = set[asyncio.Task[Any]]()
 
         def handle(txn: Transaction, job: TypedJob[T]) -> None:
-            txn._sharing.take_over()
+            txn._block.take_over()
             check_callback_result("handler", handler(SyncTransaction(thread, txn), job))
 
         def call(txn: Transaction, job: TypedJob[T]) -> Awaitable[None]:
@@ -618,12 +626,7 @@ class SyncTypedQueue(Generic[T]):
 
     counts = blocking(TypedQueue[T].counts)
     jobs = blocking_iterator(TypedQueue[T].jobs)
-
-    def dead_letters(self) -> Iterator[DeadLetter[T]]:
-        """Yield the jobs that have failed permanently. See `TypedQueue.dead_letters`."""
-        for record in self._kv.scan(prefix=self._layout.queue.parked_prefix):
-            yield self._layout.decode_dead_letter(record)
-
+    dead_letters = blocking_iterator(TypedQueue[T].dead_letters)
     retry = blocking(TypedQueue[T].retry)
     drop = blocking(TypedQueue[T].drop)
 
@@ -632,9 +635,9 @@ class SyncQueueInTransaction(SyncWrapper[QueueInTransaction[T]]):
     """A blocking `QueueInTransaction`."""
 
     put = delegate(QueueInTransaction[T].put)
-    put_if_absent = blocking(QueueInTransaction[T].put_if_absent, uses_transaction=True)
-    replace = blocking(QueueInTransaction[T].replace, uses_transaction=True)
-    cancel = blocking(QueueInTransaction[T].cancel, uses_transaction=True)
+    put_if_absent = blocking(QueueInTransaction[T].put_if_absent)
+    replace = blocking(QueueInTransaction[T].replace)
+    cancel = blocking(QueueInTransaction[T].cancel)
 
 
 class SyncCollection(BaseCollection[T]):
@@ -642,7 +645,7 @@ class SyncCollection(BaseCollection[T]):
 
     def __init__(self, client: SyncClient, layout: Layout[T]) -> None:
         super().__init__(layout)
-        self._client = client
+        self._client: SyncClient = client
 
     def _unwrap(self) -> tuple[ClientThread, Collection[T]]:
         thread, client = self._client._unwrap()
@@ -756,9 +759,9 @@ class SyncLookup(Generic[T]):
 class SyncTransactionLookup(SyncWrapper[TransactionLookup[T]]):
     """A blocking `TransactionLookup`."""
 
-    get = blocking_read(TransactionLookup[T].get)
-    get_item = blocking_read(TransactionLookup[T].get_item)
-    range = blocking_read(TransactionLookup[T].range)
+    get = blocking(TransactionLookup[T].get)
+    get_item = blocking(TransactionLookup[T].get_item)
+    range = blocking(TransactionLookup[T].range)
 
 
 class SyncTransactionCollection(SyncWrapper[TransactionCollection[T]]):
@@ -768,8 +771,8 @@ class SyncTransactionCollection(SyncWrapper[TransactionCollection[T]]):
     append = delegate(TransactionCollection[T].append)
     add = delegate(TransactionCollection[int].add)
     delete = delegate(TransactionCollection[T].delete)
-    get_many = blocking_read(TransactionCollection[T].get_many)
-    range = blocking_read(TransactionCollection[T].range)
+    get_many = blocking(TransactionCollection[T].get_many)
+    range = blocking(TransactionCollection[T].range)
 
     def by(self, index: str) -> SyncTransactionLookup[T]:
         """Return the collection in the order of a declared index, as the transaction sees it."""
@@ -782,7 +785,7 @@ class SyncTransactionCollection(SyncWrapper[TransactionCollection[T]]):
         @overload
         def get(self, key: ItemKey, default: Default) -> T | Default: ...
     else:
-        get = blocking_read(TransactionCollection[T].get)
+        get = blocking(TransactionCollection[T].get)
 
 
 class SyncCollectionWatch(Generic[T]):

@@ -64,6 +64,9 @@ def check_mutation(request: model.Mutation, size_bytes: int) -> None:
         _check_commands(request)  # type: ignore[arg-type]
     elif isinstance(request, (SetAccess, model.AddSecret)):
         _check_access(request)
+    elif isinstance(request, (model.RemoveAccess, model.EndSecret)) and not request.name.isascii():
+        # The state machine would quote the name with `repr`, whose result depends on the version of Python.
+        raise Refused(f"there is no access key {_short_repr(request.name)}", code="access_key_unknown")
     elif isinstance(request, model.RevokeCertificates):
         _check_revocation(request)
     elif isinstance(request, model.NoteBackup):

@@ -77,9 +77,9 @@ class ClientThread:
                 "a callback must not make blocking calls on its own client; do the work in another thread"
             )
 
-    def run(self, work: Callable[[], Awaitable[T]], *, as_caller: bool = False) -> T:
-        """Run `work` on the loop, and wait for its result. Set `as_caller` if it uses a transaction."""
-        return call_as_caller(self._run, work) if as_caller or is_inside_block() else self._run(work)
+    def run(self, work: Callable[[], Awaitable[T]]) -> T:
+        """Run `work` on the loop, and wait for its result."""
+        return call_as_caller(self._run, work) if is_inside_block() else self._run(work)
 
     def run_get(self, get: Callable[[], Coroutine[Any, Any, T]]) -> T:
         """Like `run`, for a read of one key, which an embedded store can usually serve in the calling thread."""

@@ -10,13 +10,9 @@ from contextlib import closing
 from typing import Any, Concatenate, Generic, ParamSpec, Protocol, TypeVar
 
 from kvstore.client.bridge.client_thread import ClientThread
-from kvstore.client.collections.collection import TransactionCollection
-from kvstore.client.collections.lookups import TransactionLookup
-from kvstore.client.transactions.transaction import Transaction
 
 P = ParamSpec("P")
 T = TypeVar("T")
-Reader = TypeVar("Reader", bound=Transaction | TransactionCollection[Any] | TransactionLookup[Any])
 Wrapped = TypeVar("Wrapped")
 Wrapped_co = TypeVar("Wrapped_co", covariant=True)
 Func = TypeVar("Func", bound=Callable[..., Any])
@@ -49,14 +45,14 @@ class SyncWrapper(Generic[Wrapped]):
 
 
 def blocking(
-    method: Callable[Concatenate[Wrapped, P], Awaitable[T]], *, uses_transaction: bool = False
+    method: Callable[Concatenate[Wrapped, P], Awaitable[T]],
 ) -> Callable[Concatenate[SupportsUnwrap[Wrapped], P], T]:
     """Return a method that runs `method` on the loop, and waits for its result."""
 
     @wraps(method)
     def call(self: SupportsUnwrap[Wrapped], /, *args: P.args, **kwargs: P.kwargs) -> T:
         thread, wrapped = self._unwrap()
-        return thread.run(lambda: method(wrapped, *args, **kwargs), as_caller=uses_transaction)
+        return thread.run(lambda: method(wrapped, *args, **kwargs))
 
     return call
 
@@ -70,21 +66,6 @@ def blocking_get(
     def call(self: SupportsUnwrap[Wrapped], /, *args: P.args, **kwargs: P.kwargs) -> T:
         thread, wrapped = self._unwrap()
         return thread.run_get(functools.partial(method, wrapped, *args, **kwargs))
-
-    return call
-
-
-def blocking_read(
-    method: Callable[Concatenate[Reader, P], Awaitable[T]],
-) -> Callable[Concatenate[SupportsUnwrap[Reader], P], T]:
-    """Like `blocking`, but the transaction counts the read as pending until the calling thread has its result."""
-
-    @wraps(method)
-    def call(self: SupportsUnwrap[Reader], /, *args: P.args, **kwargs: P.kwargs) -> T:
-        thread, reader = self._unwrap()
-        txn = reader if isinstance(reader, Transaction) else reader._txn
-        with txn._pending_reads:
-            return thread.run(lambda: method(reader, *args, **kwargs), as_caller=True)
 
     return call
 

@@ -7,15 +7,16 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Iterable, Sequence
 from functools import cached_property
-from typing import Generic, Protocol, TypeVar, overload
+from typing import Any, Generic, Protocol, TypeVar, overload
 
+from kvstore.client.blocks import check_can_build_operation
 from kvstore.client.checks.arguments import Level, Pairs, encode_keys, resolve_lease
 from kvstore.client.checks.async_with import AsyncOnlyContext
 from kvstore.client.collections.index_reads import submitter_of
 from kvstore.client.collections.layout import Item, ItemKey, Layout
 from kvstore.client.collections.lookups import IndexClient, Lookup, TransactionLookup
-from kvstore.client.collections.pages import PAGE_RECORDS, Page
 from kvstore.client.coordination.watch import Watch
+from kvstore.client.pages import PAGE_RECORDS, Page
 from kvstore.client.transactions.transaction import Transaction
 from kvstore.protocol.indexes import StoredIndex
 from kvstore.protocol.keys import Key, KeyPart, show_key
@@ -125,6 +126,8 @@ class Change(Generic[T]):
 class BaseCollection(Generic[T]):
     """The methods of a collection that build keys, conditions and operations without sending anything."""
 
+    _client: Any
+
     def __init__(self, layout: Layout[T]) -> None:
         self._layout = layout
 
@@ -160,20 +163,24 @@ class BaseCollection(Generic[T]):
 
     def put_op(self, key: ItemKey, value: T, *, ttl: float | None = None, lease: int = 0) -> Put:
         """Return a `put` as an operation for `txn`."""
+        check_can_build_operation(self._client)
         return Put(*self._layout.encode_put(key, value), resolve_lease(lease, ttl))
 
     def append_op(self, value: T, *, prefix: ItemKey = (), ttl: float | None = None, lease: int = 0) -> Append:
         """Return an `append` as an operation for `txn`."""
+        check_can_build_operation(self._client)
         return Append(*self._layout.encode_append(prefix, value), resolve_lease(lease, ttl))
 
     def add_op(
         self: BaseCollection[int], key: ItemKey, delta: int, *, min: int | None = None, max: int | None = None
     ) -> Add:
         """Return an `add` as an operation for `txn`."""
+        check_can_build_operation(self._client)
         return Add(self._layout.counter_key(key), delta, min, max)
 
     def delete_op(self, key: ItemKey) -> Delete:
         """Return a `delete` as an operation for `txn`."""
+        check_can_build_operation(self._client)
         return Delete(self.key(key))
 
     def get_op(self, key: ItemKey) -> Range:
@@ -206,7 +213,7 @@ class Collection(BaseCollection[T]):
 
     def __init__(self, client: CollectionClient, layout: Layout[T]) -> None:
         super().__init__(layout)
-        self._client = client
+        self._client: CollectionClient = client
 
     async def put(
         self, key: ItemKey, value: T, *, ttl: float | None = None, lease: int = 0, timeout: float | None = None

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, Awaitable, Callable
+from collections.abc import Awaitable, Callable
 from contextlib import aclosing, suppress
 from enum import Enum
 from functools import partial
@@ -13,17 +13,15 @@ import msgspec
 from msgspec.structs import replace
 
 from kvstore.client.collections.declarations import DeclaredIndex
-from kvstore.client.collections.pages import SCAN_PAGE_RECORDS
 from kvstore.client.index_building import build, build_until
+from kvstore.client.pages import SCAN_PAGE_RECORDS, part_read, read_pages
 from kvstore.client.submitter import Submitter
-from kvstore.client.transactions.buffered_entries import BufferedEntries
 from kvstore.client.transactions.intents import IntentClient
-from kvstore.client.transactions.plain_reads import Seen
-from kvstore.client.transactions.transaction import Transaction
+from kvstore.client.transactions.transaction import Transaction, missed_write_error
 from kvstore.protocol import indexes
 from kvstore.protocol.errors import Conflict, Refused
 from kvstore.protocol.indexes import StoredIndex
-from kvstore.protocol.model import INT64_MAX, FieldKind, RangeResult, ReadIndex, Record, key_after
+from kvstore.protocol.model import INT64_MAX, Append, FieldKind, RangeResult, ReadIndex, Record, in_range
 
 Fetch = Callable[[ReadIndex], Awaitable[RangeResult]]
 
@@ -74,76 +72,61 @@ async def fetch_built(
     return await fetch(request)
 
 
-async def read_pages(
-    index: StoredIndex, request: ReadIndex, fetch: Fetch, limit: int
-) -> AsyncGenerator[tuple[Seen, RangeResult]]:
-    """Yield the pages of up to `limit` records, or of all if it is 0, each with the entries that it depends on."""
-    remaining = limit or INT64_MAX
-    while True:
-        page = await fetch(replace(request, limit=min(remaining, request.limit)))
-        revision = request.revision or page.revision
-        seen = Seen(request.start, request.end, revision, page.count)
-        if page.more:
-            last = entry_of(index, page.records[-1])
-            if request.reverse:
-                seen = seen._replace(start=last)
-                request = replace(request, end=last, revision=revision)
-            else:
-                seen = seen._replace(end=key_after(last))
-                request = replace(request, start=key_after(last), revision=revision)
-        yield seen, page
-        request = replace(request, limit=min(2 * request.limit, SCAN_PAGE_RECORDS))
-        remaining -= page.count
-        if not page.more or not remaining:
-            return
-
-
 async def read_in_transaction(txn: Transaction, index: StoredIndex, request: ReadIndex, limit: int) -> list[Record]:
     """Return up to `limit` records, or all if it is 0, as the transaction sees them. The commit validates them."""
     txn._check_open()
     limit = limit or INT64_MAX
-    with txn._pending_reads:
-        records = await _read_snapshot(txn, index, replace(request, limit=min(limit, request.limit)), limit)
-    with txn._lock:
-        if index.entries not in txn._buffered_entries:
-            txn._buffered_entries[index.entries] = BufferedEntries(index, txn._writes)
-        own_keys = txn._buffered_entries[index.entries].find(request, limit)
-    if own_keys:
-        records += filter(None, await txn.get_many(own_keys))
-        records.sort(key=partial(entry_of, index), reverse=request.reverse)
-    del records[limit:]
-    for record in records:
-        txn._note_read(record.key, None)
-    txn._note_read(request.start, request.end)
-    return records
-
-
-async def _read_snapshot(txn: Transaction, index: StoredIndex, request: ReadIndex, count: int) -> list[Record]:
-    """Return at least `count` records that the transaction has not written, or all that there are."""
-    submitter = submitter_of(txn)
-    if txn.revision == 0:  # an empty snapshot is not read from the store, but the commit needs the index
-        await build(submitter, index, txn._timeout)
-    fetch = partial(fetch_built, submitter, index, txn._fetch, txn._timeout)
     records: list[Record] = []
-    try:
-        async with aclosing(read_pages(index, request, fetch, 0)) as pages:
-            async for seen, page in pages:
-                txn._add_range(seen._replace(revision=txn.revision or 0), page.records)
-                records += [record for record in page.records if record.key not in txn._writes]
-                if len(records) >= count:
-                    break
-    except Refused as error:
-        if error.code != "index_missing":
-            raise
-        conflict = Conflict(
-            f"the index '{index.name}' was built after this transaction's first read, so nothing was written: retry "
-            "it, and call `build_indexes` when the program starts",
-            key=index.prefix,
-        )
-        txn.conflicted = True
-        txn._read_errors.append(conflict)
-        raise conflict from None
-    return records
+    request = replace(request, limit=min(limit, request.limit))
+    pages = read_pages(page_reader(txn, index, request), request, 0, partial(entry_of, index), SCAN_PAGE_RECORDS)
+    async with aclosing(pages):
+        async for page in pages:
+            records += [record for record in page.records if record.key not in txn._writes]
+            if len(records) >= limit:
+                break
+    if buffered := txn._find_buffered(index, request, limit):
+        stored = {record.key: record for record in records}
+        entries = sorted([*buffered, *[(entry_of(index, record), record.key) for record in records]])
+        records = []
+        for _, key in entries[:: -1 if request.reverse else 1][:limit]:
+            if isinstance(write := txn._writes.get(key), Append):
+                raise missed_write_error(write)
+            records += filter(None, [stored.get(key) or await txn._get(key)])
+    return records[:limit]
+
+
+def page_reader(txn: Transaction, index: StoredIndex, whole: ReadIndex) -> Fetch:
+    """Return a function that reads a page of `whole` from the snapshot. See `Transaction._page_reader`."""
+    submitter = submitter_of(txn)
+    snapshot = txn._snapshot
+    unseen = txn._outer._writes if txn._outer else {}
+    first_unseen = txn._outer._find_buffered(index, whole, 1) if txn._outer else []
+    fetch = partial(snapshot.fetch, txn._read, timeout=txn._timeout)
+
+    async def read_page(request: ReadIndex) -> RangeResult:
+        if snapshot.revision == 0:  # an empty snapshot is not read from the store, but the commit needs the index
+            await build(submitter, index, txn._timeout)
+        try:
+            page = await fetch_built(submitter, index, fetch, txn._timeout, request)
+        except Refused as error:
+            if error.code != "index_missing":
+                raise
+            conflict = Conflict(
+                f"the index '{index.name}' was built after this transaction's first read, so nothing was written: "
+                "retry it, and call `build_indexes` when the program starts",
+                key=index.prefix,
+            )
+            snapshot.is_outdated = True
+            snapshot.errors.append(conflict)
+            raise conflict from None
+        start, end = part_read(request, entry_of(index, page.records[-1]) if page.more else None)
+        missed = [key for entry, key in first_unseen if in_range(entry, start, end)]
+        if missed := missed or [record.key for record in page.records if record.key in unseen]:
+            raise missed_write_error(unseen[missed[0]])
+        snapshot.add_range(start, end, page.count, page.records)
+        return page
+
+    return read_page
 
 
 def submitter_of(txn: Transaction) -> Submitter:

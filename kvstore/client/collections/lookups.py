@@ -4,12 +4,13 @@ from __future__ import annotations
 
 from collections.abc import AsyncGenerator, AsyncIterator, Sequence
 from contextlib import aclosing
+from functools import partial
 from typing import Generic, Protocol, TypeVar
 
 from kvstore.client.checks.arguments import Level, check_limit
-from kvstore.client.collections.index_reads import encode_values, entry_of, read_in_transaction
+from kvstore.client.collections.index_reads import Fetch, encode_values, entry_of, read_in_transaction
 from kvstore.client.collections.layout import Item, Layout, as_tuple, whole_bound
-from kvstore.client.collections.pages import PAGE_RECORDS, SCAN_PAGE_RECORDS, Page, cursor_after, page_bounds
+from kvstore.client.pages import PAGE_RECORDS, SCAN_PAGE_RECORDS, Page, cursor_after, page_bounds, read_pages
 from kvstore.client.transactions.transaction import Transaction
 from kvstore.protocol.indexes import NULL, StoredIndex
 from kvstore.protocol.model import RangeResult, ReadIndex, key_after, prefix_end
@@ -20,9 +21,9 @@ T = TypeVar("T")
 class IndexClient(Protocol):
     """The subset of `Client` that a lookup uses."""
 
-    def _index_pages(
-        self, index: StoredIndex, request: ReadIndex, limit: int, level: Level, timeout: float | None
-    ) -> AsyncGenerator[RangeResult]: ...
+    async def _index_reader(
+        self, index: StoredIndex, request: ReadIndex, level: Level, timeout: float | None
+    ) -> Fetch: ...
 
 
 class BaseLookup(Generic[T]):
@@ -144,13 +145,14 @@ class Lookup(BaseLookup[T]):
     ) -> AsyncGenerator[Sequence[Item[T]]]:
         check_limit(limit)
         request = self._request(prefix, start, end, bool(reverse), SCAN_PAGE_RECORDS)
-        async with aclosing(self._client._index_pages(self._index, request, limit, level, timeout)) as pages:
+        read_page = await self._client._index_reader(self._index, request, level, timeout)
+        async with aclosing(read_pages(read_page, request, limit, partial(entry_of, self._index))) as pages:
             async for page in pages:
                 yield [Item(self._layout, record) for record in page.records]
 
     async def _first_page(self, request: ReadIndex, level: Level, timeout: float | None) -> RangeResult:
-        async with aclosing(self._client._index_pages(self._index, request, 0, level, timeout)) as pages:
-            return await anext(pages)
+        read_page = await self._client._index_reader(self._index, request, level, timeout)
+        return await read_page(request)
 
 
 class TransactionLookup(BaseLookup[T]):

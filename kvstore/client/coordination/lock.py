@@ -33,19 +33,21 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
+import os
+import socket
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from functools import partial
 from types import TracebackType
 from typing import Protocol, TypeVar, cast
 
-from kvstore.client.blocks import enclosing, outside_blocks
+from kvstore.client.blocks import check_not_in_transaction, current_runner, enclosing, identify_clients, outside_blocks
 from kvstore.client.checks.arguments import TIMEOUT_MAX_S, check_callback, ttl_ms, validate_wait
 from kvstore.client.checks.async_with import AsyncOnlyContext
 from kvstore.client.coordination.lease import Lease, LeaseClient
 from kvstore.client.coordination.watch import Watch
 from kvstore.client.fence import Fence
 from kvstore.client.transactions.inner_locks import InnerLock
-from kvstore.client.transactions.transaction import Transaction
+from kvstore.client.transactions.transaction import open_transaction
 from kvstore.protocol.errors import KvError, Refused, Unavailable
 from kvstore.protocol.keys import LOCKS_PREFIX, Key, Value, key_bytes, tuple_name, value_bytes
 from kvstore.protocol.model import (
@@ -69,6 +71,8 @@ _T = TypeVar("_T")
 # Long enough to survive a Raft election and a lost keep-alive. Waiters are blocked this long if the holder dies.
 LOCK_TTL_S = 10.0
 _READ_RETRY_DELAY_S = 0.5
+LONG_WAIT_S = 60.0  # longer than a dead holder or an election delays a waiter
+_EXIT_POLL_INTERVAL_S = 0.05
 # The two lanes.
 _PLAIN = b"p"
 _IN_TRANSACTION = b"t"
@@ -108,13 +112,16 @@ def lock_prefix(name: Key) -> bytes:
 
 
 class Lock(AsyncOnlyContext):
-    """A reusable lock for `async with`, returned by `Client.lock` or `Election.campaign`."""
+    """A reusable lock for `async with`, returned by `Client.lock` or `Election.campaign`.
+
+    Tasks and threads that share one take turns, and its attributes describe the current holder.
+    """
 
     def __init__(
         self,
         client: LockClient,
         name: Key,
-        value: Value,
+        value: Value | None,
         ttl_s: float,
         wait_s: float | None,
         on_lost: Callable[[], object] | None,
@@ -122,7 +129,7 @@ class Lock(AsyncOnlyContext):
         self._client = client
         self._name = name
         self._prefix = lock_prefix(name)
-        self._value = value_bytes(value)
+        self._value = None if value is None else value_bytes(value)  # None: describe the holder
         ttl_ms(ttl_s)  # validates the TTL
         self._ttl_s = ttl_s
         self._wait_s = validate_wait(wait_s)
@@ -160,33 +167,29 @@ class Lock(AsyncOnlyContext):
         return self._fence.held
 
     async def __aenter__(self) -> Lock:
-        if self._lease is not None:
-            raise RuntimeError("this lock is already in use; create a new one")
-        transactions = enclosing(self._client, Transaction)
-        for txn in transactions:
+        await identify_clients(self._client)
+        await self._check_not_held_by_caller()
+        txn = open_transaction(self._client)
+        if txn is not None:
             txn._release_kept_locks()
-        self._lease = Lease(self._client, self._ttl_s, self._on_lease_lost)
-        try:
-            await self._check_not_held_by_caller()
-            await self._lease.__aenter__()
-        except BaseException:
-            self._lease = None
-            raise
+        lease: Lease = Lease(self._client, self._ttl_s, lambda: self._on_lease_lost(lease))
+        await lease.__aenter__()
         try:
             with outside_blocks():
-                await self._acquire(self._lease, _IN_TRANSACTION if transactions else _PLAIN)
+                key, token = await self._acquire(lease, _PLAIN if txn is None else _IN_TRANSACTION)
         except GeneratorExit:
-            self._lease._abandon()
-            self._lease = None
+            lease._abandon()
             raise
         except BaseException as error:
-            lease, self._lease = self._lease, None
             await lease.__aexit__(type(error), error, None)
             raise
-        held = Compare(self.key, Target.CREATE_REVISION, Relation.EQUAL, self.token)
-        if transactions:  # only the outermost can write
+        self._lease = lease
+        self.key = key
+        self.token = token
+        held = Compare(key, Target.CREATE_REVISION, Relation.EQUAL, token)
+        if txn is not None:
             no_plain_holder = _is_empty(self._prefix, self._prefix + _IN_TRANSACTION)
-            self._inner = InnerLock(transactions[0], held, no_plain_holder, self._client.txn)
+            self._inner = InnerLock(txn, held, no_plain_holder, self._client)
         self._fence = Fence(self._client, self._name, self._prefix, held)
         return self
 
@@ -194,12 +197,13 @@ class Lock(AsyncOnlyContext):
         self, exc_type: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
         """Release the lock. If the store is unreachable, the lock expires with its lease."""
-        lease, self._lease = self._lease, None
-        self.token = 0
+        lease = self._lease
         assert lease is not None
+        self.token = 0
         self._fence.block.has_rejected |= lease.lost
         self._fence.block.close(has_failed=error is not None)
         inner, self._inner = self._inner, None
+        self._lease = None  # last, because it admits the next thread
         if inner is not None and inner.guard_commit() and isinstance(error, Exception | None):
             inner.release_later(lambda: self._release(lease, None))
         else:
@@ -215,7 +219,9 @@ class Lock(AsyncOnlyContext):
     async def _check_not_held_by_caller(self) -> None:
         """Raise if the caller would wait for itself: `RuntimeError`, or `LockHeld` if `wait_s` limits the wait."""
         for fence in enclosing(self._client, Fence):
-            if fence.prefix == self._prefix and fence.block.is_callers_own and await fence.is_held():
+            if fence.prefix != self._prefix or not fence.block.is_callers_own:
+                continue
+            if (self.token and fence is self._fence) or await fence.is_held(self._client):
                 message = (
                     f"this task or thread already holds the lock {self._name!r}, and would wait for itself: acquire "
                     "it only in the outer block"
@@ -224,31 +230,53 @@ class Lock(AsyncOnlyContext):
                     raise RuntimeError(message)
                 raise Unavailable(message, code="lock_held")
 
-    def _on_lease_lost(self) -> None:
-        if self.token and self._on_lost is not None:
+    def _on_lease_lost(self, lease: Lease) -> None:
+        if lease is self._lease and self._on_lost is not None:
             self._on_lost()
-        elif self.token:
+        elif lease is self._lease:
             _log.warning(
                 "lock %r was lost while its block was still running; another client may now hold it", self._name
             )
 
-    async def _acquire(self, lease: Lease, lane: bytes) -> None:
+    async def _acquire(self, lease: Lease, lane: bytes) -> tuple[bytes, int]:
+        """Join the queue, wait for the lock, and return the holder's key and token."""
         waiter = _Waiter(lease, self._wait_s)
         is_free = _is_empty(self._prefix, prefix_end(self._prefix))
-        append = Append(self._prefix + lane, self._value, lease.id)
+        append = Append(self._prefix + lane, _describe_caller() if self._value is None else self._value, lease.id)
         result = await self._client.txn(compare=[is_free], success=[append], failure=[append])
         token = result.revision
-        self.key = append_key(append.prefix, token)
+        key = append_key(append.prefix, token)
         if not result.succeeded:
-            await self._wait_for_turn(token, waiter)
+            report = asyncio.create_task(self._report_long_wait())
+            try:
+                await self._wait_for_turn(key, token, waiter)
+            finally:
+                report.cancel()
+        while self._lease is not None:  # noqa: ASYNC110  # a holder that lost the lock, perhaps in another loop
+            await asyncio.sleep(min(_EXIT_POLL_INTERVAL_S, waiter.remaining_s()))
         if lease.lost:
             raise _lock_lost_error()
-        self.token = token
+        return key, token
 
-    async def _wait_for_turn(self, token: int, waiter: _Waiter) -> None:
+    async def _report_long_wait(self) -> None:
+        await asyncio.sleep(LONG_WAIT_S)
+        lanes = [self._prefix + lane for lane in (_PLAIN, _IN_TRANSACTION)]
+        try:
+            result = await self._client.txn(success=[Range(lane, prefix_end(lane), limit=1) for lane in lanes])
+        except KvError as error:
+            holder = f"an unknown client ({error})"
+        else:
+            heads = [record for lane in result.ranges for record in lane.records]
+            if (head := min(heads, key=lambda record: record.create_revision, default=None)) is None:
+                return
+            holder = f"{head.value.decode(errors='replace')!r:.200} (lease {head.lease})"
+        level = logging.WARNING if self._value is None else logging.INFO  # candidates in an election normally wait
+        _log.log(level, "still waiting for the lock %r after %g s; it is held by %s", self._name, LONG_WAIT_S, holder)
+
+    async def _wait_for_turn(self, key: bytes, token: int, waiter: _Waiter) -> None:
         """Wait until no older key is left. Raises `Unavailable` (`lock_lost`, `lock_held`)."""
         while True:
-            predecessors, revision = await self._read_predecessors(token, waiter)
+            predecessors, revision = await self._read_predecessors(key, token, waiter)
             if not predecessors:
                 return
             watch = partial(self._client.watch, from_revision=revision + 1, puts=False)
@@ -260,13 +288,13 @@ class Lock(AsyncOnlyContext):
             if deleted == predecessors[0]:
                 return
 
-    async def _read_predecessors(self, token: int, waiter: _Waiter) -> tuple[list[bytes], int]:
+    async def _read_predecessors(self, key: bytes, token: int, waiter: _Waiter) -> tuple[list[bytes], int]:
         """Return some of the older keys, nearest first, and the revision of the read.
 
         If there are fewer than two, the list is complete. Raises `Unavailable` (`lock_lost`, `lock_held`).
         """
         reads: list[Operation] = [
-            Range(self.key, keys_only=True),
+            Range(key, keys_only=True),
             _last_two_before(self._prefix + _PLAIN, token),
             _last_two_before(self._prefix + _IN_TRANSACTION, token),
         ]
@@ -276,6 +304,12 @@ class Lock(AsyncOnlyContext):
         older = [record for lane in response.results[1:] for record in cast(TxnResult, lane).ranges[0].records]
         older.sort(key=lambda record: record.create_revision, reverse=True)
         return [record.key for record in older], response.revision
+
+
+def _describe_caller() -> str:
+    runner = current_runner()
+    name = runner.get_name() if isinstance(runner, asyncio.Task) else runner.name
+    return f"{name} in process {os.getpid()} on {socket.gethostname()}"
 
 
 def _last_two_before(lane: bytes, revision: int) -> Txn:
@@ -304,7 +338,7 @@ class _Waiter:
 
     async def read(self, send_read: Callable[[float], Awaitable[_T]]) -> _T:
         while True:
-            remaining_s = self._remaining_s()
+            remaining_s = self.remaining_s()
             try:
                 response = await send_read(remaining_s)
             except Unavailable as error:
@@ -323,7 +357,7 @@ class _Waiter:
         """
         try:
             while True:
-                remaining_s = self._remaining_s()
+                remaining_s = self.remaining_s()
                 try:
                     async with asyncio.timeout(remaining_s):
                         event = await anext(watch)
@@ -338,7 +372,7 @@ class _Waiter:
         finally:
             await watch.close()
 
-    def _remaining_s(self) -> float:
+    def remaining_s(self) -> float:
         remaining_s = self._deadline - self._loop.time()
         if remaining_s <= 0.0:
             message = (
@@ -380,7 +414,7 @@ class Election:
 
         `value` is what other clients see as the leader.
         """
-        return Lock(self._client, self._name, value, ttl_s, wait_s, on_lost)
+        return Lock(self._client, self._name, value_bytes(value), ttl_s, wait_s, on_lost)
 
     async def leader(self, *, timeout: float | None = None) -> Record | None:
         """Return the current leader's record, containing the value passed to `campaign`, or `None`."""
@@ -392,6 +426,7 @@ class Election:
         Leaders are reported in order, but a short-lived one may be skipped. The iterator waits while the cluster lacks
         a quorum, so the last leader that it reported may be out of date.
         """
+        check_not_in_transaction(self._client, "the enclosing transaction cannot see or validate later leaders")
         waiter = _Waiter()
         last_token: int | None = None
         while True:

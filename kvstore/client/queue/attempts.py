@@ -12,6 +12,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from enum import StrEnum
 from typing import Final
 
+from kvstore.client.blocks import outside_blocks
 from kvstore.client.queue.jobs import Job, Queue
 from kvstore.client.queue.store import Store
 from kvstore.client.transactions.transaction import Transaction
@@ -191,11 +192,14 @@ class JobRun:
 
         async def run_and_delete_job(txn: Transaction) -> None:
             nonlocal call_count, elapsed_s
-            if call_count and not (await store.txn(ownership)).succeeded:  # lost while waiting for this retry
-                raise JobLost(f"{self.job.kind} {self.job.subject}")
+            if call_count:
+                with outside_blocks():
+                    if not await store.txn(ownership):  # lost while waiting for this retry
+                        raise JobLost(f"{self.job.kind} {self.job.subject}")
             call_count += 1
             started_at = time()
-            txn._start_with_deletes(self._keys_to_delete())
+            for key in self._keys_to_delete():
+                txn.delete(key)
             try:
                 await body(txn)
             except KvError as error:
@@ -204,7 +208,7 @@ class JobRun:
                 # the worker's slots indefinitely.
                 is_permanent = isinstance(error, Refused) and not error.is_transient
                 # The handler's own failed condition must not be mistaken for the loss of the job.
-                if error in txn._read_errors or (is_permanent and not isinstance(error, ConditionFailed)):
+                if error in txn._snapshot.errors or (is_permanent and not isinstance(error, ConditionFailed)):
                     raise
                 raise RuntimeError(f"the handler raised {type(error).__name__}: {error}") from error
             finally:

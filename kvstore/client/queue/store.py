@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from typing import Protocol, TypeVar
 
-from kvstore.client.collections.pages import Page
 from kvstore.client.coordination.lease import Lease
 from kvstore.client.coordination.watch import Watch
+from kvstore.client.pages import Page
 from kvstore.client.tracing import Tracing
 from kvstore.client.transactions.transaction import Transaction
 from kvstore.protocol.model import Compare, DeleteResult, Operation, PutResult, RangeResult, Record, TxnResult

@@ -18,7 +18,7 @@ from typing import Final, Generic, Literal, NamedTuple, TypeVar, cast
 
 import msgspec
 
-from kvstore.client.blocks import outside_blocks
+from kvstore.client.blocks import check_can_build_operation, check_not_in_transaction, outside_blocks
 from kvstore.client.checks.arguments import check_awaited, check_callback, check_callback_result
 from kvstore.client.collections.values import ValueCodec
 from kvstore.client.queue.attempts import DELAY_MAX_S, AttemptOutcome, JobRun, Park
@@ -28,7 +28,7 @@ from kvstore.client.queue.store import Store
 from kvstore.client.queue.upgrade import keep_moving, move_old_jobs
 from kvstore.client.queue.worker import LEASE_TTL_S, STOP_TIMEOUT_S, Worker
 from kvstore.client.tracing import Tracing
-from kvstore.client.transactions.transaction import Transaction, check_not_in_transaction
+from kvstore.client.transactions.transaction import Transaction, open_transaction
 from kvstore.protocol.errors import KvError, RecordMismatch
 from kvstore.protocol.keys import QUEUES_PREFIX, Key, KeyPart, key_bytes, key_parts, tuple_spellings
 from kvstore.protocol.model import VALUE_BYTES_MAX, Put, Record
@@ -242,6 +242,7 @@ class TypedQueue(Generic[T]):
 
         The operation contains the job's id, so call this once per job.
         """
+        check_can_build_operation(self._store)
         return self._layout.new_job(value, delay_s)[1]
 
     async def put_if_absent(self, id: str, value: T, *, delay_s: float = 0.0) -> bool:
@@ -400,15 +401,14 @@ class TypedQueue(Generic[T]):
         queue = self._queue
         await self._layout.move_respelled_jobs(store)
         dead_letters = await store.range(prefix=queue.parked_prefix, count_only=True)
-        if not dead_letters.revision:  # the store is empty. In a request, revision 0 would mean the newest one
-            return JobCounts(0, 0, 0)
+        revision = 0 if open_transaction(store) else dead_letters.revision  # a revision would leave the transaction
         due_end = position_after(queue.clock_ms())
         due_count = 0
         for prefix in queue.partition_prefixes:
-            due_count += (
-                await store.range(prefix, prefix + due_end, revision=dead_letters.revision, count_only=True)
-            ).count
-        jobs = await store.range(prefix=queue.jobs_prefix, revision=dead_letters.revision, count_only=True)
+            due_count += (await store.range(prefix, prefix + due_end, revision=revision, count_only=True)).count
+        jobs = await store.range(prefix=queue.jobs_prefix, revision=revision, count_only=True)
+        if not dead_letters.revision:  # the store was empty, and the reads at revision 0 may have seen later writes
+            return JobCounts(0, 0, 0)
         return JobCounts(due_count, jobs.count - due_count, dead_letters.count)
 
     async def jobs(self) -> AsyncIterator[JobStatus]:
@@ -418,7 +418,7 @@ class TypedQueue(Generic[T]):
         workers = await self._store.range(prefix=queue.workers_prefix)
         worker_keys = {record.key for record in workers.records}
         now_ms = queue.clock_ms()
-        async for record in queue.scan(self._store, revision=workers.revision):
+        async for record in queue.scan(self._store, revision=0 if open_transaction(self._store) else workers.revision):
             if (job := queue.read(record)) is None:
                 job = queue.read_key(record)
                 code = UNREADABLE

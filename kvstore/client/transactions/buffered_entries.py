@@ -1,4 +1,4 @@
-"""Sorts a transaction's buffered puts by one index, so that each lookup costs no more than the writes before it."""
+"""Sorts a transaction's buffered records by one index, so that a lookup costs no more than the writes before it."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from bisect import bisect_left, insort
 from collections.abc import Mapping
 
 from kvstore.protocol.indexes import StoredIndex, parse
-from kvstore.protocol.model import Put, ReadIndex
+from kvstore.protocol.model import Append, Put, ReadIndex
 
 
 class BufferedEntries:
@@ -21,18 +21,18 @@ class BufferedEntries:
     def note_write(self, key: bytes) -> None:
         self._changed.append(key)
 
-    def find(self, request: ReadIndex, limit: int) -> list[bytes]:
-        """Return the keys of the first `limit` puts that `request` covers. Raises `RecordMismatch`."""
+    def find(self, request: ReadIndex, limit: int) -> list[tuple[bytes, bytes]]:
+        """Return the entries and keys of the first `limit` records that `request` covers. Raises `RecordMismatch`."""
         while self._changed:
             self._update(self._changed[-1])
             self._changed.pop()  # only now, so that a put that does not fit fails every lookup
         positions = range(bisect_left(self._sorted, (request.start,)), bisect_left(self._sorted, (request.end,)))
-        return [self._sorted[position][1] for position in positions[:: -1 if request.reverse else 1][:limit]]
+        return [self._sorted[position] for position in positions[:: -1 if request.reverse else 1][:limit]]
 
     def _update(self, key: bytes) -> None:
         if (old := self._entry_by_key.pop(key, None)) is not None:
             del self._sorted[bisect_left(self._sorted, (old, key))]
         write = self._writes[key]
-        if isinstance(write, Put) and key.startswith(self._index.prefix):
+        if isinstance(write, (Put, Append)) and key.startswith(self._index.prefix):
             entry = self._entry_by_key[key] = self._index.entry(key, parse(key, write.value))
             insort(self._sorted, (entry, key))

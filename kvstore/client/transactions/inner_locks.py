@@ -16,42 +16,41 @@ if the body requests another lock, or runs on for more than `HOLD_S`. The transa
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from functools import partial
+from typing import Any
 
-from kvstore.client.transactions.transaction import Transaction
+from kvstore.client.blocks import outside_blocks
+from kvstore.client.transactions.transaction import KeptLock, Transaction
 from kvstore.protocol.errors import AccessDenied, Unavailable
-from kvstore.protocol.model import Add, Compare, Operation, Range, TxnResult, unchanged
+from kvstore.protocol.model import Compare, Delete, Operation, Put, Range, unchanged
 
 # Long enough for a few more reads. Other tasks of the same body may be waiting for the lock, so it must be short.
 HOLD_S = 0.1
 
-SendTxn = Callable[[Sequence[Compare], Sequence[Operation]], Awaitable[TxnResult]]
-
 
 class InnerLock:
-    """A lock that has just been acquired inside `txn`. `held` and `no_plain_holder` are its two conditions."""
+    """A lock that `client` has just acquired inside `txn`. `held` and `no_plain_holder` are its two conditions."""
 
-    def __init__(self, txn: Transaction, held: Compare, no_plain_holder: Compare, send: SendTxn) -> None:
+    def __init__(self, txn: Transaction, held: Compare, no_plain_holder: Compare, client: Any) -> None:
         self._txn = txn
         self._held = held
         self._no_plain_holder = no_plain_holder
-        self._send = send
-        self._earlier_writes = dict(txn._writes)
-        self._earlier_append_count = len(txn._appends)
+        self._client = client
+        self._earlier_writes = txn._writes.copy()
 
     def guard_commit(self) -> bool:
         """Make the commit test the lock, if the transaction has written in its block. Return whether it has."""
         txn = self._txn
-        has_written = bool(self._new_writes()) or len(txn._appends) > self._earlier_append_count
-        if has_written and txn._state == "open":
+        if self._new_writes() and txn._state == "open":
             txn._lock_conditions.append(self._held)
             return True
         return False
 
     def release_later(self, release: Callable[[], Awaitable[None]]) -> None:
         is_due = asyncio.Event()
-        keys = [key for key, write in self._new_writes().items() if not isinstance(write, Add)]
+        keys = [key for key, write in self._new_writes().items() if isinstance(write, (Put, Delete))]
 
         async def release_when_due() -> None:
             try:
@@ -60,22 +59,26 @@ class InnerLock:
                         await is_due.wait()
                 if self._txn._state == "open":
                     with suppress(Unavailable):  # `held` stays among the conditions, which fails the commit
-                        await self._replace_condition([key for key in keys if not self._txn._is_cached(key)])
+                        await self._replace_condition([key for key in keys if not self._txn._snapshot.has_read(key)])
             finally:
                 await release()
 
-        self._txn._kept_locks[asyncio.create_task(release_when_due())] = is_due
+        loop = asyncio.get_running_loop()  # another client's transaction may run in another thread
+        with outside_blocks():
+            released = asyncio.run_coroutine_threadsafe(release_when_due(), loop)
+        self._txn._kept_locks.append(KeptLock(self._client, partial(loop.call_soon_threadsafe, is_due.set), released))
 
     def _new_writes(self) -> dict[bytes, Operation]:
-        return {key: write for key, write in self._txn._writes.items() if write is not self._earlier_writes.get(key)}
+        writes = self._txn._writes.copy()
+        return {key: write for key, write in writes.items() if write is not self._earlier_writes.get(key)}
 
     async def _replace_condition(self, keys: list[bytes]) -> None:
         """If the lock is still held, replace `held` with the conditions that can hold after its release."""
         try:
-            result = await self._send([self._held], [Range(key, keys_only=True) for key in keys])
+            result = await self._client.txn([self._held], [Range(key, keys_only=True) for key in keys])
         except AccessDenied:  # an access key cannot test records that it may not read
             keys = []
-            result = await self._send([self._held], [])
+            result = await self._client.txn([self._held], [])
         if result.succeeded:
             conditions = self._txn._lock_conditions
             conditions.remove(self._held)

@@ -169,8 +169,6 @@ class RetryState:
         state = submitter.loop_state()
         # The leader does not know which index entries a write changes, so an intent covers their whole collection.
         spans = [source_range(compare.key, compare.end) for compare in failed_commit.compare]
-        # An intent on a key that the body writes with `kv.txn` would block the body itself.
-        spans = [span for span in spans if not attempt._plain_reads.is_written_outside(*span)]
         ranges = {start: end for start, end in spans if end is not None}
         starts = _truncate_keys(ranges, INTENT_RANGES_MAX, lambda start: len(start) + len(ranges[start]))
         self._intent = IntentBegin(

@@ -1,18 +1,15 @@
 """Optimistic transactions: read from an MVCC snapshot, buffer the writes, and validate the reads on commit.
 
-- The first read to complete is linearizable, and fixes the snapshot revision R for all others. A concurrent read that
-  saw another revision is repeated at R.
-- Reads may overlap each other, but not a write or the commit, because the task that is reading may be about to act on
-  a value that the write replaces.
-- Tasks and threads that share the transaction must not write what they derived from a stale read (`sharing.py`).
-- Reads see the transaction's own writes, except appends, whose keys are assigned on commit.
-- The commit checks that the read set is unchanged since R. Each key must still have the same `mod_revision` (0 if
-  absent). Each range must contain the same number of records and none newer than R, which detects inserts, updates and
-  deletes, and so prevents phantoms. A range read with a limit is validated only as far as it was read.
-- The commit also checks what the body read through the client instead of the transaction (`plain_reads.py`).
-- Committed transactions are therefore strictly serializable, in commit order.
+**Every read in a transaction's body belongs to the transaction. Only the body itself writes, and only through `txn`.
+Anything else needs `with kv.outside():`.**
+
+- All reads share one snapshot and one read set, which the commit validates (`snapshot.py`). Committed transactions are
+  therefore strictly serializable, in commit order.
+- A read through `txn` sees the buffered writes. It raises if it would miss an append, whose key is assigned on commit.
+- A *plain* read, which the body makes through a client, runs in a nested transaction. That shares the snapshot but not
+  the buffer, so it raises if it would miss any write, and cannot write itself.
 - A read-only transaction needs no commit, because all its reads come from one linearizable snapshot. If it has
-  conditions, or plain reads that do not match the snapshot, one more read checks them together with the read set.
+  conditions, one more read checks them together with the read set.
 - No writes are sent before the commit, so an abandoned transaction leaves no trace.
 
 This is backward validation, as in Kung and Robinson, "On Optimistic Methods for Concurrency Control" (1981). Validation
@@ -29,12 +26,14 @@ from __future__ import annotations
 import asyncio
 import threading
 from collections.abc import Awaitable, Callable, Iterable
+from concurrent.futures import Future
+from functools import reduce
 from types import TracebackType
-from typing import Never, NoReturn, overload
+from typing import NamedTuple, Never, overload
 
 from msgspec.structs import replace
 
-from kvstore.client.blocks import Block, enclosing
+from kvstore.client.blocks import OUTSIDE_ADVICE, Block, enclosing, identify_clients, is_inside_block
 from kvstore.client.checks.arguments import (
     check_int,
     check_limit,
@@ -45,12 +44,12 @@ from kvstore.client.checks.arguments import (
     resolve_range,
 )
 from kvstore.client.checks.async_with import AsyncOnlyContext
+from kvstore.client.pages import ReadPage, part_read, read_pages
 from kvstore.client.transactions.buffered_entries import BufferedEntries
-from kvstore.client.transactions.plain_reads import PLAIN_READ_ADVICE, PlainReads, Seen
-from kvstore.client.transactions.sharing import Sharing
+from kvstore.client.transactions.snapshot import Read, Snapshot
 from kvstore.protocol.counter import apply_add, combine, rejected_sum
-from kvstore.protocol.errors import ConditionFailed, Conflict, InternalError, KvError, Refused
-from kvstore.protocol.indexes import source_range
+from kvstore.protocol.errors import ConditionFailed, Conflict, Refused
+from kvstore.protocol.indexes import StoredIndex, source_range
 from kvstore.protocol.keys import Key, Value, key_bytes, show_key
 from kvstore.protocol.limits import payload_bytes, request_too_large
 from kvstore.protocol.model import (
@@ -62,95 +61,43 @@ from kvstore.protocol.model import (
     Append,
     Compare,
     Delete,
-    Operation,
     Put,
     Range,
     RangeResult,
     ReadIndex,
     Record,
+    SortBy,
     Txn,
     TxnResult,
     append_key,
     in_range,
     key_after,
-    unchanged,
     unnamed_end_error,
 )
 from kvstore.system.cancellation import clean_up
 
-Read = Callable[[Range | ReadIndex, "float | None"], Awaitable[RangeResult]]
 Commit = Callable[[Txn, "float | None"], Awaitable[TxnResult]]
 FindChanged = Callable[[list[Compare], "float | None"], Awaitable["bytes | None"]]
 
 _CONCURRENT_READS_MAX = 1024  # each has its own timeout, which must not run out while it is queued
-_PENDING_READ = (
-    "this transaction wrote or ended while one of its reads was pending or cancelled, so nothing will be written: wait "
-    "for all reads, and then write from one task or thread"
-)
+_READ_SET_ADVICE = "Every read in the body is validated, except in `with kv.outside():`"
 
 
-class _PendingReads:
-    """Counts the reads that are in progress, each in a `with` block, and notices cancelled ones."""
+class KeptLock(NamedTuple):
+    """A lock that outlasts its block (`inner_locks.py`). Any thread may use this."""
 
-    __slots__ = ("entries", "follow_a_write", "was_interrupted")
-
-    def __init__(self) -> None:
-        self.entries: list[None] = []  # a counter that threads can change atomically
-        self.follow_a_write = False  # excludes the writes of `_start_with_deletes`
-        self.was_interrupted = False
-
-    def __enter__(self) -> None:
-        self.entries.append(None)
-
-    def __exit__(self, exc_type: object, error: BaseException | None, traceback: object) -> None:
-        self.entries.pop()
-        if self.follow_a_write and isinstance(error, asyncio.CancelledError):
-            self.was_interrupted = True  # a `TaskGroup` or a timeout may have stopped a helper between two writes
+    client: object
+    start_release: Callable[[], object]
+    released: Future[None]
 
 
 class Transaction(AsyncOnlyContext):
     """One attempt at an optimistic transaction, returned by `Client.transaction` for an `async with` block.
 
-    Reads may run concurrently, and helpers may write one after another from other tasks or threads. A race raises
-    `RuntimeError`, and the transaction then writes nothing. That includes a write after another task or thread has
-    changed what the writer read, a write or commit while a read is pending, and a cancelled read that follows a write.
-    After the block, only `revision`, `result` and `conflicted` can be used.
+    Any task or thread may read through it. Only the one that entered the block may write: any other raises
+    `RuntimeError`, and the transaction then writes nothing. After the block, only `revision`, `result` and `conflicted`
+    can be used.
     """
-
-    __slots__ = (
-        "__weakref__",
-        "_adds",
-        "_appends",
-        "_blind_spots",
-        "_block",
-        "_buffered_entries",
-        "_client",
-        "_commit",
-        "_conditions",
-        "_duration_s",
-        "_enclosing",
-        "_find_changed",
-        "_first_read_at",
-        "_kept_locks",
-        "_lock",
-        "_lock_conditions",
-        "_pending_reads",
-        "_plain_reads",
-        "_point_reads",
-        "_race",
-        "_range_records",
-        "_ranges",
-        "_read",
-        "_read_errors",
-        "_sharing",
-        "_size_bytes",
-        "_snapshot",
-        "_state",
-        "_timeout",
-        "_writes",
-        "conflicted",
-        "result",
-    )
 
     def __init__(
         self,
@@ -163,33 +110,23 @@ class Transaction(AsyncOnlyContext):
     ) -> None:
         """Create a transaction of `client`. `find_changed` identifies the key to report in a `Conflict`."""
         self._client = client
-        self._lock = threading.RLock()  # threads may share the transaction
-        self._find_changed = find_changed
         self._read = read
-        self._read_errors: list[KvError] = []
-        self._pending_reads = _PendingReads()
-        self._race = ""  # why nothing may be written, if the body has raced
         self._commit = commit
         self._timeout = timeout
-        self._snapshot: int | None = None
-        self._state = "new"
-        self._point_reads: dict[bytes, Record | None] = {}  # validated key by key
-        self._range_records: dict[bytes, Record] = {}  # validated through their ranges
-        self._ranges: dict[Seen, None] = {}
-        self._buffered_entries: dict[bytes, BufferedEntries] = {}  # for each index that was read
-        self._plain_reads = PlainReads()
-        self._blind_spots: set[tuple[bytes, bytes | None]] = set()  # plain reads that missed a buffered write
-        self._first_read_at: float | None = None
-        self._duration_s = 0.0  # from the first read to the commit
-        self._lock_conditions: list[Compare] = []  # see `inner_locks.py`
-        self._kept_locks: dict[asyncio.Task[None], asyncio.Event] = {}  # each task releases one once its event is set
+        self._find_changed = find_changed
         self._conditions = conditions
-        self._writes: dict[bytes, Put | Add | Delete] = {}
+        self._state = "new"
+        self._outer: Transaction | None = None  # the outermost transaction, if this one is nested
+        self._snapshot = Snapshot()
+        self._duration_s = 0.0  # from the first read to the commit
+        self._rejection = ""  # why nothing may be written
+        self._writes: dict[bytes, Put | Add | Delete | Append] = {}  # an append's key only sorts like its real one
         self._adds: dict[bytes, list[Add]] = {}  # the caller's own additions, which `_writes` merges
         self._size_bytes = 0
-        self._appends: list[Append] = []
-        self.conflicted = False
-        """True if the commit conflicted with another client, or if the snapshot was compacted. A retry may succeed."""
+        self._buffered_entries: dict[bytes, BufferedEntries] = {}  # for each index that was read
+        self._entries_lock = threading.RLock()  # other threads may read while the body writes
+        self._lock_conditions: list[Compare] = []  # see `inner_locks.py`
+        self._kept_locks: list[KeptLock] = []
         self.result: TxnResult | None = None
         """The commit response: one result per written key, in order of first write, followed by those of the appends.
         None before the commit, or if nothing was written."""
@@ -197,7 +134,12 @@ class Transaction(AsyncOnlyContext):
     @property
     def revision(self) -> int | None:
         """The revision that all reads see. None before the first read."""
-        return self._snapshot
+        return self._snapshot.revision
+
+    @property
+    def conflicted(self) -> bool:
+        """True if the commit conflicted with another client, or if the snapshot was compacted. A retry may succeed."""
+        return self._snapshot.is_outdated
 
     # --- reads --------------------------------------------------------------------------------------------------------
 
@@ -214,15 +156,16 @@ class Transaction(AsyncOnlyContext):
         self._check_open()
         key = key_bytes(key)
         fallback = default_record(key, default)
-        self._note_read(key, None)
         return await self._get(key) or fallback
 
     async def _get(self, key: bytes) -> Record | None:
+        if self._outer is not None and key in self._outer._writes:
+            raise missed_write_error(self._outer._writes[key])
         write = self._writes.get(key)
         if isinstance(write, Delete):
             return None
         if isinstance(write, Put):
-            return _record_after_put(write, self._cached_record(key))
+            return _record_after_put(write, self._snapshot.record(key))
         base = await self._read_key(key)
         if isinstance(write, Add):
             return _record_after_add(write, base)
@@ -231,10 +174,7 @@ class Transaction(AsyncOnlyContext):
     async def get_many(self, keys: Iterable[Key]) -> list[Record | None]:
         """Return the result of `get` for each key, in order. The reads are sent concurrently."""
         self._check_open()
-        raw_keys = encode_keys("keys", keys)
-        for key in raw_keys:
-            self._note_read(key, None)
-        return await self._read_all(self._get, raw_keys)
+        return await self._read_all(self._get, encode_keys("keys", keys))
 
     async def range(
         self,
@@ -251,33 +191,41 @@ class Transaction(AsyncOnlyContext):
         See `Client.range` for `start`, `end` and `prefix`. With `limit` 0, all records are returned, however many there
         are. `count` is the number of records returned. `more` says that there are more records than `limit`. The commit
         does not check the records that were not read.
+
+        Raises `RuntimeError` if the result would lack a record that this transaction has appended.
         """
         self._check_open()
         start, end = resolve_range(start, end, prefix)
         if end is None:
             end = key_after(start)
         check_limit(limit)
-        base, start, end, more = await self._read_range(start, end, limit, keys_only, reverse)
-        self._note_read(start, end)
-        merged = self._merge_writes(base, start, end, keys_only, reverse)
+        # Read extra records to make up for those hidden by the transaction's own deletes.
+        fetch_limit = limit and limit + sum(isinstance(write, Delete) for write in self._writes.copy().values())
+        request = Range(start, end, fetch_limit, keys_only=keys_only, reverse=reverse)
+        pages = [page async for page in read_pages(self._page_reader(), request, fetch_limit)]
+        base = [record for page in pages for record in page.records]
+        more = pages[-1].more
+        merged = self._merge_writes(base, *part_read(request, base[-1].key if more else None), keys_only, reverse)
         if limit and len(merged) > limit:
             del merged[limit:]
             more = True
         if keys_only:
             merged = [replace(record, value=b"") for record in merged]
-        return RangeResult(self._snapshot or 0, tuple(merged), len(merged), more)
+        return RangeResult(self.revision or 0, tuple(merged), len(merged), more)
 
     # --- buffered writes ----------------------------------------------------------------------------------------------
 
     def put(self, key: Key, value: Value, *, ttl: float | None = None, lease: int = 0) -> None:
         """Set `key` to `value` on commit. See `Client.put` for `ttl` and `lease`."""
         self._check_can_write()
-        self._write(Put(key, value, resolve_lease(lease, ttl)))
+        put = Put(key, value, resolve_lease(lease, ttl))
+        self._write(put.key, put)
 
     def delete(self, key: Key) -> None:
         """Delete one key on commit. A missing key is ignored."""
         self._check_can_write()
-        self._write(Delete(key))
+        delete = Delete(key)
+        self._write(delete.start, delete)
 
     async def delete_range(
         self, start: Key | None = None, *_: Never, end: Key | None = None, prefix: Key | None = None
@@ -289,6 +237,7 @@ class Transaction(AsyncOnlyContext):
         """
         if _:
             raise unnamed_end_error("delete_range")
+        self._check_can_write()
         if prefix is not None or (start is None and end is None):
             prefix = encode_delete_prefix(b"" if prefix is None else prefix)
         result = await self.range(start, end, prefix=prefix, keys_only=True)
@@ -312,74 +261,75 @@ class Transaction(AsyncOnlyContext):
             if not INT64_MIN <= number <= INT64_MAX:
                 raise Refused(f"{name} must fit in a signed 64-bit integer", code="invalid_request")
         operation = Add(key, delta, min, max)
-        with self._lock:
-            previous = self._writes.get(key)
-            if isinstance(previous, Put):
-                self._write(Put(key, _encode_sum(operation, previous.value), previous.lease))
-            elif isinstance(previous, Delete):
-                self._write(Put(key, _encode_sum(operation, None)))
-            else:
-                if self._is_cached(key):
-                    record = self._cached_record(key)
-                    _replay_adds([previous, operation] if previous else [operation], record.value if record else None)
-                self._write(combine(previous, operation) if previous else operation)
-                self._adds.setdefault(key, []).append(operation)
+        previous = self._writes.get(key)
+        if isinstance(previous, Put):
+            self._write(key, Put(key, _encode_sum(operation, previous.value), previous.lease))
+        elif isinstance(previous, Delete):
+            self._write(key, Put(key, _encode_sum(operation, None)))
+        else:
+            adds = [previous, operation] if isinstance(previous, Add) else [operation]
+            if self._snapshot.has_read(key):
+                record = self._snapshot.record(key)
+                _replay_adds(adds, record.value if record else None)
+            self._write(key, reduce(combine, adds))
+            self._adds.setdefault(key, []).append(operation)
 
     def append(self, prefix: Key, value: Value, *, ttl: float | None = None, lease: int = 0) -> None:
         """Create a record on commit, keyed by `prefix` followed by the commit's revision. See `Client.append`.
 
-        This never conflicts with other clients. The reads of this transaction do not see the record. After the commit,
-        its key is in `result`.
+        This never conflicts with other clients. A later read of this transaction that should return the record raises
+        `RuntimeError`. After the commit, its key is in `result`.
         """
         self._check_can_write()
         operation = Append(prefix, value, resolve_lease(lease, ttl))
-        with self._lock:
-            self._admit(_sample_key(operation), operation, None)
-            self._appends.append(operation)
+        self._write(append_key(operation.prefix, INT64_MAX - TXN_OPERATIONS_MAX + len(self._writes)), operation)
 
     # --- lifecycle ----------------------------------------------------------------------------------------------------
 
     async def __aenter__(self) -> Transaction:
+        if is_inside_block():
+            await identify_clients(self._client, self._timeout)
         self._begin()
         return self
 
     def _begin(self) -> None:
         if self._state != "new":
             raise ValueError("a transaction can be used only once; create a new one")
+        self._open(open_transaction(self._client) if is_inside_block() else None)
+        self._block = Block(self._client, self, is_transaction=True)
+
+    def _open(self, outer: Transaction | None) -> Transaction:
         self._state = "open"
-        self._enclosing = enclosing(self._client, Transaction)  # they validate this one's reads too
-        self._sharing = Sharing()
-        self._block = Block(self._client, self)
+        if outer is not None:
+            self._outer = outer._outer or outer
+            self._snapshot = outer._snapshot
+        return self
 
     def _end(self, error: BaseException | None) -> None:
         self._state = "ended"
-        self._block.close(has_failed=error is not None)
-        self._sharing.close()
+        self._block.close(has_failed=error is not None or bool(self._rejection))
 
     async def __aexit__(
         self, exc_type: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
         self._end(error)
         try:
-            if error is None and (self._writes or self._appends or await self._needs_validation()):
-                self._check_no_race()
+            if error is None and self._rejection:
+                raise RuntimeError(self._rejection)
+            if error is None and (self._writes or self._conditions):
                 if self._adds:
                     await self._check_replaced_adds()
                 await self._try_commit()
         finally:
             if self._kept_locks and not isinstance(error, GeneratorExit):
                 self._release_kept_locks()
-                await clean_up(asyncio.gather(*self._kept_locks))
+                await clean_up(asyncio.wait([asyncio.wrap_future(lock.released) for lock in self._kept_locks]))
 
-    def _release_kept_locks(self) -> None:
-        for is_due in self._kept_locks.values():
-            is_due.set()
-
-    async def _needs_validation(self) -> bool:
-        """Return whether a transaction that wrote nothing has anything to check."""
-        if self._conditions or self._race:
-            return True
-        return bool(self._plain_reads) and not await self._plain_reads.agree_with(self._snapshot, self._read_at)
+    def _release_kept_locks(self, client: object = None) -> None:
+        """Start to release the locks of `client`, or all."""
+        for lock in self._kept_locks:
+            if client in (lock.client, None) and not lock.released.done():
+                lock.start_release()
 
     async def _check_replaced_adds(self) -> None:
         """Check the bounds of the additions that the store will not see, because a put or delete has replaced them."""
@@ -392,17 +342,10 @@ class Transaction(AsyncOnlyContext):
             _replay_adds(self._adds[key], record.value if record else None)
 
     async def _try_commit(self) -> None:
-        compares = [unchanged(key, record.mod_revision if record else 0) for key, record in self._point_reads.items()]
-        compares += self._conditions
-        for seen in self._ranges:
-            compares += seen.conditions()
-        if self._plain_reads or self._lock_conditions:
-            compares += self._lock_conditions
-            compares += await self._plain_reads.conditions(self._writes, self._read_at)
-            compares = list(dict.fromkeys(compares))
-        if self._first_read_at is not None:
-            self._duration_s = asyncio.get_running_loop().time() - self._first_read_at
-        writes: tuple[Operation, ...] = (*self._writes.values(), *self._appends)
+        compares = [*self._snapshot.conditions(), *self._conditions, *dict.fromkeys(self._lock_conditions)]
+        if self._snapshot.first_read_at is not None:
+            self._duration_s = asyncio.get_running_loop().time() - self._snapshot.first_read_at
+        writes = tuple(sorted(self._writes.values(), key=lambda write: type(write) is Append))
         try:
             if len(compares) + len(writes) > TXN_OPERATIONS_MAX:
                 raise Refused(
@@ -410,7 +353,7 @@ class Transaction(AsyncOnlyContext):
                     f"{TXN_OPERATIONS_MAX} in total: split the transaction",
                     code="too_many_operations",
                 )
-            self._release_kept_locks()  # their tasks run only after the commit has been sent
+            self._release_kept_locks(self._client)  # its session sends them after the commit
             result = await self._commit(Txn(tuple(compares), writes), self._timeout)
         except Refused as error:
             self._explain_rejection(error)
@@ -421,7 +364,7 @@ class Transaction(AsyncOnlyContext):
                     "a condition of this transaction is false, so nothing was written: if it is `lock.held`, the lock "
                     "was lost, and must be acquired again"
                 )
-            self.conflicted = True
+            self._snapshot.is_outdated = True
             raise self._conflict_error(
                 "another client changed data that this transaction read, so nothing was written: retry it "
                 "(run_transaction does so automatically)",
@@ -431,9 +374,9 @@ class Transaction(AsyncOnlyContext):
             self.result = result
 
     def _explain_rejection(self, error: Refused) -> None:
-        """Name plain reads if they count towards a limit. For merged additions, raise the error of the one at fault."""
-        if self._plain_reads and error.code in ("too_many_operations", "range_too_large", "request_too_large"):
-            error._add_advice(f"it made {len(self._plain_reads)} plain reads, and {PLAIN_READ_ADVICE}")
+        """Explain what counts towards a limit. For merged additions, raise the error of the one at fault."""
+        if self.revision is not None and error.code in ("too_many_operations", "range_too_large", "request_too_large"):
+            error._add_advice(_READ_SET_ADVICE)
         merged = self._writes.get(error.key or b"")
         if isinstance(merged, Add) and (total := rejected_sum(error)) is not None:
             try:
@@ -445,13 +388,13 @@ class Transaction(AsyncOnlyContext):
     def _conflict_error(self, message: str, key: bytes | None) -> Conflict:
         if key is not None and any(condition.key == key for condition in self._lock_conditions):
             message += ". It wrote under a lock that had another holder by the commit: take the lock outside it"
-        elif key is not None and self._plain_reads.includes(key):
-            message += f". The key was not read through `txn`, but {PLAIN_READ_ADVICE}"
+        else:
+            message += f". {_READ_SET_ADVICE}"
         return Conflict(message, key=key and source_range(key, None)[0])
 
     async def _has_failed_condition(self) -> bool:
         """Return whether a failed commit is due to the caller's conditions, rather than only to a conflict."""
-        if not (self._point_reads or self._ranges or self._plain_reads or self._lock_conditions):
+        if not (self._snapshot.keys or self._snapshot.ranges or self._lock_conditions):
             return True
         return not (await self._commit(Txn(self._conditions), self._timeout)).succeeded
 
@@ -463,100 +406,55 @@ class Transaction(AsyncOnlyContext):
 
     def _check_can_write(self) -> None:
         self._check_open()
-        self._check_no_race()
+        if self._outer is not None:
+            problem = "a nested transaction cannot write: pass the enclosing transaction to this code"
+        elif not self._block.is_open_in_caller():
+            problem = (
+                "only a transaction's body can write to it, so nothing will be written. Other tasks and threads, such "
+                "as those of `gather`, `wait_for` or a FastAPI `def` dependency, and code in `kv.outside()` can only "
+                "read through `txn`: let them return their results, and write in the body"
+            )
+        else:
+            return
+        self._rejection = f"{problem}. {OUTSIDE_ADVICE}"  # the commit must fail even if the caller catches this error
+        self._block.has_rejected = True
+        raise RuntimeError(self._rejection)
 
-    def _check_no_race(self) -> None:
-        if self._race or self._pending_reads.entries or self._pending_reads.was_interrupted:
-            self._fail(self._race or _PENDING_READ)
-
-    def _fail(self, race: str) -> NoReturn:
-        self._race = race  # the commit must fail even if the caller catches this error
-        raise RuntimeError(race)
-
-    def _write(self, operation: Put | Add | Delete) -> None:
-        key = operation.start if isinstance(operation, Delete) else operation.key
-        with self._lock:
-            self._admit(key, operation, self._writes.get(key))
-            self._writes[key] = operation
-            for entries in self._buffered_entries.values():
-                entries.note_write(key)
-
-    def _admit(self, key: bytes, operation: Operation, replaced: Operation | None) -> None:
-        """Account for a write of `key`. Raises if it exceeds a limit, or may rest on a stale read."""
-        if replaced is None and len(self._writes) + len(self._appends) == TXN_OPERATIONS_MAX:
+    def _write(self, key: bytes, operation: Put | Add | Delete | Append) -> None:
+        """Buffer a write. Raises if it exceeds a limit."""
+        replaced = self._writes.get(key)
+        if replaced is None and len(self._writes) == TXN_OPERATIONS_MAX:
             raise Refused(
                 f"a transaction can write at most {TXN_OPERATIONS_MAX} keys: split it", code="too_many_operations"
             )
         size_bytes = self._size_bytes + payload_bytes(operation) - (payload_bytes(replaced) if replaced else 0)
         if size_bytes > REQUEST_BYTES_MAX:
             raise request_too_large(size_bytes)
-        if self._blind_spots and any(in_range(key, *source_range(*span)) for span in self._blind_spots):
-            self._fail(
-                f"this transaction writes {show_key(key)} after a plain read that could not see its earlier writes, so "
-                'nothing will be written: read with `txn` or `.within(txn)`, or pass level="local" to ignore them'
-            )
-        if not self._sharing.note_write(key):
-            self._fail(
-                f"a task or thread wrote {show_key(key)} after another had changed what it may have read, so this "
-                "transaction will write nothing: run helpers that write one after another, and read a key again after "
-                "another task or thread has written it"
-            )
         self._size_bytes = size_bytes
-        self._pending_reads.follow_a_write = True
+        with self._entries_lock:
+            self._writes[key] = operation
+            for entries in self._buffered_entries.values():
+                entries.note_write(key)
 
-    def _start_with_deletes(self, keys: Iterable[bytes]) -> None:
-        """Delete `keys` on commit, without counting as writes that a cancelled read could have left incomplete."""
-        for key in keys:
-            self._writes[key] = Delete(key)
-
-    def _note_plain_read(self, seen: Seen, records: Iterable[Record] = ()) -> None:
-        """Validate a read that did not go through this transaction on commit, unless the block has ended."""
-        if self._state != "open":
-            return
-        self._note_first_read()
-        self._plain_reads.add(seen)
-        self._plain_reads.keep(records)
-        with self._lock:
-            self._sharing.note_read(seen.start, seen.end)
-            if self._has_written_in(*source_range(seen.start, seen.end)):
-                self._blind_spots.add((seen.start, seen.end))
-
-    def _has_written_in(self, start: bytes, end: bytes | None) -> bool:
-        if end is None:
-            return start in self._writes
-        return any(in_range(key, start, end) for key in (*self._writes, *map(_sample_key, self._appends)))
-
-    def _note_read(self, start: bytes, end: bytes | None) -> None:
-        with self._lock:
-            self._sharing.note_read(start, end)
-            self._blind_spots.discard((start, end))
-
-    def _note_first_read(self) -> None:
-        if self._first_read_at is None:
-            self._first_read_at = asyncio.get_running_loop().time()
-
-    def _is_used(self) -> bool:
-        return self._snapshot is not None or bool(self._writes or self._appends)
-
-    def _is_cached(self, key: bytes) -> bool:
-        return key in self._point_reads or key in self._range_records
-
-    def _cached_record(self, key: bytes) -> Record | None:
-        return self._point_reads.get(key) or self._range_records.get(key)
+    def _find_buffered(self, index: StoredIndex, request: ReadIndex, limit: int) -> list[tuple[bytes, bytes]]:
+        """Return the entries and keys of the first `limit` buffered puts and appends that `request` covers."""
+        with self._entries_lock:
+            if index.entries not in self._buffered_entries:
+                self._buffered_entries[index.entries] = BufferedEntries(index, self._writes)
+            return self._buffered_entries[index.entries].find(request, limit)
 
     def _record_to_replace(self, key: bytes) -> Record | None:
         """Return the record that a `put` of `key` would replace, if the transaction has read it and not written it."""
-        return None if key in self._writes else self._cached_record(key) or self._plain_reads.records.get(key)
+        return None if key in self._writes else self._snapshot.record(key)
 
     async def _read_all(
         self, read: Callable[[bytes], Awaitable[Record | None]], keys: list[bytes]
     ) -> list[Record | None]:
         records: list[Record | None] = []
         while len(records) < len(keys):
-            batch_size = 1 if self._snapshot is None else _CONCURRENT_READS_MAX  # the first read fixes the snapshot
+            batch_size = 1 if self.revision is None else _CONCURRENT_READS_MAX  # the first read fixes the snapshot
             reads = map(read, keys[len(records) : len(records) + batch_size])
-            with self._pending_reads:  # `gather` lets other tasks run, even if all keys are cached
-                batch = await asyncio.gather(*reads, return_exceptions=True)  # leave no read running after an error
+            batch = await asyncio.gather(*reads, return_exceptions=True)  # leave no read running after an error
             for record in batch:
                 if isinstance(record, BaseException):
                     raise record
@@ -564,76 +462,32 @@ class Transaction(AsyncOnlyContext):
         return records
 
     async def _read_key(self, key: bytes) -> Record | None:
-        if self._is_cached(key):
-            return self._cached_record(key)
-        result = await self._fetch(Range(key))
-        record = result.records[0] if result.records else None
-        self._point_reads[key] = record
-        for outer in self._enclosing:
-            outer._note_plain_read(Seen.of_key(key, self._snapshot or 0, record))
-        return record
+        snapshot = self._snapshot
+        if not snapshot.has_read(key):
+            records = (await snapshot.fetch(self._read, Range(key), self._timeout)).records
+            snapshot.keys[key] = records[0] if records else None
+        return snapshot.record(key)
 
-    async def _fetch(self, request: Range | ReadIndex) -> RangeResult:
-        """Read from the snapshot, which the first read establishes."""
-        if self._snapshot == 0:
-            # The snapshot is empty. In a request, revision 0 would mean the latest revision.
-            return RangeResult(0, (), 0)
-        self._note_first_read()
-        revision = self._snapshot or 0
-        result = await self._read_at(replace(request, revision=revision) if revision else request)
-        if self._snapshot is None:
-            self._snapshot = result.revision
-        elif not revision and result.revision != self._snapshot:  # a concurrent read has fixed the snapshot
-            return await self._fetch(request)
-        return result
+    def _page_reader(self) -> ReadPage:
+        """Return a function that reads a page from the snapshot, and adds it to the read set.
 
-    async def _read_at(self, request: Range | ReadIndex) -> RangeResult:
-        try:
-            with self._pending_reads:
-                return await self._read(request, self._timeout)
-        except KvError as error:
-            self._read_errors.append(error)
-            # Treat a compacted snapshot as a conflict, because a new attempt may succeed.
-            self.conflicted |= request.revision > 0 and error.code == "revision_compacted"
-            raise
-
-    async def _read_range(
-        self, start: bytes, end: bytes, limit: int, keys_only: bool, reverse: bool
-    ) -> tuple[list[Record], bytes, bytes, bool]:
-        """Read a range from the snapshot, and add the scanned part to the read set.
-
-        Returns the records, the start and end of the scanned part, and whether more records remain.
+        It raises if the page lacks what the outer transaction has written so far, so a loop may write ahead of a scan.
         """
-        # Read extra records to make up for those hidden by the transaction's own deletes.
-        hidden_count = sum(1 for write in self._writes.values() if isinstance(write, Delete)) if limit else 0
-        fetch_limit = limit + hidden_count if limit else 0
-        records: list[Record] = []
-        page_start = start
-        page_end = end
-        more = True
-        while more and (not fetch_limit or len(records) < fetch_limit):
-            page_limit = fetch_limit - len(records) if fetch_limit else 0
-            page = await self._fetch(Range(page_start, page_end, page_limit, keys_only=keys_only, reverse=reverse))
-            records.extend(page.records)
-            more = page.more
-            if more and not page.records:
-                raise InternalError("the server returned a page without records")
-            if more and reverse:
-                page_end = page.records[-1].key
-            elif more:
-                page_start = key_after(page.records[-1].key)
-        if more:
-            start, end = (page_end, end) if reverse else (start, page_start)
-        self._add_range(Seen(start, end, self._snapshot or 0, len(records)), () if keys_only else records)
-        return records, start, end, more
+        unseen = self._outer._writes.copy() if self._outer else {}
 
-    def _add_range(self, seen: Seen, records: Iterable[Record]) -> None:
-        """Add a range to the read set, and remember its records."""
-        self._ranges[seen] = None
-        for outer in self._enclosing:
-            outer._note_plain_read(seen)
-        for record in records:
-            self._range_records.setdefault(record.key, record)
+        async def read_page(request: Range) -> RangeResult:
+            page = await self._snapshot.fetch(self._read, request, self._timeout)
+            is_partial = page.more and page.records and request.sort is SortBy.KEY
+            start, end = part_read(request, page.records[-1].key if is_partial else None)
+            count = len(page.records) if is_partial and not request.count_only else page.count
+            for key, write in unseen.items():
+                if in_range(key, start, end):
+                    raise missed_write_error(write)
+            has_values = not (request.keys_only or request.count_only)
+            self._snapshot.add_range(start, end, count, page.records if has_values else ())
+            return page
+
+        return read_page
 
     def _merge_writes(
         self, base: list[Record], start: bytes, end: bytes, keys_only: bool, reverse: bool
@@ -642,9 +496,11 @@ class Transaction(AsyncOnlyContext):
         if not self._writes:
             return base
         by_key = {record.key: record for record in base}
-        for key, write in self._writes.items():
+        for key, write in self._writes.copy().items():
             if not in_range(key, start, end):
                 continue
+            if isinstance(write, Append):
+                raise missed_write_error(write)
             if isinstance(write, Delete):
                 by_key.pop(key, None)
             elif isinstance(write, Put):
@@ -656,14 +512,18 @@ class Transaction(AsyncOnlyContext):
         return [by_key[key] for key in sorted(by_key, reverse=reverse)]
 
 
-def check_not_in_transaction(client: object) -> None:
-    if transactions := enclosing(client, Transaction):
-        transactions[-1]._block.has_rejected = True
-        raise RuntimeError(
-            "this call would bypass the enclosing transaction, and take effect even if that fails or is retried: write "
-            "with `txn` or `.within(txn)`, and pass `txn` to other functions. To write outside the transaction "
-            "deliberately, use `kv.txn`. A generator that yields inside a transaction encloses its consumer too"
-        )
+def open_transaction(client: object) -> Transaction | None:
+    """Return the outermost open transaction that covers `client` in the running code."""
+    return next((txn for txn in enclosing(client, Transaction) if txn._state == "open"), None)
+
+
+def missed_write_error(write: Put | Add | Delete | Append) -> RuntimeError:
+    if isinstance(write, Append):
+        missed = f"append to {show_key(write.prefix)}, which gets its key on commit: read first, or use `put`"
+    else:
+        key = write.start if isinstance(write, Delete) else write.key
+        missed = f"write of {show_key(key)}: read with `txn` or `.within(txn)`"
+    return RuntimeError(f"this read would miss the transaction's own {missed}. {OUTSIDE_ADVICE}")
 
 
 def _record_after_put(write: Put, old: Record | None) -> Record:
@@ -672,11 +532,6 @@ def _record_after_put(write: Put, old: Record | None) -> Record:
 
 def _record_after_add(write: Add, old: Record | None) -> Record:
     return replace(old or Record(write.key, b"", 0, 0, 0), value=_encode_sum(write, old.value if old else None))
-
-
-def _sample_key(append: Append) -> bytes:
-    """Return a key that sorts where the one assigned on commit will: after all earlier appends."""
-    return append_key(append.prefix, INT64_MAX)
 
 
 def _replay_adds(adds: list[Add], value: bytes | None) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import os
 import ssl
 from collections.abc import Callable
 from typing import NamedTuple
@@ -41,6 +42,7 @@ class ClientTls:
         Raises `StartupError` with the code `certificate_unusable`, `key_mismatch` or `file_not_private`.
         """
         self._files = files
+        self.certificate_path = files.certificate and os.path.realpath(files.certificate)
         self._server_name = server_name
         paths = tuple(filter(None, (files.ca, files.certificate, files.key)))
         self._loaded = Reloader(

@@ -28,7 +28,6 @@ import msgspec
 from msgspec import Struct
 
 import kvstore
-from kvstore import unstable
 from services.contracts.carts import CartState
 from services.contracts.orders import LINES_MAX, SHORT_ORDER_LINES_MAX, LineItem
 from services.contracts.states import ABORTED_ORDER_STATES
@@ -281,7 +280,7 @@ class Carts:
         """
 
         async def read_items() -> list[Item]:
-            with unstable.outside_blocks():  # a concurrent edit of a product is no different from a later one
+            with self._store.outside():  # a concurrent edit of a product is no different from a later one
                 return await read_values(self._store, map(item_key, skus), decode_item)
 
         async def body(txn: kvstore.Transaction) -> tuple[StoredCart, kvstore.Transaction]:

@@ -24,7 +24,8 @@ log = structlog.get_logger("services.orders")
 
 async def report_damage(store: kvstore.Client, key: bytes) -> None:
     log.error("skipping a damaged record", record=key.decode(errors="replace"))
-    await raise_alert(store, AlertKind.DAMAGED_RECORD)
+    with store.outside():  # the caller may have read the record in a transaction
+        await raise_alert(store, AlertKind.DAMAGED_RECORD)
 
 
 async def decode_intact(

@@ -51,7 +51,6 @@ from cryptography.hazmat.primitives.hmac import HMAC
 from msgspec import Struct
 
 import kvstore
-from kvstore import unstable
 from services.shared.metering import unpaused
 from services.shared.problems import Problem
 from services.shared.store.ids import now_ms
@@ -251,7 +250,8 @@ class PersonalData:
                 kvstore.absent(customer_key(self._service, owner)),
                 kvstore.absent(erased_key(self._service, owner)),
             ]
-            result = await self._store.txn(guards, [put], [kvstore.Range(erased_key(self._service, owner))])
+            with self._store.outside():  # the key is cached, so it must exist even if the caller's transaction fails
+                result = await self._store.txn(guards, [put], [kvstore.Range(erased_key(self._service, owner))])
             if result.succeeded:
                 self._add_to_cache(key)
                 return key
@@ -269,7 +269,8 @@ class PersonalData:
         by_owner[SHOP] = keys.shop
         missing = [owner for owner in missing if owner != SHOP]
         if missing:
-            results = (await self._store.txn(success=key_reads(self._service, *missing))).ranges
+            with self._store.outside():  # the cache is no part of the transaction that fills it
+                results = (await self._store.txn(success=key_reads(self._service, *missing))).ranges
             loaded = await self._cache_results(keys, missing, results)
             if loaded is None:
                 raise Problem("store_unavailable", _LOCKED_MESSAGE)
@@ -375,7 +376,7 @@ class PersonalData:
         ):
             async with unpaused(), self._poll_lock:
                 if self._clock_s() - self._polled_at_s > POLL_EVERY_S:
-                    with unstable.outside_blocks():  # the cache is no part of the transaction that refreshes it
+                    with self._store.outside():  # the cache is no part of the transaction that refreshes it
                         self._keys = await self._read()
                     self._polled_at_s = self._clock_s()
         assert self._keys is not None

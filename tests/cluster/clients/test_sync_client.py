@@ -90,7 +90,8 @@ def test_transaction_runs_in_calling_thread(kv: SyncClient, prefix: bytes) -> No
     assert kv.get(prefix + b"n") is None
     with pytest.raises(Refused) as caught, kv.transaction() as txn:  # noqa: PT012  # the commit on exit raises
         txn.get(prefix + b"n")
-        kv.txn(success=[kvstore.Put(prefix + b"n", b"first")])
+        with kv.outside():
+            kv.txn(success=[kvstore.Put(prefix + b"n", b"first")])
         txn.put(prefix + b"n", b"second")
     assert caught.value.code == "conflict"
 

@@ -147,7 +147,8 @@ async def test_cancellation_releases_write_intent(kv: Client, cancel: Cancel, mo
         if next(attempts):
             has_intent.set()
             await asyncio.Event().wait()
-        await kv.txn(success=[kvstore.Put("a", "a conflict")])
+        with kv.outside():
+            await kv.put("a", "a conflict")
 
     await cancel(lambda: kv.run_transaction(body), has_intent.wait)
     assert len(releases) == 1
@@ -173,7 +174,9 @@ async def test_cancel_scope_lets_running_jobs_finish(kv: Client) -> None:
     started = asyncio.Event()
 
     async def handler(txn: Transaction, job: TypedJob[int]) -> None:
-        async with kv.watch(prefix="_queue/jobs/worker/owner/", puts=False) as releases:
+        with kv.outside():
+            releases = kv.watch(prefix="_queue/jobs/worker/owner/", puts=False)
+        async with releases:
             started.set()
             await anext(releases)  # the worker is stopping
 

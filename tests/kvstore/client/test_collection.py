@@ -189,7 +189,8 @@ async def test_collections_work_in_txn_and_run_transaction(kv: Client) -> None:
     async def cancel(txn: kvstore.Transaction) -> None:
         attempts.append([order.value for order in await orders.within(txn).range()])
         if len(attempts) == 1:
-            await kv.txn(success=[orders.put_op(1, Order("grace", 1))])
+            with kv.outside():
+                await kv.txn(success=[orders.put_op(1, Order("grace", 1))])
         orders.within(txn).delete(1)
         stock.within(txn).add("cup", 1)
         log.within(txn).append("cancelled", prefix="cup")

@@ -8,7 +8,7 @@ import pytest
 
 import kvstore
 from kvstore import Client, Position, Put, key_bytes
-from kvstore.client.collections.pages import cursor_after
+from kvstore.client.pages import cursor_after
 from kvstore.protocol.keys import KEY_BYTES_MAX
 
 

@@ -3,7 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import logging
+import os
+import threading
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import AsyncExitStack
 from contextvars import copy_context
 from typing import Any
 
@@ -280,7 +284,8 @@ async def test_handler_that_loses_its_lock_is_recorded_as_failed(kv: Client) -> 
     async def handle(txn: Transaction, job: object) -> None:
         async with kv.lock("report") as lock:
             await lose(kv, lock)
-            await kv.txn(success=[Put("report", "")])
+            with kv.outside():
+                await kv.put("report", "")
 
     async with kv.watch(prefix="_queue/jobs/parked/") as dead_letters, asyncio.timeout(PATIENCE_S):
         worker = asyncio.create_task(jobs.work(handle))
@@ -288,3 +293,84 @@ async def test_handler_that_loses_its_lock_is_recorded_as_failed(kv: Client) -> 
     worker.cancel()
     await asyncio.wait([worker])
     assert await contents(kv) == {}
+
+
+async def test_outside_does_not_leave_a_lock(kv: Client) -> None:
+    async with kv.lock("a") as lock, kv.transaction():
+        await lose(kv, lock)
+        with kv.outside(), pytest.raises(ConditionFailed):
+            await kv.put("stale", "")
+
+
+async def test_lock_that_outlasts_outside_still_fences(kv: Client) -> None:
+    async with AsyncExitStack() as stack:
+        with kv.outside():
+            lock = await stack.enter_async_context(kv.lock("a"))
+        await lose(kv, lock)
+        with pytest.raises(ConditionFailed):
+            await kv.put("stale", "")
+
+
+def test_threads_that_share_a_lock_object_take_turns(blocking_kv: SyncClient) -> None:
+    shared = blocking_kv.lock("n")
+
+    def increment(_: int) -> int:
+        with shared as lock:
+            blocking_kv.put("n", str(int(blocking_kv.get("n", "0").value) + 1))
+            return lock.token
+
+    with ThreadPoolExecutor(4) as threads:
+        tokens = set(threads.map(increment, range(20)))
+    assert (blocking_kv.get("n", "").text, len(tokens)) == ("20", 20)
+
+
+async def test_shared_lock_object_waits_for_a_holder_that_has_lost_it(kv: Client) -> None:
+    shared = kv.lock("a")
+    impatient = kv.lock("b", wait_s=0.1)
+
+    async def hold(lock: kvstore.Lock) -> int:
+        async with lock:
+            await kv.put("next", "")
+            return lock.token
+
+    async with asyncio.timeout(PATIENCE_S):
+        async with impatient:
+            await lose(kv, impatient)
+            with pytest.raises(kvstore.LockHeld):
+                await elsewhere(hold(impatient))
+        async with shared:
+            token = shared.token
+            await lose(kv, shared)
+            with pytest.raises(RuntimeError, match="already holds"):
+                await hold(shared)
+            successor = asyncio.create_task(elsewhere(hold(shared)))
+            while not await kv.range(prefix="_lock/a"):
+                assert not successor.done()
+            assert not await kv.txn([shared.held])
+            assert (shared.token, await contents(kv)) == (token, {})
+        assert await successor > token
+
+
+@pytest.mark.parametrize("is_election", [False, True])
+def test_long_wait_is_logged_with_the_holder(
+    blocking_kv: SyncClient, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, is_election: bool
+) -> None:
+    monkeypatch.setattr("kvstore.client.coordination.lock.LONG_WAIT_S", 0.01, raising=False)
+    caplog.set_level(logging.INFO, "kvstore")
+
+    def lock(value: str) -> Any:
+        return blocking_kv.election("report").campaign(value) if is_election else blocking_kv.lock("report")
+
+    def wait() -> None:
+        with lock("host-2"):
+            pass
+
+    with ThreadPoolExecutor() as threads, lock("host-1"):
+        waiter = threads.submit(wait)
+        block_until(lambda: "still waiting" in caplog.text)
+    waiter.result()
+    (record,) = [record for record in caplog.records if "still waiting" in record.getMessage()]
+    holder = "host-1" if is_election else f"{threading.current_thread().name} in process {os.getpid()} on "
+    assert "the lock 'report'" in record.getMessage()
+    assert f"held by '{holder}" in record.getMessage()
+    assert record.levelno == (logging.INFO if is_election else logging.WARNING)

@@ -76,7 +76,8 @@ async def test_errors_have_specific_class_and_name_their_key(kv: Client) -> None
             await txn.get("a")
             await txn.get("b")
             txn.put("c", "")
-            await kv.txn(success=[Put("b", "x")])
+            with kv.outside():
+                await kv.put("b", "x")
 
     with pytest.raises(kvstore.Conflict, match="key: b"):
         await cause_conflict()
@@ -137,7 +138,8 @@ async def test_write_that_bypasses_transaction_raises(kv: Client) -> None:
             with pytest.raises(RuntimeError, match="bypass the enclosing transaction"):
                 await asyncio.ensure_future(direct_write)
         async with kv.lock("lock"):
-            await kv.txn(success=[Put("meant", "")])
+            with kv.outside():
+                await kv.put("meant", "")
         return asyncio.create_task(write_after_commit())
 
     task = await kv.run_transaction(body)

@@ -11,8 +11,7 @@ from typing import Any
 import pytest
 
 import kvstore
-from kvstore import Add, Append, Client, Conflict, Delete, Put, Range, SyncClient, SyncTransaction, Transaction, Txn
-from kvstore.client.transactions.intents import RetryState
+from kvstore import Add, Client, Conflict, Delete, Put, SyncClient, SyncTransaction, Transaction
 from kvstore.protocol import model
 from tests.kvstore.client.slips import contents, elsewhere
 
@@ -23,6 +22,11 @@ KEYS = ("k/1", "k/3", "k/5")
 
 async def scan(kv: Client, **options: Any) -> list[kvstore.Record]:
     return [record async for record in kv.scan(prefix="k/", page_records=1, **options)]
+
+
+async def scan_outside(kv: Client) -> None:
+    with kv.outside():
+        await scan(kv)
 
 
 async def read_in_nested_transaction(kv: Client) -> None:
@@ -53,14 +57,14 @@ async def store(kv: Client) -> Client:
         pytest.param(read_in_nested_transaction, "13", id="nested"),
         pytest.param(lambda kv: scan(kv, level="local"), "", id="local"),
         pytest.param(lambda kv: kv.get_many(list(KEYS), revision=kv.revision), "", id="revision"),
-        pytest.param(lambda kv: kv.txn(success=[Range("k/", "k0")]), "", id="txn"),
+        pytest.param(scan_outside, "", id="outside"),
     ],
 )
 async def test_commit_validates_exactly_what_was_read(store: Client, read: Any, validated: str) -> None:
     for digit in "123456":
         key = f"k/{digit}"
         for change in (Put(key, "2"), Delete(key)) if key in KEYS else (Put(key, "2"),):
-            conflict = pytest.raises(Conflict, match=r'not read through `txn`.*level="local"')
+            conflict = pytest.raises(Conflict, match=r"kv\.outside")
             with conflict if digit in validated else nullcontext():
                 async with store.transaction() as txn:
                     await read(store)
@@ -92,120 +96,115 @@ async def test_read_only_transaction_sees_one_state(store: Client) -> None:
     assert await store.run_transaction(total) == 2
 
 
-async def test_read_only_transaction_needs_no_validation_if_its_reads_agree(store: Client) -> None:
+READS = {
+    "get": lambda kv: kv.get("k/3"),
+    "get_many": lambda kv: kv.get_many(["k/2", "k/3"]),
+    "one key": lambda kv: kv.range("k/3"),
+    "range": lambda kv: kv.range(prefix="k/"),
+    "limit": lambda kv: kv.range(prefix="k/", limit=3),
+    "keys": lambda kv: kv.range(prefix="k/", keys_only=True, reverse=True),
+    "count": lambda kv: kv.range(prefix="k/", count_only=True),
+    "sorted": lambda kv: kv.range(prefix="k/", limit=1, sort=kvstore.SortBy.VALUE, reverse=True),
+    "page": lambda kv: kv.page("k/", limit=2),
+    "scan": scan,
+    "reverse scan": lambda kv: scan(kv, reverse=True),
+}
+
+
+@pytest.mark.parametrize("read", READS)
+async def test_read_returns_the_snapshot(store: Client, read: str) -> None:
+    expected = await READS[read](store)
     async with store.transaction() as txn:
-        await txn.get("k/1")
-        await elsewhere(store.put("k/1", "2"))
-        await store.get_many(["k/3", "absent"])
-        await store.range("k/2", "k0")
+        await txn.get("other")
+        await elsewhere(store.txn(success=[Put("k/2", "9"), Delete("k/3")]))
+        assert await READS[read](store) == expected
     assert not txn.conflicted
 
 
-@pytest.mark.parametrize("read", [lambda kv: kv.get_many(["k/1", "k/2"]), scan], ids=["keys", "range"])
+@pytest.mark.parametrize("read", READS)
+async def test_first_read_fixes_the_snapshot(store: Client, read: str) -> None:
+    async with store.transaction() as txn:
+        await READS[read](store)
+        await elsewhere(store.put("other", ""))
+        assert await txn.get("other") is None
+
+
+@pytest.mark.parametrize("read", READS)
 @pytest.mark.parametrize(
-    "operations",
-    [
-        [Put("k/1", "2")],
-        [Add("k/2", 1)],
-        [Delete("k/1")],
-        [Delete("k/", end="k/4"), Delete("k/1", end="")],
-        [Txn((kvstore.absent("k/1"),), (), (Put("k/2", "2"), Append("k/", "2")))],
-    ],
+    "write", [lambda txn: txn.put("k/3", "2"), lambda txn: txn.add("k/3", 1), lambda txn: txn.delete("k/3")]
 )
-@pytest.mark.parametrize("rival", ["none", "put before", "delete before", "put after"])
-async def test_own_txn_is_no_conflict_but_hides_none(store: Client, read: Any, operations: Any, rival: str) -> None:
-    with nullcontext() if rival == "none" else pytest.raises(Conflict):
-        async with store.transaction() as txn:
-            await read(store)
-            if rival.endswith("before"):
-                await elsewhere(store.put("k/1", "9") if rival == "put before" else store.delete("k/1"))
-            await asyncio.gather(store.txn(success=operations), store.txn(success=operations))
-            if rival == "put after":
-                await elsewhere(store.put("k/1", "9"))
-            txn.put("result", "")
-    assert ("result" in await contents(store)) == (rival == "none")
+async def test_read_that_would_miss_a_write_raises(store: Client, read: str, write: Any) -> None:
+    async with store.transaction() as txn:
+        txn.put("other", "")
+        await READS[read](store)
+        write(txn)
+        with pytest.raises(RuntimeError, match=r"own write of k/3.*kv\.outside"):
+            await READS[read](store)
 
 
-@pytest.mark.parametrize("protection", ["lock", "condition"])
-async def test_update_that_protects_itself_is_not_repeated(kv: Client, protection: str) -> None:
-    async def increment(*, is_checked: bool) -> bool:
-        record = await kv.get("n", "0")
-        compare = [kvstore.unchanged("n", record.mod_revision)] if is_checked else []
-        return bool(await kv.txn(compare, [Put("n", str(int(record.value) + 1))]))
-
-    async def body(txn: Transaction) -> None:
-        if protection == "lock":
-            async with kv.lock("n"):
-                await increment(is_checked=False)
-        else:
-            while not await increment(is_checked=True):
-                pass
-        await everyone_has_written.wait()
-        txn.add("commits", 1)
-
-    everyone_has_written = asyncio.Barrier(4)
-    await asyncio.gather(*(kv.run_transaction(body, attempts=1) for _ in range(4)))
-    assert await contents(kv) == {"commits": "4", "n": "4"}
+async def test_read_that_would_miss_an_append_raises(kv: Client) -> None:
+    for _ in range(2):
+        await kv.append("log/", "old")
+    async with kv.transaction() as txn:
+        txn.append("log/", "new")
+        for reader in (kv, txn):
+            assert (await reader.range(prefix="log/", limit=1)).records[0].text == "old"
+            for options in ({}, {"limit": 3}, {"limit": 1, "reverse": True}):
+                with pytest.raises(RuntimeError, match=r"own append to log/.*kv\.outside"):
+                    await reader.range(prefix="log/", **options)
 
 
-async def test_compaction_of_the_history_that_validation_needs_causes_a_retry(store: Client) -> None:
+async def test_level_and_revision_are_ways_out(store: Client) -> None:
+    async with store.transaction() as txn:
+        txn.put("k/1", "2")
+        assert (await store.get("k/1", "", level="local")).text == "1"
+        assert (await store.get("k/1", "", revision=store.revision)).text == "1"
+
+
+@pytest.mark.parametrize("read", READS)
+async def test_compaction_of_the_snapshot_causes_a_retry(store: Client, read: str) -> None:
     attempts = []
 
     async def body(txn: Transaction) -> None:
         attempts.append(txn)
-        await scan(store)
-        written = await store.txn(success=[Put("k/2", "")])
+        await txn.get("other")
         if len(attempts) == 1:
-            await store.compact(written.revision)
-        txn.put("result", str(len(attempts)))
+            await store.compact((await elsewhere(store.put("other", ""))).revision)
+        await READS[read](store)
 
     await store.run_transaction(body)
-    assert (await contents(store))["result"] == "2"
+    assert len(attempts) == 2
 
 
-async def test_retry_takes_no_intent_on_what_the_body_writes_outside(kv: Client, monkeypatch: Any) -> None:
-    intents = []
-    release_intent = RetryState.release_intent
-
-    def record_intent(retries: RetryState, commit: Any = None) -> None:
-        intents.extend([retries._intent.reads] if retries._intent else [])
-        release_intent(retries, commit)
-
-    async def body(txn: Transaction) -> None:
-        await kv.get_many(["attempts", "price"])
-        await kv.txn(success=[Add("attempts", 1)])
-        if await kv.get("price", level="local") is None:
-            await elsewhere(kv.put("price", "5"))
-        txn.put("result", "")
-
-    monkeypatch.setattr(RetryState, "release_intent", record_intent)
-    await kv.run_transaction(body)
-    assert intents == [(b"price",)]
-
-
-@pytest.mark.parametrize("by_count", [False, True])
-async def test_write_after_a_read_that_missed_an_earlier_write_is_rejected(kv: Client, by_count: bool) -> None:
-    async def buy_last_ticket(txn: Transaction) -> None:
-        if by_count and (await kv.range(prefix="sold/")).count == 0:
-            txn.append("sold/", "")
-        if not by_count and await kv.get("sold") is None:
-            txn.add("sold", 1)
-
-    async def body(txn: Transaction) -> None:
-        await buy_last_ticket(txn)
-        await buy_last_ticket(txn)
-
-    with pytest.raises(RuntimeError, match="could not see its earlier writes"):
-        await kv.run_transaction(body)
-    assert await contents(kv) == {}
-
-
-async def test_body_can_update_what_it_scans_and_read_the_committed_value(store: Client) -> None:
+async def test_loop_can_write_behind_and_ahead_of_its_scan(store: Client) -> None:
     async with store.transaction() as txn:
         async for record in store.scan(prefix="k/", page_records=1):
-            txn.put(record.key, "2")
-        txn.put("before", (await store.get("k/1", "")).value)
-    assert await contents(store) == {"before": "1", **dict.fromkeys(KEYS, "2")}
+            txn.delete(record.key)
+            txn.put(record.key + b"0", "2")
+    assert await contents(store) == {f"{key}0": "2" for key in KEYS}
+
+
+async def test_scan_of_many_pages_needs_two_conditions(kv: Client) -> None:
+    await kv.put_many((f"k/{number}", "") for number in range(50))
+    for reverse in (False, True):
+        async with kv.transaction() as txn:
+            await scan(kv, reverse=reverse)
+            assert len(txn._snapshot.conditions()) == 2
+
+
+@pytest.mark.parametrize("read", ["counts", "jobs"])
+async def test_listing_of_a_queue_is_validated(kv: Client, read: str) -> None:
+    jobs = kv.queue("jobs", int)
+    await kv.put("other", "")
+
+    async def add_if_empty() -> None:
+        async with kv.transaction() as txn:
+            assert not (sum(await jobs.counts()) if read == "counts" else [job async for job in jobs.jobs()])
+            await elsewhere(jobs.put(1))
+            jobs.within(txn).put(2)
+
+    with pytest.raises(Conflict):
+        await add_if_empty()
 
 
 @pytest.mark.parametrize(
@@ -224,16 +223,16 @@ async def test_put_after_a_plain_read_drops_no_unknown_field(kv: Client, read: A
             users.within(txn).put(1, User("Ada L."))
 
 
-async def test_limits_name_plain_reads(store: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_limits_name_the_way_out(store: Client, monkeypatch: pytest.MonkeyPatch) -> None:
     async def write_after(read: Any) -> None:
         async with store.transaction() as txn:
             await read
             txn.put("result", "")
 
-    with pytest.raises(kvstore.Refused, match=r'plain reads.*level="local".*too_many_operations'):
+    with pytest.raises(kvstore.Refused, match=r"kv.outside.*too_many_operations"):
         await write_after(store.get_many([str(number) for number in range(model.TXN_OPERATIONS_MAX)]))
     monkeypatch.setattr(model, "SCANNED_MAX", 4)
-    with pytest.raises(kvstore.Refused, match=r'plain reads.*level="local".*range_too_large'):
+    with pytest.raises(kvstore.Refused, match=r"kv.outside.*range_too_large"):
         await write_after(scan(store))
 
 

@@ -1,184 +1,157 @@
-"""Tasks and threads that share one transaction."""
+"""Tasks and threads that share one transaction. They may read through it, but only its body may write."""
 
 from __future__ import annotations
 
 import asyncio
 import sys
 import threading
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from typing import Any
+from contextlib import suppress
+from contextvars import Context, copy_context
+from typing import Annotated, Any
 
 import pytest
+from fastapi import Depends, FastAPI
+from fastapi.testclient import TestClient
 
-from bench.rig.patience import PATIENCE_S, block_until
-from kvstore import Client, Put, SyncClient, SyncTransaction, Transaction
+from bench.rig.patience import PATIENCE_S
+from kvstore import Client, SyncClient, SyncTransaction, Transaction
 from tests.kvstore.client.slips import contents
 
-pytestmark = pytest.mark.integration
+REJECTED = r"only a transaction's body can write.*kv\.outside"
 
-START = {"ada": "100", "bob": "100"}
-
-
-async def read_directly(kv: Client, txn: Transaction) -> Any:
-    return [await txn.get("ada"), await txn.get("bob")]
-
-
-async def read_range(kv: Client, txn: Transaction) -> Any:
-    return (await txn.range("ada", "c")).records
-
-
-READS = {
-    "get": read_directly,
-    "get_many": lambda kv, txn: txn.get_many(list(START)),
-    "range": read_range,
-    "plain": lambda kv, txn: kv.get_many(list(START)),
-    "gather": lambda kv, txn: asyncio.gather(txn.get("ada"), txn.get("bob")),
-    "task": lambda kv, txn: asyncio.create_task(read_directly(kv, txn)),
+WRITES = {
+    "put": lambda txn: txn.put("a", "1"),
+    "add": lambda txn: txn.add("a", 1),
+    "append": lambda txn: txn.append("a", "1"),
+    "delete": lambda txn: txn.delete("a"),
 }
 
 
-@pytest.fixture
-async def store(kv: Client) -> Client:
-    await kv.txn(success=[Put(*item) for item in START.items()])
-    return kv
+@pytest.mark.parametrize("write", WRITES)
+@pytest.mark.parametrize("where", ["task", "task without context", "thread", "callback", "outside"])
+async def test_write_from_elsewhere_fails_the_transaction_even_if_it_is_caught(
+    kv: Client, write: str, where: str
+) -> None:
+    def try_write(txn: Transaction) -> None:
+        with pytest.raises(RuntimeError, match=REJECTED):
+            WRITES[write](txn)
 
+    async def try_in_task(txn: Transaction) -> None:
+        try_write(txn)
 
-@pytest.mark.parametrize("read", READS)
-@pytest.mark.parametrize("write", ["put", "add", "another key"])
-async def test_tasks_that_read_await_and_write_are_rejected(store: Client, read: str, write: str) -> None:
-    barrier = asyncio.Barrier(2)
-
-    async def pay(txn: Transaction, name: str) -> None:
-        ada, _ = await READS[read](store, txn)
-        await barrier.wait()
-        if write == "add":
-            txn.add("ada", -60)
-        else:
-            txn.put("ada" if write == "put" else name, str(int(ada.value) - 60))
-
-    with pytest.raises(RuntimeError, match="one after another"):
-        await store.run_transaction(
-            lambda txn: asyncio.gather(pay(txn, "ada"), pay(txn, "bob"), return_exceptions=True)
-        )
-    assert await contents(store) == START
-
-
-@pytest.mark.parametrize("read", READS)
-@pytest.mark.parametrize("is_body_first", [False, True])
-async def test_body_that_races_its_own_task_is_rejected(store: Client, read: str, is_body_first: bool) -> None:
-    barrier = asyncio.Barrier(2)
-
-    async def pay(txn: Transaction, is_first: bool) -> None:
-        ada, _ = await READS[read](store, txn)
-        await barrier.wait()
-        for _ in range(0 if is_first else 3):
+    async def body(txn: Transaction) -> None:
+        txn.put("b", "1")
+        if where == "thread":
+            await asyncio.to_thread(try_write, txn)
+        elif where == "callback":
+            asyncio.get_running_loop().call_soon(try_write, txn)
             await asyncio.sleep(0)
-        txn.put("ada", str(int(ada.value) - 60))
+        elif where == "outside":
+            with kv.outside():
+                try_write(txn)
+        else:
+            await asyncio.create_task(try_in_task(txn), context=None if where == "task" else Context())
 
-    async def body(txn: Transaction) -> None:
-        task = asyncio.create_task(pay(txn, not is_body_first))
-        await pay(txn, is_body_first)
-        await task
-
-    with pytest.raises(RuntimeError, match="one after another"):
-        await store.run_transaction(body)
-    assert await contents(store) == START
+    with pytest.raises(RuntimeError, match=REJECTED):
+        await kv.run_transaction(body)
+    assert await contents(kv) == {}
 
 
-@pytest.mark.parametrize("read", [name for name in READS if name != "plain"])
-@pytest.mark.parametrize("is_body_a_task", [False, True])
-async def test_helpers_can_write_one_after_another(store: Client, read: str, is_body_a_task: bool) -> None:
-    async def pay(txn: Transaction) -> None:
-        ada, _ = await READS[read](store, txn)
+async def test_gathered_helpers_cannot_book_one_place_twice(kv: Client) -> None:
+    async def book(txn: Transaction, own: str, other: str) -> None:
+        if await asyncio.wait_for(txn.get(other), PATIENCE_S) is None:
+            txn.put(own, "booked")
+
+    await kv.put("place", "")
+    with pytest.raises(RuntimeError, match=REJECTED):
+        await kv.run_transaction(lambda txn: asyncio.gather(book(txn, "ada", "bob"), book(txn, "bob", "ada")))
+    assert await contents(kv) == {"place": ""}
+
+
+async def test_body_can_write_while_its_tasks_read_or_are_cancelled(kv: Client) -> None:
+    await kv.put("a", "1")
+    async with kv.transaction() as txn:
+        txn.put("b", "2")
+        reads = [asyncio.create_task(txn.get(key)) for key in "abcd"]
         await asyncio.sleep(0)
-        txn.put("ada", str(int(ada.value) - 10))
-
-    async def body(txn: Transaction) -> None:
-        _, bob = await read_directly(store, txn)
-        await asyncio.wait_for(pay(txn), PATIENCE_S)
-        await pay(txn)
-        await asyncio.create_task(pay(txn))
-        await asyncio.create_task(pay(txn))
-        txn.put("bob", str(int(bob.value) + 40))
-
-    await store.run_transaction((lambda txn: asyncio.create_task(body(txn))) if is_body_a_task else body)
-    assert await contents(store) == {"ada": "60", "bob": "140"}
+        txn.put("e", "3")
+        reads[2].cancel()
+        assert [record.text for record in await asyncio.gather(*reads[:2])] == ["1", "2"]
+    await asyncio.wait(reads)
+    assert await contents(kv) == {"a": "1", "b": "2", "e": "3"}
 
 
-@pytest.mark.parametrize("read", READS)
-async def test_put_cannot_erase_a_concurrent_addition(store: Client, read: str) -> None:
-    barrier = asyncio.Barrier(2)
+@pytest.mark.parametrize("has_context", [False, True])
+@pytest.mark.parametrize("is_handler", [False, True])
+def test_threads_can_read_but_not_write(blocking_kv: SyncClient, has_context: bool, is_handler: bool) -> None:
+    errors = []
 
-    async def pay(txn: Transaction) -> None:
-        ada, _ = await READS[read](store, txn)
-        await barrier.wait()
-        await barrier.wait()
-        txn.put("ada", str(int(ada.value) - 10))
+    def body(txn: SyncTransaction, *_: object) -> None:
+        def in_thread(*call: Any) -> Any:
+            return threads.submit(*([copy_context().run] if has_context else []), *call)
 
-    async def deposit(txn: Transaction) -> None:
-        await barrier.wait()
-        txn.add("ada", 50)
-        await barrier.wait()
+        txn.put("a", "1")
+        assert in_thread(txn.get, "a").result().text == "1"
+        errors.append(in_thread(txn.put, "b", "1").exception())
+        errors.append(in_thread(lambda: txn.delete_range(prefix="c")).exception())
 
-    with pytest.raises(RuntimeError, match="one after another"):
-        await store.run_transaction(lambda txn: asyncio.gather(pay(txn), deposit(txn)))
+    with ThreadPoolExecutor(1) as threads:
+        if is_handler:
+            jobs = blocking_kv.queue("jobs", int, attempts_max=1)
+            jobs.put(1)
+            assert jobs.work_due(body).dead == 1
+        else:
+            with pytest.raises(RuntimeError, match=REJECTED):
+                blocking_kv.run_transaction(body)
+    assert [type(error) for error in errors] == [RuntimeError] * 2
+    assert blocking_kv.get("a") is None
 
 
-def test_additions_from_threads_all_count(blocking_kv: SyncClient) -> None:
+def test_threads_can_read_ranges_while_the_body_writes(blocking_kv: SyncClient) -> None:
+    has_finished = threading.Event()
+
+    def read() -> None:
+        while not has_finished.is_set():
+            txn.range(prefix="k/", limit=5)
+
     interval_s = sys.getswitchinterval()
     sys.setswitchinterval(1e-6)
     try:
-        with blocking_kv.transaction() as txn:
-            in_pool(*[lambda: [txn.add("n", 1) for _ in range(500)]] * 4)
+        with blocking_kv.transaction() as txn, ThreadPoolExecutor(1) as threads:
+            reader = threads.submit(read)
+            for number in range(3000):
+                txn.put(f"k/{number}", "")
+            has_finished.set()
+            reader.result()
     finally:
         sys.setswitchinterval(interval_s)
-    assert blocking_kv.get("n", "").text == "2000"
+    assert blocking_kv.range(prefix="k/", count_only=True).count == 3000
 
 
-def pay_blocking(txn: SyncTransaction, pause: Any = lambda: None) -> None:
-    balance = int(txn.get("ada", "100").value)
-    pause()
-    txn.put("ada", str(balance - 10))
+def test_same_thread_cannot_write_from_another_context(blocking_kv: SyncClient) -> None:
+    with pytest.raises(RuntimeError, match=REJECTED), blocking_kv.transaction() as txn, suppress(RuntimeError):
+        Context().run(txn.put, "a", "1")
 
 
-def in_pool(*calls: Any) -> None:
-    with ThreadPoolExecutor(len(calls)) as threads:
-        for call in calls:
-            threads.submit(call)
+@pytest.mark.integration
+def test_endpoint_cannot_write_to_the_transaction_of_a_def_dependency(blocking_kv: SyncClient) -> None:
+    """The endpoint's plain read is invisible to the transaction, even if FastAPI runs both in one thread."""
 
+    def transaction() -> Iterator[SyncTransaction]:
+        with blocking_kv.transaction() as txn:
+            yield txn
 
-def in_to_thread(*calls: Any) -> None:
-    async def main() -> None:
-        await asyncio.gather(*map(asyncio.to_thread, calls), return_exceptions=True)
+    def buy(txn: Any) -> None:
+        if left := int(blocking_kv.get("stock", "0").value):
+            txn.put("stock", str(left - 1))
+            txn.append("orders/", "")
 
-    asyncio.run(main())
-
-
-@pytest.mark.parametrize("run", [in_pool, in_to_thread])
-def test_threads_that_read_wait_and_write_are_rejected(blocking_kv: SyncClient, run: Any) -> None:
-    barrier = threading.Barrier(2, timeout=PATIENCE_S)
-    with pytest.raises(RuntimeError, match="one after another"), blocking_kv.transaction() as txn:
-        run(*[lambda: pay_blocking(txn, barrier.wait)] * 2)
-    assert blocking_kv.get("ada") is None
-
-
-@pytest.mark.parametrize("is_handler", [False, True])
-def test_threads_can_write_one_after_another(blocking_kv: SyncClient, is_handler: bool) -> None:
-    def body(txn: SyncTransaction, *_: object) -> None:
-        txn.get_many(["ada", "bob"])
-        with ThreadPoolExecutor(1) as first, ThreadPoolExecutor(1) as second:
-            first.submit(txn.get, "bob").result()
-            for threads in (first, second, first, second):
-                threads.submit(pay_blocking, txn).result()
-        in_to_thread(lambda: pay_blocking(txn))
-        in_to_thread(lambda: pay_blocking(txn))
-        txn.put("bob", "60")
-
-    if is_handler:
-        jobs = blocking_kv.queue("jobs", int, attempts_max=1)
-        jobs.put(1)
-        threading.Thread(target=jobs.work, args=[body], daemon=True).start()
-        block_until(lambda: not jobs.counts().due)
-    else:
-        blocking_kv.run_transaction(body)
-    assert [record and record.text for record in blocking_kv.get_many(["ada", "bob"])] == ["40", "60"]
+    buy.__annotations__["txn"] = Annotated[Any, Depends(transaction)]  # FastAPI cannot resolve local names
+    app = FastAPI()
+    app.post("/")(buy)
+    blocking_kv.put("stock", "1")
+    with TestClient(app) as client, pytest.raises(RuntimeError, match=REJECTED):
+        client.post("/")
+    assert not blocking_kv.range(prefix="orders/")

@@ -469,7 +469,7 @@ def test_collected_generator_holds_its_lock_until_its_block_ends(kv: SyncClient)
 def test_failed_with_does_not_release_another_block(kv: SyncClient) -> None:
     context = kv.lock("a")
     with context:
-        with pytest.raises(RuntimeError, match="already in use"), context:
+        with pytest.raises(RuntimeError, match="already holds"), context:
             pass
         assert is_held(kv, context)
 

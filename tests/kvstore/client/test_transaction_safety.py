@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import threading
 import tracemalloc
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
@@ -14,7 +13,7 @@ import pytest
 import kvstore
 from bench.rig.patience import PATIENCE_S, block_until
 from kvstore import Client, Put, Range, RangeResult, SyncClient, SyncTransaction, Transaction
-from kvstore.client.bridge import client_thread
+from tests.kvstore.client.slips import elsewhere
 from tests.kvstore.suites.client_suite import assert_rejected
 
 
@@ -36,7 +35,7 @@ async def test_gathered_first_reads_are_concurrent_and_share_a_snapshot(
             await has_deposited.wait()
         result = await read(request, timeout)
         if not has_deposited.is_set():
-            await kv.txn(success=[kvstore.Add("account/1", 10)])
+            await elsewhere(kv.add("account/1", 10))
             has_deposited.set()
             await has_read_key.wait()
         has_read_key.set()
@@ -58,55 +57,9 @@ async def test_gathered_helpers_cannot_spend_one_balance_repeatedly(kv: Client, 
         if (balance := await balances.within(txn).get("ada", 0)) >= 60:
             balances.within(txn).put("ada", balance - 60)
 
-    with pytest.raises(RuntimeError, match="reads was pending"):
+    with pytest.raises(RuntimeError, match="only a transaction's body"):
         await kv.run_transaction(lambda txn: asyncio.gather(*map(pay, [txn] * 3), return_exceptions=ignores_errors))
     assert await balances.get("ada") == 100
-
-
-def test_read_is_pending_until_its_thread_has_the_result(
-    blocking_kv: SyncClient, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    wait_for_result = client_thread._wait_for_result
-    barrier = threading.Barrier(2, timeout=PATIENCE_S)
-
-    def wake_late(queue: Any) -> object:
-        result = wait_for_result(queue)
-        if threading.current_thread().name.startswith("reader"):
-            barrier.wait()
-            barrier.wait()
-        return result
-
-    def body(txn: SyncTransaction) -> None:
-        with ThreadPoolExecutor(thread_name_prefix="reader") as threads:
-            threads.submit(blocking_kv.collection("balances").within(txn).get, "ada")
-            barrier.wait()
-            with suppress(RuntimeError):
-                txn.put("a", "1")
-            barrier.wait()
-
-    monkeypatch.setattr(client_thread, "_wait_for_result", wake_late)
-    with pytest.raises(RuntimeError, match="reads was pending"):
-        blocking_kv.run_transaction(body)
-    assert blocking_kv.get("a") is None
-
-
-async def test_commit_with_a_pending_read_writes_nothing(kv: Client) -> None:
-    helpers = []
-
-    async def transfer(txn: Transaction) -> None:
-        txn.add("source", -10)
-        await txn.get("target")
-        txn.add("target", 10)
-
-    async def body(txn: Transaction) -> None:
-        helpers.append(asyncio.create_task(transfer(txn)))
-        await asyncio.sleep(0)  # lets the helper start its read
-
-    with pytest.raises(RuntimeError, match="reads was pending"):
-        await kv.run_transaction(body)
-    with pytest.raises(ValueError, match="not open"):
-        await helpers[0]
-    assert await contents(kv) == {}
 
 
 async def test_helper_that_a_task_group_cancels_midway_writes_nothing(kv: Client) -> None:
@@ -124,7 +77,7 @@ async def test_helper_that_a_task_group_cancels_midway_writes_nothing(kv: Client
                 group.create_task(transfer(txn))
                 group.create_task(fail())
 
-    with pytest.raises(RuntimeError, match="cancelled"):
+    with pytest.raises(RuntimeError, match="only a transaction's body"):
         await kv.run_transaction(body)
     assert await contents(kv) == {}
 
@@ -143,24 +96,32 @@ async def test_deleting_a_key_keeps_the_bounds_of_an_earlier_add(kv: Client) -> 
     assert await contents(kv) == {b"wallet": b"500"}
 
 
-async def test_nested_block_can_read_but_not_write(kv: Client) -> None:
+async def test_nested_block_can_only_read(kv: Client) -> None:
     async def body(txn: Transaction) -> None:
-        async with kv.transaction(compare=[kvstore.absent("a")]) as nested:
+        txn.put("b", "1")
+        async with kv.transaction() as nested:
             assert await nested.get("a") is None
+            with pytest.raises(RuntimeError, match="own write of b"):
+                await nested.get("b")
         with pytest.raises(RuntimeError, match="enclosing transaction"):
             async with kv.transaction() as nested:
                 nested.put("a", "1")
+        with pytest.raises(RuntimeError, match="enclosing transaction"):
+            async with kv.transaction(compare=[kvstore.absent("a")]):
+                pass
 
     await kv.run_transaction(body)
-    assert await contents(kv) == {}
+    assert await contents(kv) == {b"b": b"1"}
 
 
 @pytest.mark.parametrize(("writes", "detail"), [(True, "enclosing transaction"), (False, "ConditionFailed")])
 def test_error_of_a_nested_block_fails_the_job(blocking_kv: SyncClient, writes: bool, detail: str) -> None:
     def handle(txn: SyncTransaction, job: object) -> None:
-        with blocking_kv.transaction() if writes else blocking_kv.transaction(compare=[kvstore.present("a")]) as nested:
-            if writes:
+        if writes:
+            with blocking_kv.transaction() as nested:
                 nested.add("a", 1)
+        with blocking_kv.outside(), blocking_kv.transaction(compare=[kvstore.present("a")]):
+            pass
         raise OSError("the job fails")
 
     jobs = blocking_kv.queue("jobs", int, attempts_max=1)
@@ -211,7 +172,7 @@ async def test_conflict_is_retried_while_the_conditions_hold(kv: Client, writes:
     async def body(txn: Transaction) -> str:
         record = await txn.get("a", "old")
         if record.text == "old":
-            await kv.txn(success=[Put("a", "new")])
+            await elsewhere(kv.put("a", "new"))
         if writes:
             txn.put("b", record.value)
         return record.text
@@ -285,8 +246,8 @@ async def test_oversized_request_is_rejected_before_it_is_copied(kv: Client) -> 
 async def test_slow_transaction_on_a_busy_key_is_told_the_real_limit(kv: Client) -> None:
     async def body(txn: Transaction) -> None:
         await txn.get("busy")
-        txn._first_read_at -= 2.5
-        await kv.txn(success=[kvstore.Add("busy", 1)])
+        txn._snapshot.first_read_at -= 2.5
+        await elsewhere(kv.add("busy", 1))
         txn.put("busy", "0")
 
     with pytest.raises(kvstore.Conflict, match="at most 2 seconds") as caught:

@@ -114,3 +114,9 @@ def test_limits_are_identical_inside_and_outside_transactions(operation: Any, co
         with pytest.raises(Refused) as caught:
             limits.check_mutation(request, 1)
         assert caught.value.code == code
+
+
+@pytest.mark.parametrize("request_", [model.RemoveAccess("Ada 🩷"), model.EndSecret("Ada 🩷", 1)])
+def test_name_that_pythons_quote_differently_never_reaches_the_log(request_: model.Mutation) -> None:
+    with pytest.raises(Refused, match="access_key_unknown"):
+        limits.check_mutation(request_, 0)

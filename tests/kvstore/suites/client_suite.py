@@ -441,7 +441,8 @@ class ClientSuite:
         await kv.put(prefix + b"b", b"1")
         async with kv.transaction() as txn:
             first = await txn.get(prefix + b"a")
-            await kv.txn(success=[Put(prefix + b"a", b"2"), Put(prefix + b"b", b"2")])
+            with kv.outside():
+                await kv.txn(success=[Put(prefix + b"a", b"2"), Put(prefix + b"b", b"2")])
             second = await txn.get(prefix + b"b")
             assert first is not None
             assert second is not None
@@ -495,7 +496,8 @@ class ClientSuite:
         await kv.put(prefix + b"a", b"1")
         async with assert_rejected("conflict"), kv.transaction() as txn:
             await txn.get(prefix + b"a")
-            await rival.put(prefix + b"a", b"2")
+            with kv.outside():
+                await rival.put(prefix + b"a", b"2")
             txn.put(prefix + b"a", b"3")
         assert txn.conflicted
         assert value_of(await kv.get(prefix + b"a")) == b"2"
@@ -505,18 +507,22 @@ class ClientSuite:
     ) -> None:
         async with assert_rejected("conflict"), kv.transaction() as txn:
             assert await txn.get(prefix + b"a") is None
-            await rival.put(prefix + b"a", b"")
+            with kv.outside():
+                await rival.put(prefix + b"a", b"")
             txn.put(prefix + b"b", b"")
         async with assert_rejected("conflict"), kv.transaction() as txn:
             assert await txn.get(prefix + b"a") is not None
-            await rival.delete(prefix + b"a")
+            with kv.outside():
+                await rival.delete(prefix + b"a")
             txn.put(prefix + b"b", b"")
         # Recreating the key with the same value is a conflict too.
         async with assert_rejected("conflict"), kv.transaction() as txn:
-            await rival.put(prefix + b"a", b"")
+            with kv.outside():
+                await rival.put(prefix + b"a", b"")
             await txn.get(prefix + b"a")
-            await rival.delete(prefix + b"a")
-            await rival.put(prefix + b"a", b"")
+            with kv.outside():
+                await rival.delete(prefix + b"a")
+                await rival.put(prefix + b"a", b"")
             txn.put(prefix + b"b", b"")
         assert await kv.get(prefix + b"b") is None
 
@@ -544,25 +550,30 @@ class ClientSuite:
         self, kv: Client, rival: Client, prefix: bytes
     ) -> None:
         for letter in b"abcd":
-            await rival.put(prefix + bytes([letter]), b"")
+            with kv.outside():
+                await rival.put(prefix + bytes([letter]), b"")
         async with kv.transaction() as txn:
             assert len((await txn.range(prefix=prefix, limit=2)).records) == 2
-            await rival.put(prefix + b"c", b"changed beyond what was read")
+            with kv.outside():
+                await rival.put(prefix + b"c", b"changed beyond what was read")
             txn.put(prefix + b"x", b"")
         async with assert_rejected("conflict"), kv.transaction() as txn:
             await txn.range(prefix=prefix, limit=2)
-            await rival.put(prefix + b"aa", b"inside")
+            with kv.outside():
+                await rival.put(prefix + b"aa", b"inside")
             txn.put(prefix + b"y", b"")
         async with assert_rejected("conflict"), kv.transaction() as txn:
             await txn.range(prefix=prefix, limit=2, reverse=True)
-            await rival.put(prefix + b"dd", b"inside")
+            with kv.outside():
+                await rival.put(prefix + b"dd", b"inside")
             txn.put(prefix + b"y", b"")
 
     async def test_blind_adds_never_conflict(self, kv: Client, rival: Client, prefix: bytes) -> None:
         async with kv.transaction() as txn:
             await txn.get(prefix + b"a")
             txn.add(prefix + b"n", 1)
-            await rival.add(prefix + b"n", 5)
+            with kv.outside():
+                await rival.add(prefix + b"n", 5)
         assert value_of(await kv.get(prefix + b"n")) == b"6"
         async with assert_rejected("out_of_range"), kv.transaction() as txn:
             txn.add(prefix + b"n", -7, min=0)
@@ -581,7 +592,8 @@ class ClientSuite:
         await kv.put(prefix + b"a", b"1")
         async with kv.transaction() as txn:
             await txn.get(prefix + b"a")
-            await rival.put(prefix + b"a", b"2")
+            with kv.outside():
+                await rival.put(prefix + b"a", b"2")
         assert txn.result is None
         async with kv.transaction():
             pass
@@ -615,7 +627,8 @@ class ClientSuite:
             attempts += 1
             key = prefix + b"%d" % attempts  # avoid the write intent on the previous attempt's key
             await txn.get(key)
-            await kv.txn(success=[Put(key, b"other")])
+            with kv.outside():
+                await kv.put(key, b"other")
             txn.put(key, b"mine")
 
         async with assert_rejected("conflict"):

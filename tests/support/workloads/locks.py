@@ -15,7 +15,7 @@ from collections.abc import Sequence
 from random import Random
 from typing import Any, cast
 
-from kvstore import Client, Compare, Put, Range, RangeResult, TxnResult, Unavailable
+from kvstore import Client, Compare, Lease, Put, Range, RangeResult, TxnResult, Unavailable
 from kvstore.client.coordination.lock import Lock, lock_prefix
 from kvstore.protocol.model import LeaseResult, Operation, Record, Result, SortBy
 from tests.support.checkers.history import History
@@ -79,12 +79,12 @@ class _LaggingClient:
 
 
 class _LeaseObserver:
-    """A client that records whether the lease of `lock` had already expired when its last transaction returned.
+    """A client that records whether the lock's `lease` had already expired when its last transaction returned.
 
     Reading `Lock.lost` after the acquisition would be too late, because a lease may expire just after the lock's check.
     """
 
-    lock: Lock
+    lease: Lease
     was_expired = False
 
     def __init__(self, kv: Client) -> None:
@@ -95,9 +95,14 @@ class _LeaseObserver:
 
     async def txn(self, **options: Any) -> TxnResult:
         result = await self._kv.txn(**options)
-        assert self.lock._lease is not None
-        self.was_expired = self.lock._lease.lost
+        self.was_expired = self.lease.lost
         return result
+
+
+class _ObservedLock(Lock):
+    async def _acquire(self, lease: Lease, lane: bytes) -> tuple[bytes, int]:
+        cast(_LeaseObserver, self._client).lease = lease
+        return await super()._acquire(lease, lane)
 
 
 class LockWorkload:
@@ -194,7 +199,7 @@ class LockWorkload:
         With `writes=-1`, write nothing and hold the lock until it is lost.
         """
         observer = _LeaseObserver(kv)
-        lock = observer.lock = Lock(cast(Client, observer), self._full_name(name), b"", ttl_s, wait_s, None)
+        lock = _ObservedLock(cast(Client, observer), self._full_name(name), b"", ttl_s, wait_s, None)
         entry = self.history.begin(worker, Acquire(name, ttl_s))
         if await try_call(entry, lock.__aenter__()) is None:
             return False

@@ -159,7 +159,7 @@ async def test_plain_lookup_that_misses_a_buffered_write_fails_the_transaction(k
             await transfers.within(txn).by("ref").get("unrelated")
             transfers.within(txn).put(12, Transfer("ada", None))
 
-    with pytest.raises(RuntimeError, match="plain read"):
+    with pytest.raises(RuntimeError, match="would miss"):
         await kv.run_transaction(body)
 
 
@@ -175,18 +175,8 @@ async def test_helpers_that_race_on_an_index_write_nothing(kv, transfers, is_pla
         have_read = asyncio.Barrier(2)
         await asyncio.gather(add_first(txn, 11, have_read), add_first(txn, 12, have_read))
 
-    with pytest.raises(RuntimeError, match="another had changed"):
+    with pytest.raises(RuntimeError, match="only a transaction's body"):
         await kv.run_transaction(body)
-
-
-async def test_own_immediate_write_does_not_invalidate_a_plain_lookup(kv, transfers):
-    async def body(txn):
-        await transfers.by("statement").page(prefix="ada")
-        await kv.txn(success=[transfers.append_op(Transfer("ada", day(1)))])
-        txn.put("done", "")
-
-    await kv.run_transaction(body, attempts=1)
-    assert len(await scanned(transfers.by("statement"), prefix="ada")) == 6
 
 
 async def test_lookups_read_no_more_as_the_transaction_grows(kv, transfers):
@@ -195,7 +185,7 @@ async def test_lookups_read_no_more_as_the_transaction_grows(kv, transfers):
         for number in range(100, 150):
             assert keys(await within.by("statement").range(prefix="bob", limit=1, reverse=True)) == [2]
             within.put(number, Transfer("bob", day(1)))
-        assert {seen.record_count for seen in txn._ranges} == {1}
+        assert set(txn._snapshot.ranges.values()) == {1}
         for key in (2, 4, 6, 8, 10, 149):
             within.delete(key)
         assert keys(await within.by("statement").range(prefix="bob", limit=2, reverse=True)) == [148, 147]

@@ -144,8 +144,9 @@ async def test_cancelling_conflicts_with_a_job_that_finishes_first(store: kvstor
     async def cancel_too_late() -> None:
         async with store.transaction() as txn:
             assert await queue.within(txn).cancel("a")
-            async with run_typed_worker(queue, record_value):
-                await wait_for_counts(queue, 0, 0, 0)
+            with store.outside():
+                async with run_typed_worker(queue, record_value):
+                    await wait_for_counts(queue, 0, 0, 0)
 
     await queue.put_if_absent("a", "old")
     with pytest.raises(kvstore.Conflict):
@@ -191,7 +192,8 @@ def test_blocking_client_supports_ids(tmp_path: Path) -> None:
             assert jobs.put_if_absent("b", "old", delay_s=3600)
             assert not jobs.put_if_absent("b", "duplicate")
             assert jobs.replace("b", "new")
-            assert queue.counts() == (0, 1, 0)
+            with kv.outside():
+                assert queue.counts() == (0, 1, 0)
         assert queue.counts() == (1, 0, 0)
         assert queue.cancel("b")
         assert list(kv.scan(prefix="_queue/")) == []

@@ -156,7 +156,7 @@ def test_closing_blocking_client_waits_for_running_jobs(tmp_path: Path) -> None:
     started = threading.Event()
 
     def handler(txn: SyncTransaction, job: TypedJob[int]) -> None:
-        with kv.watch(prefix="_queue/jobs/worker/owner/", puts=False) as releases:
+        with kv.outside(), kv.watch(prefix="_queue/jobs/worker/owner/", puts=False) as releases:
             started.set()
             next(releases)
         assert kv.get("the client") is None
@@ -175,7 +175,7 @@ PROGRAM = """
 import asyncio, os, signal, sys, kvstore
 
 def blocking(txn, job):
-    with kv.watch(prefix="_queue/a/worker/owner/", puts=False) as releases:
+    with kv.outside(), kv.watch(prefix="_queue/a/worker/owner/", puts=False) as releases:
         os.kill(os.getpid(), signal.SIGTERM)
         next(releases)
     txn.add("effects", 1)
@@ -393,7 +393,8 @@ async def test_slow_handler_fails_on_repeated_conflicts_without_taking_intent(
     async def handler(txn: Transaction, job: TypedJob[int]) -> None:
         attempts.append(job.attempt)
         await txn.get("busy")
-        await store.txn(success=[kvstore.Add("busy", 1)])
+        with store.outside():
+            await store.add("busy", 1)
         await asyncio.sleep(0.01)
 
     await queue.put(1)

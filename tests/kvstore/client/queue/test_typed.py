@@ -68,7 +68,8 @@ async def test_handler_writes_nothing_after_losing_job_or_partition(store: kvsto
     async def handler(txn: Transaction, job: TypedJob[int]) -> None:
         calls.append(job.value)
         txn.add("effects", 1)
-        await store.txn(success=[kvstore.Delete(f"q/{lost}", end=f"q/{lost}~")])
+        with store.outside():
+            await store.delete_prefix(f"q/{lost}")
 
     await queue.put(1)
     (record,) = (await store.range(prefix="q/job/")).records
@@ -201,9 +202,7 @@ async def test_failed_transaction_read_does_not_count_as_attempt(
 
 
 @pytest.mark.parametrize("earlier_write", [None, "put", "append", "cancel own job"])
-async def test_read_may_time_out_only_before_the_handler_writes(
-    store: kvstore.Client, earlier_write: str | None
-) -> None:
+async def test_read_that_times_out_does_not_fail_the_handler(store: kvstore.Client, earlier_write: str | None) -> None:
     queue = store.queue("jobs", int, attempts_max=1)
     await queue.put_if_absent("job", 1)
 
@@ -218,7 +217,5 @@ async def test_read_may_time_out_only_before_the_handler_writes(
         txn.put("result", "done")
 
     async with run_typed_worker(queue, handler):
-        await wait_for_counts(queue, 0, 0, 1 if earlier_write else 0)
-    assert await get_text(store, "result") == (None if earlier_write else "done")
-    async for letter in queue.dead_letters():
-        assert "pending or cancelled" in letter.detail
+        await wait_for_counts(queue, 0, 0, 0)
+    assert await get_text(store, "result") == "done"

@@ -144,7 +144,8 @@ def test_intent_timeout_error_includes_key(cluster: Cluster) -> None:
     async def conflicting_body(txn: Transaction) -> None:
         await txn.get("other")
         await txn.get(A)
-        await kv.txn(success=[Delete(A, end=B)])  # does not wait for an intent
+        with kv.outside():
+            await kv.txn(success=[Delete(A, end=B)])  # does not wait for an intent
         txn.put("other", "")  # the holder does not read this, but writes A
 
     kv = cluster.client(*NAMES)

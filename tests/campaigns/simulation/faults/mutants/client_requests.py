@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from kvstore.client.transactions.plain_reads import Seen
-from kvstore.client.transactions.transaction import Transaction
+from kvstore.client.transactions.snapshot import Snapshot
 from kvstore.client.transport.call import Call
 from kvstore.client.transport.frames import ClientProtocol
 from kvstore.client.transport.session import WriteCall
@@ -124,16 +123,16 @@ def log_time_jumps_after_a_pause(patches: Patches) -> None:
 @mutant("X10a")
 def skip_read_key_validation(patches: Patches) -> None:
     """A commit does not validate the keys that the transaction read."""
-    patches.rewrite(Transaction, "_try_commit", ("in self._point_reads.items()]", "in ()]"))
+    patches.rewrite(Snapshot, "conditions", ("in self.keys.copy().items()]", "in ()]"))
 
 
 @mutant("X10b")
 def allow_phantom_reads(patches: Patches) -> None:
     """A commit does not validate the number of records in the ranges that the transaction read."""
     patches.rewrite(
-        Seen,
+        Snapshot,
         "conditions",
-        ("Compare(self.start, Target.COUNT, Relation.EQUAL, self.record_count, self.end),", ""),
+        ("compares.append(Compare(start, Target.COUNT, Relation.EQUAL, count, end))", "pass"),
     )
 
 
