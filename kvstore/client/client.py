@@ -7,7 +7,6 @@ import os
 import random
 from collections.abc import (
     AsyncGenerator,
-    AsyncIterator,
     Awaitable,
     Callable,
     Generator,
@@ -54,6 +53,7 @@ from kvstore.client.pages import (
     cursor_after,
     narrow_bounds,
     page_bounds,
+    paged,
     read_pages,
     read_range,
 )
@@ -542,17 +542,12 @@ class Client(Traceable):
         response = await self._submitter.read(request, codec.ReadLevel.LINEARIZABLE, 0, timeout, Route.ANY)
         return expect(response, LeaseStatus)
 
-    async def leases(self, *, timeout: float | None = None) -> AsyncIterator[int]:
+    @paged
+    async def leases(self, *, timeout: float | None = None) -> AsyncGenerator[Sequence[int]]:
         """Iterate over the ids of all leases, in ascending order: `async for lease in kv.leases(): ...`.
 
         The client reads them in pages, and `timeout` applies to each page.
         """
-        async with aclosing(self._lease_pages(timeout=timeout)) as pages:
-            async for leases in pages:
-                for lease in leases:
-                    yield lease
-
-    async def _lease_pages(self, *, timeout: float | None = None) -> AsyncGenerator[Sequence[int]]:
         after = 0
         more = True
         while more:
@@ -769,6 +764,7 @@ class Client(Traceable):
         request = Range(start, end, limit, revision, bool(keys_only), bool(count_only), bool(reverse), SortBy(sort))
         return await read_range(await self._range_reader(level, revision, timeout, counts_ahead=bool(limit)), request)
 
+    @paged
     async def scan(
         self,
         start: Key | None = None,
@@ -782,7 +778,7 @@ class Client(Traceable):
         page_records: int = SCAN_PAGE_RECORDS,
         level: Level = "linearizable",
         timeout: float | None = None,
-    ) -> AsyncIterator[Record]:
+    ) -> AsyncGenerator[Sequence[Record]]:
         """Iterate over the records in a range, a prefix or the whole store, in key order.
 
             async for record in kv.scan(prefix=b"order/"):
@@ -794,37 +790,6 @@ class Client(Traceable):
 
         Raises `Refused` with the code `revision_compacted` if the scan takes longer than the store keeps old versions.
         """
-        pages = self._scan_pages(
-            start,
-            end,
-            prefix=prefix,
-            limit=limit,
-            revision=revision,
-            keys_only=keys_only,
-            reverse=reverse,
-            page_records=page_records,
-            level=level,
-            timeout=timeout,
-        )
-        async with aclosing(pages):
-            async for records in pages:
-                for record in records:
-                    yield record
-
-    async def _scan_pages(
-        self,
-        start: Key | None = None,
-        end: Key | None = None,
-        *,
-        prefix: Key | None = None,
-        limit: int = 0,
-        revision: int = 0,
-        keys_only: bool = False,
-        reverse: bool = False,
-        page_records: int = SCAN_PAGE_RECORDS,
-        level: Level = "linearizable",
-        timeout: float | None = None,
-    ) -> AsyncGenerator[Sequence[Record]]:
         start, end = resolve_range(start, end, prefix)
         if end is None:
             raise ValueError('this scan would read only one key: use `prefix=`, or pass an end ("" for no bound)')

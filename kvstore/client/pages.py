@@ -8,11 +8,14 @@ detects mistakes, such as a truncated cursor or one from a different listing.
 from __future__ import annotations
 
 import base64
+import functools
+import inspect
+import re
 import zlib
-from collections.abc import AsyncGenerator, Awaitable, Callable
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import aclosing
 from operator import attrgetter
-from typing import Generic, TypeVar
+from typing import Generic, ParamSpec, TypeVar
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -28,6 +31,7 @@ SCAN_PAGE_RECORDS = 1000
 
 ReadPage = Callable[[Range], Awaitable[RangeResult]]
 
+_P = ParamSpec("_P")
 _Item = TypeVar("_Item")
 _Request = TypeVar("_Request", Range, ReadIndex)
 _CHECKSUM_BYTES = 4
@@ -133,3 +137,24 @@ async def read_range(read_page: ReadPage, request: Range) -> RangeResult:
                     key=request.start,
                 )
     return RangeResult(revision, tuple(records), count if request.count_only else len(records))
+
+
+def paged(read: Callable[_P, AsyncGenerator[Sequence[_Item]]]) -> Callable[_P, AsyncIterator[_Item]]:
+    """Turn a method that yields pages into one that yields their items. The blocking client uses the original."""
+
+    @functools.wraps(read)
+    async def read_items(*args: _P.args, **kwargs: _P.kwargs) -> AsyncIterator[_Item]:
+        async with aclosing(read(*args, **kwargs)) as pages:
+            async for page in pages:
+                for item in page:
+                    yield item
+
+    return replace_return_type(read_items, r"AsyncGenerator\[Sequence(.*)\]", r"AsyncIterator\1")
+
+
+def replace_return_type(call: Callable[_P, _Item], pattern: str, new: str) -> Callable[_P, _Item]:
+    """Make `help` show a wrapper's return type instead of the wrapped method's."""
+    signature = inspect.signature(call)
+    annotation = re.sub(pattern, new, str(signature.return_annotation))
+    call.__signature__ = signature.replace(return_annotation=annotation)  # type: ignore[attr-defined]
+    return call

@@ -39,7 +39,6 @@ from kvstore.client.bridge.wrappers import (
     blocking_iterator,
     blocking_pages,
     delegate,
-    replace_return_type,
     wraps,
 )
 from kvstore.client.checks.arguments import (
@@ -65,11 +64,13 @@ from kvstore.client.coordination.lease import Lease
 from kvstore.client.coordination.lock import LOCK_TTL_S, Election, Lock
 from kvstore.client.coordination.watch import Watch
 from kvstore.client.index_building import UniqueIndexes
+from kvstore.client.pages import replace_return_type
 from kvstore.client.queue.jobs import ATTEMPTS_MAX, JOB_BACKOFF_MAX_S, JOB_BACKOFF_MIN_S
 from kvstore.client.queue.sigterm import handling_sigterm
 from kvstore.client.queue.threads import HandlerThreads
 from kvstore.client.queue.typed import (
     HANDLER_CONCURRENCY,
+    DeadLetter,
     QueueInTransaction,
     QueueLayout,
     TypedJob,
@@ -174,7 +175,7 @@ class SyncClient(Traceable):
     get_many = blocking(Client.get_many)
     page = blocking(Client.page)
     range = blocking(Client.range)
-    scan = blocking_pages(Client.scan, Client._scan_pages)
+    scan = blocking_pages(Client.scan)
     indexes = blocking(Client.indexes)
     drop_index = blocking(Client.drop_index)
     digest = blocking(Client.digest)
@@ -183,7 +184,7 @@ class SyncClient(Traceable):
     keep_lease = blocking(Client.keep_lease)
     revoke_lease = blocking(Client.revoke_lease)
     lease_status = blocking(Client.lease_status)
-    leases = blocking_pages(Client.leases, Client._lease_pages)
+    leases = blocking_pages(Client.leases)
     status = blocking(Client.status)
     member_add = blocking(Client.member_add)
     member_promote = blocking(Client.member_promote)
@@ -626,7 +627,14 @@ class SyncTypedQueue(Generic[T]):
 
     counts = blocking(TypedQueue[T].counts)
     jobs = blocking_iterator(TypedQueue[T].jobs)
-    dead_letters = blocking_iterator(TypedQueue[T].dead_letters)
+
+    def dead_letters(self) -> Iterator[DeadLetter[T]]:
+        """Yield the jobs that have failed permanently. See `TypedQueue.dead_letters`."""
+        thread = self._kv._thread()
+        thread.run(lambda: self._layout.move_respelled_jobs(thread.client))
+        for record in self._kv.scan(prefix=self._layout.queue.parked_prefix):
+            yield self._layout.decode_dead_letter(record)
+
     retry = blocking(TypedQueue[T].retry)
     drop = blocking(TypedQueue[T].drop)
 
@@ -753,7 +761,7 @@ class SyncLookup(Generic[T]):
     get = blocking(Lookup[T].get)
     get_item = blocking(Lookup[T].get_item)
     page = blocking(Lookup[T].page)
-    scan = blocking_pages(Lookup[T].scan, Lookup[T]._scan_pages)
+    scan = blocking_pages(Lookup[T].scan)
 
 
 class SyncTransactionLookup(SyncWrapper[TransactionLookup[T]]):

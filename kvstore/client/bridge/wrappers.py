@@ -5,11 +5,12 @@ from __future__ import annotations
 import functools
 import inspect
 import re
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator
 from contextlib import closing
 from typing import Any, Concatenate, Generic, ParamSpec, Protocol, TypeVar
 
 from kvstore.client.bridge.client_thread import ClientThread
+from kvstore.client.pages import replace_return_type
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -83,12 +84,9 @@ def blocking_iterator(
 
 def blocking_pages(
     method: Callable[Concatenate[Wrapped, P], AsyncIterator[T]],
-    read_pages: Callable[Concatenate[Wrapped, P], AsyncIterator[Sequence[T]]],
 ) -> Callable[Concatenate[SupportsUnwrap[Wrapped], P], Iterator[T]]:
-    """Return a blocking `method` that crosses threads once per page, because a crossing costs far more than an item.
-
-    `read_pages` takes the same arguments as `method`, and yields the same items in pages.
-    """
+    """Return a blocking form of a `paged` method. It crosses threads, which is slow, only once per page."""
+    read_pages = inspect.unwrap(method)
 
     @wraps(method)
     def call(self: SupportsUnwrap[Wrapped], /, *args: P.args, **kwargs: P.kwargs) -> Iterator[T]:
@@ -110,12 +108,4 @@ def delegate(method: Callable[Concatenate[Wrapped, P], T]) -> Callable[Concatena
     def call(self: SupportsUnwrap[Wrapped], /, *args: P.args, **kwargs: P.kwargs) -> T:
         return method(self._unwrap()[1], *args, **kwargs)
 
-    return call
-
-
-def replace_return_type(call: Callable[P, T], old: str, new: str) -> Callable[P, T]:
-    """Make `help` show the wrapper's return type instead of the wrapped method's."""
-    signature = inspect.signature(call)
-    annotation = str(signature.return_annotation).replace(old, new)
-    call.__signature__ = signature.replace(return_annotation=annotation)  # type: ignore[attr-defined]
     return call

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, AsyncIterator, Sequence
+from collections.abc import AsyncGenerator, Sequence
 from contextlib import aclosing
 from functools import partial
 from typing import Generic, Protocol, TypeVar
@@ -10,7 +10,7 @@ from typing import Generic, Protocol, TypeVar
 from kvstore.client.checks.arguments import Level, check_limit
 from kvstore.client.collections.index_reads import Fetch, encode_values, entry_of, read_in_transaction
 from kvstore.client.collections.layout import Item, Layout, as_tuple, whole_bound
-from kvstore.client.pages import PAGE_RECORDS, SCAN_PAGE_RECORDS, Page, cursor_after, page_bounds, read_pages
+from kvstore.client.pages import PAGE_RECORDS, SCAN_PAGE_RECORDS, Page, cursor_after, page_bounds, paged, read_pages
 from kvstore.client.transactions.transaction import Transaction
 from kvstore.protocol.indexes import NULL, StoredIndex
 from kvstore.protocol.model import RangeResult, ReadIndex, key_after, prefix_end
@@ -112,6 +112,7 @@ class Lookup(BaseLookup[T]):
             next_cursor = cursor_after(base, entry_of(self._index, page.records[-1]), request.reverse)
         return Page(tuple([Item(self._layout, record) for record in page.records]), next_cursor, page.revision)
 
+    @paged
     async def scan(
         self,
         *,
@@ -122,27 +123,8 @@ class Lookup(BaseLookup[T]):
         reverse: bool = False,
         level: Level = "linearizable",
         timeout: float | None = None,
-    ) -> AsyncIterator[Item[T]]:
-        """Iterate over a snapshot of up to `limit` items, or of all if it is 0."""
-        pages = self._scan_pages(
-            prefix=prefix, start=start, end=end, limit=limit, reverse=reverse, level=level, timeout=timeout
-        )
-        async with aclosing(pages):
-            async for items in pages:
-                for item in items:
-                    yield item
-
-    async def _scan_pages(
-        self,
-        *,
-        prefix: object = (),
-        start: object = None,
-        end: object = None,
-        limit: int = 0,
-        reverse: bool = False,
-        level: Level = "linearizable",
-        timeout: float | None = None,
     ) -> AsyncGenerator[Sequence[Item[T]]]:
+        """Iterate over a snapshot of up to `limit` items, or of all if it is 0."""
         check_limit(limit)
         request = self._request(prefix, start, end, bool(reverse), SCAN_PAGE_RECORDS)
         read_page = await self._client._index_reader(self._index, request, level, timeout)

@@ -127,9 +127,13 @@ class Transaction(AsyncOnlyContext):
         self._entries_lock = threading.RLock()  # other threads may read while the body writes
         self._lock_conditions: list[Compare] = []  # see `inner_locks.py`
         self._kept_locks: list[KeptLock] = []
-        self.result: TxnResult | None = None
+        self._result: TxnResult | None = None
+
+    @property
+    def result(self) -> TxnResult | None:
         """The commit response: one result per written key, in order of first write, followed by those of the appends.
         None before the commit, or if nothing was written."""
+        return self._result
 
     @property
     def revision(self) -> int | None:
@@ -371,7 +375,7 @@ class Transaction(AsyncOnlyContext):
                 await self._find_changed(compares, self._timeout) if self._find_changed else None,
             )
         if writes:
-            self.result = result
+            self._result = result
 
     def _explain_rejection(self, error: Refused) -> None:
         """Explain what counts towards a limit. For merged additions, raise the error of the one at fault."""

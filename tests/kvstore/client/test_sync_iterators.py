@@ -105,10 +105,5 @@ def test_watch_reads_more_than_one_window(kv: SyncClient) -> None:
         assert [event.revision for event in islice(watch, 5)] == revisions
 
 
-def test_paged_variants_have_the_same_parameters() -> None:
-    def parameters(method: Callable[..., object]) -> object:
-        return inspect.signature(method).parameters
-
-    assert parameters(Client._scan_pages) == parameters(Client.scan)
-    assert parameters(Client._lease_pages) == parameters(Client.leases)
-    assert parameters(SyncCollection.scan) == parameters(Collection.scan)
+def test_blocking_scan_of_a_collection_has_the_same_parameters() -> None:
+    assert inspect.signature(SyncCollection.scan).parameters == inspect.signature(Collection.scan).parameters

@@ -117,3 +117,9 @@ async def test_name_with_one_spelling_costs_no_extra_request(store: kvstore.Clie
     requests = record_requests(store)
     assert not await store.queue(("room", "Zoë \U0001f600"), int).drop("id")
     assert len(requests) == 1
+
+
+def test_blocking_client_finds_old_dead_letters(blocking_kv: kvstore.SyncClient) -> None:
+    thread = blocking_kv._thread()
+    thread.run(lambda: add_dead_letter(thread.client, OLD_PREFIXES[0], 2))
+    assert [letter.value for letter in blocking_kv.queue(NAME, int).dead_letters()] == [2]
