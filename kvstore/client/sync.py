@@ -18,6 +18,7 @@ import functools
 import inspect
 import threading
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Concatenate, Generic, ParamSpec, TypeVar, overload
 
@@ -164,7 +165,6 @@ class SyncClient(Traceable):
 
     # --- calls --------------------------------------------------------------------------------------------------------
 
-    outside = staticmethod(Client.outside)
     put = blocking(Client.put)
     delete = blocking(Client.delete)
     delete_prefix = blocking(Client.delete_prefix)
@@ -305,6 +305,11 @@ class SyncClient(Traceable):
         finally:
             if retries.has_intent:
                 thread.run_cleanup(release_intent)
+
+    @staticmethod
+    @wraps(Client.outside)
+    def outside() -> AbstractContextManager[None]:
+        return Client.outside()
 
     def lease(self, ttl_s: float, *, on_lost: Callable[[], object] | None = None) -> SyncContext[Lease]:
         """Return a lease for a `with` block. Its records are deleted when the block ends or the process dies.

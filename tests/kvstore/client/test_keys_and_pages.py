@@ -55,7 +55,8 @@ async def test_get_many_in_transaction_sees_own_writes_and_detects_conflicts(kv:
     txn = await kv.transaction().__aenter__()
     txn.put("a", "0")
     assert [record and record.text for record in await txn.get_many(["a", "b", "c", "b"])] == ["0", "1", None, "1"]
-    await kv.txn(success=[kvstore.Put("c", "2")])
+    with kv.outside():
+        await kv.put("c", "2")
     with pytest.raises(kvstore.Refused, match="changed"):
         await txn.__aexit__(None, None, None)
 

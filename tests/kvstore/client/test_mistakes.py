@@ -58,7 +58,7 @@ async def test_range_without_limit_is_never_truncated(kv: Client, monkeypatch: p
     assert (await kv.range(limit=3)).more
     with pytest.raises(Refused, match="result_too_large"):
         await kv.range(sort=kvstore.SortBy.VERSION)
-    monkeypatch.setattr("kvstore.client.client.model", type("Limits", (), {**vars(model), "SCANNED_MAX": 2}))
+    monkeypatch.setattr("kvstore.client.pages.model", type("Limits", (), {**vars(model), "SCANNED_MAX": 2}))
     with pytest.raises(Refused, match="range_too_large"):
         await kv.range()
 

@@ -32,7 +32,7 @@ class Call(NamedTuple):
     amount: int
 
 
-Program = list[list[Call]]  # the calls of each step are gathered
+Program = list[list[Call]]  # the body makes a step's only call itself, and gathers several
 
 
 @pytest.fixture
@@ -154,8 +154,11 @@ async def run_and_check(store: Store, program: Program) -> str:
     try:
         async with Transaction(store.send, store.send, None) as txn:
             for step in program:
+                if len(step) == 1:
+                    await run_and_record(step[0])
+                    continue
                 for error in await asyncio.gather(*map(run_and_record, step), return_exceptions=True):
-                    if error is not None and not isinstance(error, RuntimeError):  # ignoring a race must be harmless
+                    if error is not None and not isinstance(error, RuntimeError):  # ignoring it must be harmless
                         raise error
     except (Conflict, OutOfRange, RuntimeError) as error:
         return type(error).__name__

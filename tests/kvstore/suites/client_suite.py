@@ -531,9 +531,10 @@ class ClientSuite:
         await kv.txn(success=[Put(prefix + b"alice", b"on"), Put(prefix + b"bob", b"on")])
         async with assert_rejected("conflict"), kv.transaction() as first:
             await first.range(prefix=prefix)
-            async with rival.transaction() as second:
-                assert len([r for r in (await second.range(prefix=prefix)).records if r.value == b"on"]) == 2
-                second.put(prefix + b"bob", b"off")
+            with kv.outside():
+                async with rival.transaction() as second:
+                    assert len([r for r in (await second.range(prefix=prefix)).records if r.value == b"on"]) == 2
+                    second.put(prefix + b"bob", b"off")
             first.put(prefix + b"alice", b"off")
         assert [record.value for record in (await kv.range(prefix=prefix)).records] == [b"on", b"off"]
 
@@ -542,7 +543,8 @@ class ClientSuite:
         for change in (lambda: rival.put(prefix + b"order/2", b""), lambda: rival.delete(prefix + b"order/1")):
             async with assert_rejected("conflict"), kv.transaction() as txn:
                 orders = await txn.range(prefix=prefix + b"order/")
-                await change()
+                with kv.outside():
+                    await change()
                 txn.put(prefix + b"total", b"%d" % orders.count)
         assert await kv.get(prefix + b"total") is None
 
@@ -550,8 +552,7 @@ class ClientSuite:
         self, kv: Client, rival: Client, prefix: bytes
     ) -> None:
         for letter in b"abcd":
-            with kv.outside():
-                await rival.put(prefix + bytes([letter]), b"")
+            await rival.put(prefix + bytes([letter]), b"")
         async with kv.transaction() as txn:
             assert len((await txn.range(prefix=prefix, limit=2)).records) == 2
             with kv.outside():
