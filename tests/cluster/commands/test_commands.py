@@ -189,7 +189,7 @@ class LockProcess:
     async def has_command_exited(self) -> bool:
         try:
             state = Path(f"/proc/{self.command_pid}/stat").read_text().rpartition(")")[2].split()[0]
-        except FileNotFoundError:
+        except (FileNotFoundError, ProcessLookupError):  # the latter if it exits during the read
             return True
         return state == "Z"
 
