@@ -9,12 +9,15 @@ children do not. A task may outlive the block in which it started, and is then n
 from __future__ import annotations
 
 import os
+import sys
 import threading
 import weakref
 from asyncio import Task, _get_running_loop, current_task
 from collections.abc import Awaitable, Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 from contextvars import ContextVar
+from inspect import CO_ASYNC_GENERATOR, CO_GENERATOR
+from types import FrameType
 from typing import Any, TypeVar
 
 _T = TypeVar("_T")
@@ -23,11 +26,11 @@ Runner = Task[Any] | threading.Thread
 
 OUTSIDE_ADVICE = (
     "To work outside the transaction, put both the reads and the writes of that work in `with kv.outside():`, as in "
-    '`with kv.outside(): kv.add("attempts", 1)`'
+    '`with kv.outside(): kv.add("attempts", 1)` (awaited, with asyncio)'
 )
 _BYPASS = (
-    "this call would bypass the enclosing transaction, and take effect even if that fails or is retried: write with "
-    "`txn` or `.within(txn)`, and pass `txn` to other functions"
+    "this call would bypass the enclosing transaction, which could neither validate nor undo it: read and write with "
+    "`txn` or `.within(txn)`, pass `txn` to other functions, and give conditions to the outermost transaction"
 )
 
 _blocks: ContextVar[tuple[Block, ...]] = ContextVar("blocks", default=())
@@ -135,19 +138,38 @@ def check_can_build_operation(client: object) -> None:
     )
 
 
-@contextmanager
-def outside_blocks(kind: type = object) -> Iterator[None]:
-    """Run the enclosed calls, and any tasks that they start, outside all blocks, or those of one `kind` of owner."""
-    kept = tuple([block for block in _blocks.get() if not isinstance(block.owner(), kind)])
-    token = _blocks.set(kept)
-    try:
-        yield
-    finally:
-        entered = [block for block in _blocks.get() if block not in kept]  # an `ExitStack` can keep them open
+class Outside:
+    """Runs the enclosed calls, and any tasks that they start, outside all blocks, or those of one `kind` of owner."""
+
+    def __init__(self, kind: type = object) -> None:
+        self._kind = kind
+
+    def __enter__(self) -> None:
+        self._kept = tuple([block for block in _enclosing_blocks() if not isinstance(block.owner(), self._kind)])
+        if self._kept != _enclosing_blocks() and _is_generator(sys._getframe(1)):
+            raise RuntimeError(
+                "a generator cannot use `with kv.outside():`, because yielding there would take its consumer out of "
+                "the transaction too: move that block into a function that returns a list"
+            )
+        self._token = _blocks.set(self._kept)
+
+    def __exit__(self, *_: object) -> None:
+        entered = [block for block in _blocks.get() if block not in self._kept]  # an `ExitStack` can keep them open
         with suppress(ValueError):  # the garbage collector may close a coroutine in another context
-            _blocks.reset(token)
+            _blocks.reset(self._token)
             if entered:
                 _blocks.set((*_blocks.get(), *entered))
+
+
+def _is_generator(frame: FrameType) -> bool:
+    """Return whether `frame` runs a generator. For a `contextmanager`, look at the code that has entered it."""
+    while frame.f_back is not None:
+        is_generator = bool(frame.f_code.co_flags & (CO_GENERATOR | CO_ASYNC_GENERATOR))
+        driver = frame.f_back if is_generator else frame
+        if driver.f_globals.get("__name__") != "contextlib":
+            return is_generator
+        frame = frame.f_back
+    return False
 
 
 def current_runner() -> Runner:

@@ -19,7 +19,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Never, TypeVar, cast, overload
 
 from kvstore.client import bulk, index_building
-from kvstore.client.blocks import check_not_in_transaction, identify_clients, is_inside_block, outside_blocks
+from kvstore.client.blocks import Outside, check_not_in_transaction, identify_clients, is_inside_block
 from kvstore.client.checks.arguments import (
     Level,
     Pairs,
@@ -481,11 +481,9 @@ class Client(Traceable):
     async def _build_index(self, index: StoredIndex, timeout: float | None) -> None:
         await index_building.build(self._submitter, index, timeout)
 
-    async def _index_reader(
-        self, index: StoredIndex, request: model.ReadIndex, level: Level, timeout: float | None
-    ) -> index_reads.Fetch:
+    async def _index_reader(self, index: StoredIndex, level: Level, timeout: float | None) -> index_reads.Fetch:
         if is_inside_block() and (txn := await self._join(level, 0, timeout)):
-            return index_reads.page_reader(txn, index, request)
+            return partial(index_reads.read_page, txn, index)
         return partial(index_reads.fetch_built, self._submitter, index, self._page_reader(level, timeout), timeout)
 
     # --- leases -------------------------------------------------------------------------------------------------------
@@ -578,8 +576,8 @@ class Client(Traceable):
           indefinitely.
         - `on_lost`: called if the lock is lost before the end of the block.
 
-        A holder that was paused or disconnected may have lost its lock without noticing. The store then rejects this
-        client's writes in the block, which raise `ConditionFailed`. A `txn` whose `compare` includes `lock.held` takes
+        A holder that was paused or disconnected may have lost its lock without noticing. The store then rejects the
+        writes in the block, which raise `ConditionFailed`. A `txn` whose `compare` includes `lock.held` takes
         its `failure` branch instead. Other systems need the fencing token `lock.token`: see
         `kvstore docs store/consistency`.
 
@@ -980,8 +978,8 @@ class Client(Traceable):
 
         - A read joins the transaction, unless it has `level="local"` or a `revision`. It raises `RuntimeError` if it
           would miss one of the transaction's own writes.
-        - A write, `txn`, `run_transaction`, `watch`, `sizes` and a method such as `put_op` raise `RuntimeError`. So
-          does a nested `transaction` that writes or has conditions.
+        - A write, `txn`, `run_transaction`, `watch`, `sizes`, a worker and a method such as `put_op` raise
+          `RuntimeError`. So does a nested `transaction` that writes or has conditions.
 
         `compare` adds conditions to the commit. If one is false, nothing is written, and the block raises
         `ConditionFailed`. A transaction with conditions is validated even if it only reads, so it can raise `Conflict`
@@ -1051,9 +1049,10 @@ class Client(Traceable):
                 await kv.add("attempts", 1)
 
         Its writes take effect immediately, and again on every attempt. Put the reads that they depend on in the block
-        too, or the transaction conflicts with itself. Enclosing locks still apply.
+        too, or the transaction conflicts with itself. Enclosing locks still apply. In a generator, it raises
+        `RuntimeError`, because yielding would take the consumer outside as well.
         """
-        return outside_blocks(Transaction)
+        return Outside(Transaction)
 
     async def wait_for_others(self, attempt: int) -> None:
         """Back off after a conflict, before you retry your own `txn`. `run_transaction` does this for you.
@@ -1360,7 +1359,7 @@ class Client(Traceable):
         self, level: Level, revision: int, timeout: float | None, *, counts_ahead: bool = False
     ) -> ReadPage:
         txn = await self._join(level, revision, timeout) if is_inside_block() else None
-        return txn._page_reader() if txn else self._page_reader(level, timeout, counts_ahead)
+        return txn._read_page if txn else self._page_reader(level, timeout, counts_ahead)
 
     def _page_reader(
         self, level: Level, timeout: float | None, counts_ahead: bool = False

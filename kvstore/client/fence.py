@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from typing import Any, cast
 
-from kvstore.client.blocks import Block, enclosing, outside_blocks
+from kvstore.client.blocks import Block, Outside, enclosing
 from kvstore.protocol import limits
 from kvstore.protocol.errors import ConditionFailed, Refused
 from kvstore.protocol.keys import Key
@@ -23,7 +23,7 @@ class Fence:
 
     async def is_held(self, client: Any) -> bool:
         """Ask the store through the caller's `client`, because the lock's own may belong to another thread."""
-        with outside_blocks():
+        with Outside():
             return bool(await client.txn([self.held]))
 
 

@@ -14,7 +14,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import TypeVar
 
-from kvstore.client.blocks import check_not_in_transaction, identify_clients, is_inside_block, outside_blocks
+from kvstore.client.blocks import Outside, check_not_in_transaction, identify_clients, is_inside_block
 from kvstore.client.checks.arguments import validate_timeout
 from kvstore.client.checks.forks import register_for_forks
 from kvstore.client.denials import explain_denial
@@ -136,7 +136,7 @@ class Submitter:
             await identify_clients(self._client, timeout)
             check_not_in_transaction(self._client)
             if fences := required_fences(self._client, request):
-                with outside_blocks():
+                with Outside():
                     send = partial(self.write, timeout=timeout, on_submit=on_submit)
                     return await write_fenced(self._client, request, fences, send)
         if self.unique_indexes.declared and (indexes := self.unique_indexes.required_by(request)):

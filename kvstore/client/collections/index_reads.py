@@ -21,7 +21,7 @@ from kvstore.client.transactions.transaction import Transaction, missed_write_er
 from kvstore.protocol import indexes
 from kvstore.protocol.errors import Conflict, Refused
 from kvstore.protocol.indexes import StoredIndex
-from kvstore.protocol.model import INT64_MAX, Append, FieldKind, RangeResult, ReadIndex, Record, in_range
+from kvstore.protocol.model import INT64_MAX, Append, FieldKind, RangeResult, ReadIndex, Record
 
 Fetch = Callable[[ReadIndex], Awaitable[RangeResult]]
 
@@ -78,7 +78,7 @@ async def read_in_transaction(txn: Transaction, index: StoredIndex, request: Rea
     limit = limit or INT64_MAX
     records: list[Record] = []
     request = replace(request, limit=min(limit, request.limit))
-    pages = read_pages(page_reader(txn, index, request), request, 0, partial(entry_of, index), SCAN_PAGE_RECORDS)
+    pages = read_pages(partial(read_page, txn, index), request, 0, partial(entry_of, index), SCAN_PAGE_RECORDS)
     async with aclosing(pages):
         async for page in pages:
             records += [record for record in page.records if record.key not in txn._writes]
@@ -95,38 +95,34 @@ async def read_in_transaction(txn: Transaction, index: StoredIndex, request: Rea
     return records[:limit]
 
 
-def page_reader(txn: Transaction, index: StoredIndex, whole: ReadIndex) -> Fetch:
-    """Return a function that reads a page of `whole` from the snapshot. See `Transaction._page_reader`."""
+async def read_page(txn: Transaction, index: StoredIndex, request: ReadIndex) -> RangeResult:
+    """Like `Transaction._read_page`, for an index."""
     submitter = submitter_of(txn)
     snapshot = txn._snapshot
-    unseen = txn._outer._writes if txn._outer else {}
-    first_unseen = txn._outer._find_buffered(index, whole, 1) if txn._outer else []
+    if snapshot.revision == 0:  # an empty snapshot is not read from the store, but the commit needs the index
+        await build(submitter, index, txn._timeout)
     fetch = partial(snapshot.fetch, txn._read, timeout=txn._timeout)
-
-    async def read_page(request: ReadIndex) -> RangeResult:
-        if snapshot.revision == 0:  # an empty snapshot is not read from the store, but the commit needs the index
-            await build(submitter, index, txn._timeout)
-        try:
-            page = await fetch_built(submitter, index, fetch, txn._timeout, request)
-        except Refused as error:
-            if error.code != "index_missing":
-                raise
-            conflict = Conflict(
-                f"the index '{index.name}' was built after this transaction's first read, so nothing was written: "
-                "retry it, and call `build_indexes` when the program starts",
-                key=index.prefix,
-            )
-            snapshot.is_outdated = True
-            snapshot.errors.append(conflict)
-            raise conflict from None
-        start, end = part_read(request, entry_of(index, page.records[-1]) if page.more else None)
-        missed = [key for entry, key in first_unseen if in_range(entry, start, end)]
-        if missed := missed or [record.key for record in page.records if record.key in unseen]:
-            raise missed_write_error(unseen[missed[0]])
-        snapshot.add_range(start, end, page.count, page.records)
-        return page
-
-    return read_page
+    try:
+        page = await fetch_built(submitter, index, fetch, txn._timeout, request)
+    except Refused as error:
+        if error.code != "index_missing":
+            raise
+        conflict = Conflict(
+            f"the index '{index.name}' was built after this transaction's first read, so nothing was written: retry "
+            "it, and call `build_indexes` when the program starts",
+            key=index.prefix,
+        )
+        snapshot.is_outdated = True
+        snapshot.errors.append(conflict)
+        raise conflict from None
+    start, end = part_read(request, entry_of(index, page.records[-1]) if page.more else None)
+    if outer := txn._outer:
+        missed = [key for _, key in outer._find_buffered(index, replace(request, start=start, end=end), 1)]
+        missed += [record.key for record in page.records if record.key in outer._writes]
+        if missed:
+            raise missed_write_error(outer._writes[missed[0]])
+    snapshot.add_range(start, end, page.count, page.records)
+    return page
 
 
 def submitter_of(txn: Transaction) -> Submitter:

@@ -21,9 +21,7 @@ T = TypeVar("T")
 class IndexClient(Protocol):
     """The subset of `Client` that a lookup uses."""
 
-    async def _index_reader(
-        self, index: StoredIndex, request: ReadIndex, level: Level, timeout: float | None
-    ) -> Fetch: ...
+    async def _index_reader(self, index: StoredIndex, level: Level, timeout: float | None) -> Fetch: ...
 
 
 class BaseLookup(Generic[T]):
@@ -127,13 +125,13 @@ class Lookup(BaseLookup[T]):
         """Iterate over a snapshot of up to `limit` items, or of all if it is 0."""
         check_limit(limit)
         request = self._request(prefix, start, end, bool(reverse), SCAN_PAGE_RECORDS)
-        read_page = await self._client._index_reader(self._index, request, level, timeout)
+        read_page = await self._client._index_reader(self._index, level, timeout)
         async with aclosing(read_pages(read_page, request, limit, partial(entry_of, self._index))) as pages:
             async for page in pages:
                 yield [Item(self._layout, record) for record in page.records]
 
     async def _first_page(self, request: ReadIndex, level: Level, timeout: float | None) -> RangeResult:
-        read_page = await self._client._index_reader(self._index, request, level, timeout)
+        read_page = await self._client._index_reader(self._index, level, timeout)
         return await read_page(request)
 
 

@@ -22,7 +22,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from types import TracebackType
 from typing import Protocol
 
-from kvstore.client.blocks import outside_blocks
+from kvstore.client.blocks import Outside
 from kvstore.client.checks.arguments import TIMEOUT_MAX_S, check_callback, ttl_ms
 from kvstore.client.checks.async_with import AsyncOnlyContext
 from kvstore.protocol.errors import KvError, Refused, Unavailable
@@ -98,7 +98,7 @@ class Lease(AsyncOnlyContext):
         self._loop = asyncio.get_running_loop()
         result = await self._track_validity(self._client.grant_lease(self._ttl_s))
         self._id = result.lease
-        with outside_blocks():  # `on_lost` may start a task that records the loss
+        with Outside():  # `on_lost` may start a task that records the loss
             self._task = self._loop.create_task(self._keep_alive())
         return self
 

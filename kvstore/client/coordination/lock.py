@@ -40,7 +40,7 @@ from functools import partial
 from types import TracebackType
 from typing import Protocol, TypeVar, cast
 
-from kvstore.client.blocks import check_not_in_transaction, current_runner, enclosing, identify_clients, outside_blocks
+from kvstore.client.blocks import Outside, check_not_in_transaction, current_runner, enclosing, identify_clients
 from kvstore.client.checks.arguments import TIMEOUT_MAX_S, check_callback, ttl_ms, validate_wait
 from kvstore.client.checks.async_with import AsyncOnlyContext
 from kvstore.client.coordination.lease import Lease, LeaseClient
@@ -170,12 +170,12 @@ class Lock(AsyncOnlyContext):
         await identify_clients(self._client)
         await self._check_not_held_by_caller()
         txn = open_transaction(self._client)
-        if txn is not None:
+        if txn is not None and txn._client is self._client:
             txn._release_kept_locks()
         lease: Lease = Lease(self._client, self._ttl_s, lambda: self._on_lease_lost(lease))
         await lease.__aenter__()
         try:
-            with outside_blocks():
+            with Outside():
                 key, token = await self._acquire(lease, _PLAIN if txn is None else _IN_TRANSACTION)
         except GeneratorExit:
             lease._abandon()
@@ -205,7 +205,7 @@ class Lock(AsyncOnlyContext):
         inner, self._inner = self._inner, None
         self._lease = None  # last, because it admits the next thread
         if inner is not None and inner.guard_commit() and isinstance(error, Exception | None):
-            inner.release_later(lambda: self._release(lease, None))
+            await inner.release(lambda: self._release(lease, None))
         else:
             await self._release(lease, error)
 
@@ -271,7 +271,8 @@ class Lock(AsyncOnlyContext):
                 return
             holder = f"{head.value.decode(errors='replace')!r:.200} (lease {head.lease})"
         level = logging.WARNING if self._value is None else logging.INFO  # candidates in an election normally wait
-        _log.log(level, "still waiting for the lock %r after %g s; it is held by %s", self._name, LONG_WAIT_S, holder)
+        message = f"still waiting for the lock {self._name!r} after {LONG_WAIT_S:g} s; it is held by {holder}"
+        await asyncio.to_thread(_log.log, level, message)  # a log handler may write through this client
 
     async def _wait_for_turn(self, key: bytes, token: int, waiter: _Waiter) -> None:
         """Wait until no older key is left. Raises `Unavailable` (`lock_lost`, `lock_held`)."""

@@ -12,7 +12,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from enum import StrEnum
 from typing import Final
 
-from kvstore.client.blocks import outside_blocks
+from kvstore.client.blocks import Outside
 from kvstore.client.queue.jobs import Job, Queue
 from kvstore.client.queue.store import Store
 from kvstore.client.transactions.transaction import Transaction
@@ -193,7 +193,7 @@ class JobRun:
         async def run_and_delete_job(txn: Transaction) -> None:
             nonlocal call_count, elapsed_s
             if call_count:
-                with outside_blocks():
+                with Outside():
                     if not await store.txn(ownership):  # lost while waiting for this retry
                         raise JobLost(f"{self.job.kind} {self.job.subject}")
             call_count += 1

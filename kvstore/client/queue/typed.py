@@ -18,7 +18,7 @@ from typing import Final, Generic, Literal, NamedTuple, TypeVar, cast
 
 import msgspec
 
-from kvstore.client.blocks import check_can_build_operation, check_not_in_transaction, outside_blocks
+from kvstore.client.blocks import check_can_build_operation, check_not_in_transaction
 from kvstore.client.checks.arguments import check_awaited, check_callback, check_callback_result
 from kvstore.client.collections.values import ValueCodec
 from kvstore.client.queue.attempts import DELAY_MAX_S, AttemptOutcome, JobRun, Park
@@ -321,8 +321,7 @@ class TypedQueue(Generic[T]):
         """
         handlers = self._wrap_handler(handler)
         worker = _Worker(self._store, self._queue, handlers, at_once=at_once, lease_s=lease_s, stop_s=stop_s)
-        with outside_blocks(Transaction):  # each job has a transaction of its own
-            await self._run_worker(worker)
+        await self._run_worker(worker)
 
     async def work_due(
         self,
@@ -347,20 +346,20 @@ class TypedQueue(Generic[T]):
         handlers = self._wrap_handler(handler)
         worker = _SinglePassWorker(self._store, self._queue, handlers, at_once=at_once, lease_s=lease_s, stop_s=stop_s)
         outcomes = worker.outcomes = Counter()
-        with outside_blocks(Transaction):
-            await move_old_jobs(self._store, self._layout.old_prefixes, self._queue)
-            await worker.run()
-            return WorkCounts(
-                finished=outcomes[AttemptOutcome.FINISHED],
-                retried=outcomes[AttemptOutcome.RETRIED],
-                dead=outcomes[AttemptOutcome.PARKED],
-                remaining=(await self.counts()).due,
-            )
+        await move_old_jobs(self._store, self._layout.old_prefixes, self._queue)
+        await worker.run()
+        return WorkCounts(
+            finished=outcomes[AttemptOutcome.FINISHED],
+            retried=outcomes[AttemptOutcome.RETRIED],
+            dead=outcomes[AttemptOutcome.PARKED],
+            remaining=(await self.counts()).due,
+        )
 
     def _wrap_handler(
         self, handler: Callable[[Transaction, TypedJob[T]], Awaitable[object]]
     ) -> dict[str, Callable[[JobRun], Awaitable[None]]]:
         check_callback("handler", handler, awaited=True)
+        check_not_in_transaction(self._store, "a worker commits each job regardless of the enclosing transaction")
 
         async def handle(run: JobRun) -> None:
             async def body(txn: Transaction) -> None:

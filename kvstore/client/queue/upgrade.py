@@ -18,7 +18,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from kvstore.client.blocks import outside_blocks
+from kvstore.client.blocks import Outside
 from kvstore.client.queue.dispatch import RETRY_DELAY_S
 from kvstore.client.queue.jobs import Queue
 from kvstore.client.queue.store import Store
@@ -36,7 +36,7 @@ _PAGE_RECORDS: Final = 256  # the moves for one page share a log entry
 
 async def move_old_jobs(store: Store, old_prefixes: list[bytes], queue: Queue) -> None:
     """Move the jobs and dead letters into `queue`, from each of the old prefixes that the access key may read."""
-    with outside_blocks(Transaction):  # an enclosing transaction conflicts if it has read the earlier state
+    with Outside(Transaction):  # an enclosing transaction conflicts if it has read the earlier state
         for old_prefix in old_prefixes:
             await _move_prefix(store, old_prefix, queue)
 

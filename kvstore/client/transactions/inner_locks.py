@@ -5,7 +5,8 @@
             txn.put("report", await build_report())
 
 The lock is kept until the commit has been sent, and the commit tests it. To rule out deadlocks, it is released earlier
-if the body requests another lock, or runs on for more than `HOLD_S`. The transaction then conflicts unless:
+if the body requests another lock, or runs on for more than `HOLD_S`. Another client's lock is not kept, because
+that client may close, or run in another thread. The transaction then conflicts unless:
 
 - the lock was still held just before its release;
 - no later holder has written the keys that the block put or deleted;
@@ -18,11 +19,10 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from functools import partial
 from typing import Any
 
-from kvstore.client.blocks import outside_blocks
-from kvstore.client.transactions.transaction import KeptLock, Transaction
+from kvstore.client.blocks import Outside
+from kvstore.client.transactions.transaction import Transaction
 from kvstore.protocol.errors import AccessDenied, Unavailable
 from kvstore.protocol.model import Compare, Delete, Operation, Put, Range, unchanged
 
@@ -48,25 +48,27 @@ class InnerLock:
             return True
         return False
 
-    def release_later(self, release: Callable[[], Awaitable[None]]) -> None:
+    async def release(self, release_lock: Callable[[], Awaitable[None]]) -> None:
+        """Call `release_lock` when that is due, in the background if the lock is kept."""
         is_due = asyncio.Event()
+        is_kept = self._client is self._txn._client
         keys = [key for key, write in self._new_writes().items() if isinstance(write, (Put, Delete))]
 
         async def release_when_due() -> None:
             try:
                 with suppress(TimeoutError):
-                    async with asyncio.timeout(HOLD_S):
+                    async with asyncio.timeout(HOLD_S if is_kept else 0):
                         await is_due.wait()
                 if self._txn._state == "open":
-                    with suppress(Unavailable):  # `held` stays among the conditions, which fails the commit
+                    with suppress(Unavailable), Outside():  # `held` stays among the conditions, which fails the commit
                         await self._replace_condition([key for key in keys if not self._txn._snapshot.has_read(key)])
             finally:
-                await release()
+                await release_lock()
 
-        loop = asyncio.get_running_loop()  # another client's transaction may run in another thread
-        with outside_blocks():
-            released = asyncio.run_coroutine_threadsafe(release_when_due(), loop)
-        self._txn._kept_locks.append(KeptLock(self._client, partial(loop.call_soon_threadsafe, is_due.set), released))
+        if is_kept:
+            self._txn._kept_locks[asyncio.create_task(release_when_due())] = is_due
+        else:
+            await release_when_due()
 
     def _new_writes(self) -> dict[bytes, Operation]:
         writes = self._txn._writes.copy()

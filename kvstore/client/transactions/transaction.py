@@ -26,10 +26,9 @@ from __future__ import annotations
 import asyncio
 import threading
 from collections.abc import Awaitable, Callable, Iterable
-from concurrent.futures import Future
 from functools import reduce
 from types import TracebackType
-from typing import NamedTuple, Never, overload
+from typing import Never, overload
 
 from msgspec.structs import replace
 
@@ -44,7 +43,7 @@ from kvstore.client.checks.arguments import (
     resolve_range,
 )
 from kvstore.client.checks.async_with import AsyncOnlyContext
-from kvstore.client.pages import ReadPage, part_read, read_pages
+from kvstore.client.pages import part_read, read_pages
 from kvstore.client.transactions.buffered_entries import BufferedEntries
 from kvstore.client.transactions.snapshot import Read, Snapshot
 from kvstore.protocol.counter import apply_add, combine, rejected_sum
@@ -80,15 +79,7 @@ Commit = Callable[[Txn, "float | None"], Awaitable[TxnResult]]
 FindChanged = Callable[[list[Compare], "float | None"], Awaitable["bytes | None"]]
 
 _CONCURRENT_READS_MAX = 1024  # each has its own timeout, which must not run out while it is queued
-_READ_SET_ADVICE = "Every read in the body is validated, except in `with kv.outside():`"
-
-
-class KeptLock(NamedTuple):
-    """A lock that outlasts its block (`inner_locks.py`). Any thread may use this."""
-
-    client: object
-    start_release: Callable[[], object]
-    released: Future[None]
+_READ_SET_ADVICE = "The commit validates every read in the body that is not in `with kv.outside():`"
 
 
 class Transaction(AsyncOnlyContext):
@@ -126,7 +117,7 @@ class Transaction(AsyncOnlyContext):
         self._buffered_entries: dict[bytes, BufferedEntries] = {}  # for each index that was read
         self._entries_lock = threading.RLock()  # other threads may read while the body writes
         self._lock_conditions: list[Compare] = []  # see `inner_locks.py`
-        self._kept_locks: list[KeptLock] = []
+        self._kept_locks: dict[asyncio.Task[None], asyncio.Event] = {}  # each task releases one once its event is set
         self._result: TxnResult | None = None
 
     @property
@@ -206,7 +197,7 @@ class Transaction(AsyncOnlyContext):
         # Read extra records to make up for those hidden by the transaction's own deletes.
         fetch_limit = limit and limit + sum(isinstance(write, Delete) for write in self._writes.copy().values())
         request = Range(start, end, fetch_limit, keys_only=keys_only, reverse=reverse)
-        pages = [page async for page in read_pages(self._page_reader(), request, fetch_limit)]
+        pages = [page async for page in read_pages(self._read_page, request, fetch_limit)]
         base = [record for page in pages for record in page.records]
         more = pages[-1].more
         merged = self._merge_writes(base, *part_read(request, base[-1].key if more else None), keys_only, reverse)
@@ -327,13 +318,11 @@ class Transaction(AsyncOnlyContext):
         finally:
             if self._kept_locks and not isinstance(error, GeneratorExit):
                 self._release_kept_locks()
-                await clean_up(asyncio.wait([asyncio.wrap_future(lock.released) for lock in self._kept_locks]))
+                await clean_up(asyncio.gather(*self._kept_locks))
 
-    def _release_kept_locks(self, client: object = None) -> None:
-        """Start to release the locks of `client`, or all."""
-        for lock in self._kept_locks:
-            if client in (lock.client, None) and not lock.released.done():
-                lock.start_release()
+    def _release_kept_locks(self) -> None:
+        for is_due in self._kept_locks.values():
+            is_due.set()
 
     async def _check_replaced_adds(self) -> None:
         """Check the bounds of the additions that the store will not see, because a put or delete has replaced them."""
@@ -357,7 +346,7 @@ class Transaction(AsyncOnlyContext):
                     f"{TXN_OPERATIONS_MAX} in total: split the transaction",
                     code="too_many_operations",
                 )
-            self._release_kept_locks(self._client)  # its session sends them after the commit
+            self._release_kept_locks()  # their tasks run only after the commit has been sent
             result = await self._commit(Txn(tuple(compares), writes), self._timeout)
         except Refused as error:
             self._explain_rejection(error)
@@ -472,26 +461,17 @@ class Transaction(AsyncOnlyContext):
             snapshot.keys[key] = records[0] if records else None
         return snapshot.record(key)
 
-    def _page_reader(self) -> ReadPage:
-        """Return a function that reads a page from the snapshot, and adds it to the read set.
-
-        It raises if the page lacks what the outer transaction has written so far, so a loop may write ahead of a scan.
-        """
-        unseen = self._outer._writes.copy() if self._outer else {}
-
-        async def read_page(request: Range) -> RangeResult:
-            page = await self._snapshot.fetch(self._read, request, self._timeout)
-            is_partial = page.more and page.records and request.sort is SortBy.KEY
-            start, end = part_read(request, page.records[-1].key if is_partial else None)
-            count = len(page.records) if is_partial and not request.count_only else page.count
-            for key, write in unseen.items():
-                if in_range(key, start, end):
-                    raise missed_write_error(write)
-            has_values = not (request.keys_only or request.count_only)
-            self._snapshot.add_range(start, end, count, page.records if has_values else ())
-            return page
-
-        return read_page
+    async def _read_page(self, request: Range) -> RangeResult:
+        """Read a page from the snapshot, and add it to the read set. Raises if it misses an outer write."""
+        page = await self._snapshot.fetch(self._read, request, self._timeout)
+        is_partial = page.more and page.records and request.sort is SortBy.KEY
+        start, end = part_read(request, page.records[-1].key if is_partial else None)
+        for key, write in self._outer._writes.copy().items() if self._outer else ():
+            if in_range(key, start, end):
+                raise missed_write_error(write)
+        count = len(page.records) if is_partial and not request.count_only else page.count
+        self._snapshot.add_range(start, end, count, () if request.keys_only or request.count_only else page.records)
+        return page
 
     def _merge_writes(
         self, base: list[Record], start: bytes, end: bytes, keys_only: bool, reverse: bool

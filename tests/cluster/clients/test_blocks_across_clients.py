@@ -94,6 +94,7 @@ async def test_blocking_helpers_lock_guards_the_commit(kv: kvstore.Client, helpe
             txn.put("report", "")
             if is_lost and len(attempts) == 1:
                 await elsewhere(kv.delete(lock.key))
+        assert not await kv.range(prefix="_lock/", level="local", revision=helper.revision)  # the helper may close now
 
     await kv.run_transaction(body)
     assert len(attempts) == 1 + is_lost

@@ -6,6 +6,7 @@ import asyncio
 import logging
 import os
 import threading
+from collections.abc import AsyncIterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AsyncExitStack
 from contextvars import copy_context
@@ -309,6 +310,15 @@ async def test_lock_that_outlasts_outside_still_fences(kv: Client) -> None:
         await lose(kv, lock)
         with pytest.raises(ConditionFailed):
             await kv.put("stale", "")
+
+
+async def test_generator_can_take_a_lock_inside_a_transaction(kv: Client) -> None:
+    async def tokens() -> AsyncIterator[int]:
+        async with AsyncExitStack() as stack:
+            yield (await stack.enter_async_context(kv.lock("a"))).token
+
+    async with kv.transaction():
+        assert [token async for token in tokens()] == [1]
 
 
 def test_threads_that_share_a_lock_object_take_turns(blocking_kv: SyncClient) -> None:

@@ -176,12 +176,21 @@ async def test_compaction_of_the_snapshot_causes_a_retry(store: Client, read: st
     assert len(attempts) == 2
 
 
-async def test_loop_can_write_behind_and_ahead_of_its_scan(store: Client) -> None:
+async def test_loop_can_update_what_it_scans(store: Client) -> None:
     async with store.transaction() as txn:
         async for record in store.scan(prefix="k/", page_records=1):
-            txn.delete(record.key)
-            txn.put(record.key + b"0", "2")
-    assert await contents(store) == {f"{key}0": "2" for key in KEYS}
+            txn.put(record.key, "2")
+    assert await contents(store) == dict.fromkeys(KEYS, "2")
+
+
+@pytest.mark.parametrize("key", ["k/4", "k/5"])
+async def test_later_page_of_a_scan_raises_if_it_would_miss_a_write(store: Client, key: str) -> None:
+    async with store.transaction() as txn:
+        records = store.scan(prefix="k/", page_records=2)
+        await anext(records)
+        txn.put(key, "2")
+        with pytest.raises(RuntimeError, match=f"own write of {key}"):
+            _ = [record async for record in records]
 
 
 async def test_scan_of_many_pages_needs_two_conditions(kv: Client) -> None:

@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 import logging
 import shutil
+from collections.abc import AsyncIterator, Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
@@ -90,13 +92,13 @@ async def test_plain_lookup_raises_only_if_it_would_miss_a_write(kv: Client) -> 
                 await by_reference.get(reference)
 
 
-async def test_loop_can_move_records_ahead_of_its_lookup(kv: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_loop_can_move_records_out_of_its_lookup(kv: Client, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("kvstore.client.collections.lookups.SCAN_PAGE_RECORDS", 1)
     transfers = kv.collection("transfers", Transfer, indexes={"statement": Index("account")})
     await transfers.build_indexes()
     await transfers.put_many({number: Transfer("ada") for number in range(5)})
     async with kv.transaction() as txn:
-        async for item in transfers.by("statement").scan():
+        async for item in transfers.by("statement").scan(prefix="ada"):
             transfers.within(txn).put(item.key, replace(item.value, account="bob"))
     assert [item.value.account async for item in transfers.scan()] == ["bob"] * 5
 
@@ -134,6 +136,7 @@ ONLY_OUTSIDE = {
     "job's put_op": lambda kv: kv.queue("jobs", int).put_op(1),
     "txn that reads": lambda kv: kv.txn(success=[kvstore.Range("a")]),
     "put_many": lambda kv: kv.put_many({"a": "1"}),
+    "work_due": lambda kv: kv.queue("idle", int).work_due(lambda txn, job: None),
     "sizes": lambda kv: kv.sizes(),
     "watch": lambda kv: kv.watch("a").close(),
 }
@@ -159,6 +162,32 @@ def test_blocking_call_works_only_outside(blocking_kv: SyncClient, call: str) ->
             ONLY_OUTSIDE[call](blocking_kv)
         with blocking_kv.outside():
             ONLY_OUTSIDE[call](blocking_kv)
+
+
+async def test_generator_cannot_take_the_body_outside(kv: Client) -> None:
+    @contextmanager
+    def aside() -> Iterator[None]:
+        with kv.outside():
+            yield
+
+    def numbers(outside: Any) -> Iterator[int]:
+        with outside():
+            yield 1
+
+    async def records() -> AsyncIterator[kvstore.Record]:
+        with kv.outside():
+            async for record in kv.scan():
+                yield record
+
+    assert list(numbers(kv.outside)) == [1]
+    async with kv.transaction():
+        for outside in (kv.outside, aside):
+            with pytest.raises(RuntimeError, match="a generator cannot"):
+                next(numbers(outside))
+        with pytest.raises(RuntimeError, match="a generator cannot"):
+            await anext(records())
+        with aside():
+            await kv.put("a", "")
 
 
 async def test_observing_an_election_works_only_outside(kv: Client) -> None:

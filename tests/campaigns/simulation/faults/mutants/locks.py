@@ -37,4 +37,4 @@ def waiter_misses_lock_release(patches: Patches) -> None:
 @mutant("X16e")
 def fence_accepts_deleted_lock(patches: Patches) -> None:
     """A fenced transaction succeeds even after the lock's key has been deleted."""
-    patches.rewrite(Lock, "__aenter__", ("Relation.EQUAL, self.token", "Relation.LESS, self.token + 1"))
+    patches.rewrite(Lock, "__aenter__", ("Relation.EQUAL, token", "Relation.LESS, token + 1"))
