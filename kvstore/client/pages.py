@@ -97,10 +97,13 @@ async def read_pages(
         remaining -= len(page.records)
         if not page.more or remaining <= 0:
             return
-        last = key_of(page.records[-1])
-        request = replace(request, end=last) if request.reverse else replace(request, start=key_after(last))
-        page_records = max(request.limit, min(2 * request.limit, page_records_max))
-        request = replace(request, limit=page_records, revision=request.revision or page.revision)
+        request = _rest_of(request, page, key_of(page.records[-1]))
+        request = replace(request, limit=max(request.limit, min(2 * request.limit, page_records_max)))
+
+
+def _rest_of(request: _Request, page: RangeResult, last: bytes) -> _Request:
+    request = replace(request, revision=request.revision or page.revision)
+    return replace(request, end=last) if request.reverse else replace(request, start=key_after(last))
 
 
 def part_read(request: Range | ReadIndex, last: bytes | None) -> tuple[bytes, bytes]:
@@ -113,22 +116,20 @@ def part_read(request: Range | ReadIndex, last: bytes | None) -> tuple[bytes, by
 
 async def read_range(read_page: ReadPage, request: Range) -> RangeResult:
     """Return the result of `Client.range`. A count, or a range without a limit, may take several pages."""
-    records: list[Record] = []
-    count = 0
-    size_bytes = 0
-    revision = 0
-    async with aclosing(read_pages(read_page, request)) as pages:
+    first = await read_page(request)
+    if not first.more or (request.limit and not request.count_only):
+        return first
+    if request.sort is not SortBy.KEY and not request.count_only:
+        raise Refused("a sorted range returns at most 1 MiB: pass a limit", code="result_too_large")
+    pages = read_pages(read_page, _rest_of(request, first, first.records[-1].key))
+    if request.count_only:
+        return RangeResult(first.revision, (), first.count + sum([page.count async for page in pages]))
+    records = list(first.records)
+    size_bytes = _size_bytes(first)
+    async with aclosing(pages):
         async for page in pages:
-            if not revision and (not page.more or (request.limit and not request.count_only)):
-                return page
-            revision = revision or page.revision
-            count += page.count
-            if request.count_only:
-                continue
-            if request.sort is not SortBy.KEY:
-                raise Refused("a sorted range returns at most 1 MiB: pass a limit", code="result_too_large")
             records += page.records
-            size_bytes += sum([len(record.key) + len(record.value) for record in page.records])
+            size_bytes += _size_bytes(page)
             if len(records) > model.SCANNED_MAX or size_bytes > model.SCANNED_BYTES_MAX:
                 raise Refused(
                     f"this range contains more than {model.SCANNED_MAX} records or {model.SCANNED_BYTES_MAX} bytes: "
@@ -136,7 +137,11 @@ async def read_range(read_page: ReadPage, request: Range) -> RangeResult:
                     code="range_too_large",
                     key=request.start,
                 )
-    return RangeResult(revision, tuple(records), count if request.count_only else len(records))
+    return RangeResult(first.revision, tuple(records), len(records))
+
+
+def _size_bytes(page: RangeResult) -> int:
+    return sum([len(record.key) + len(record.value) for record in page.records])
 
 
 def paged(read: Callable[_P, AsyncGenerator[Sequence[_Item]]]) -> Callable[_P, AsyncIterator[_Item]]:
