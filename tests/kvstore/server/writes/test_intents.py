@@ -9,7 +9,7 @@ from random import Random
 
 import pytest
 
-from kvstore import Add, Client, Conflict, Delete, Transaction
+from kvstore import Client, Conflict, Delete, Transaction
 from kvstore.client.transactions.intents import HOLD_TIMEOUT_MIN_S, WriteIntent, _send
 from kvstore.protocol.codec import encode_request
 from kvstore.protocol.intents import IntentBegin, IntentEnd
@@ -65,7 +65,8 @@ async def transfer(
 async def hang_holding_intent(kv: Client, other: Client, has_intent: asyncio.Event) -> None:
     async def before_commit(attempt: int) -> None:
         if attempt == 1:
-            await other.txn(success=[Add(A, 0)])
+            with kv.outside():
+                await other.add(A, 0)
         else:
             has_intent.set()
             await asyncio.sleep(3600)
