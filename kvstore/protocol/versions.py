@@ -17,8 +17,8 @@ A rolling upgrade works as follows:
 
 Members can therefore be upgraded one at a time, in any order, and rolled back as long as one old member remains.
 
-To add a request type, increment `VERSION` and list the type in `SINCE`, for example `{model.Rename: 17}`. To change the
-behaviour of `apply`, increment `VERSION` and keep the old behaviour for entries with `entry.version < 17`. This
+To add a request type, increment `VERSION` and list the type in `SINCE`, for example `{model.Rename: 18}`. To change the
+behaviour of `apply`, increment `VERSION` and keep the old behaviour for entries with `entry.version < 18`. This
 includes rewording its error messages, because responses are stored in sessions and covered by the checksum.
 """
 
@@ -30,7 +30,7 @@ from kvstore.protocol import model
 from kvstore.protocol.errors import StartupError, Unavailable
 from kvstore.protocol.indexes import ENTRIES
 
-VERSION = 16
+VERSION = 17
 OLDEST = 13
 """The oldest version of stored states and log entries. 3.6.0 writes the first entries of every cluster with it."""
 OLDEST_PEER = 16
