@@ -34,8 +34,8 @@ _CLIENT: Final = {
     "Queues": "TypedQueue SyncTypedQueue TypedJob JobStatus DeadLetter JobCounts WorkCounts Again Park",
     "Results": "AddResult AppendResult DeleteResult Page PutResult RangeResult Record TxnResult",
     "Errors": """KvError Refused Conflict ConditionFailed OutOfRange NotANumber RecordExists RecordMismatch
-        NotUnique LeaseNotFound AccessDenied QuotaExceeded RevisionCompacted Unavailable LockHeld OutcomeUnknown
-        StartupError InternalError""",
+        NotUnique KeyReused LeaseNotFound AccessDenied QuotaExceeded RevisionCompacted Unavailable LockHeld
+        OutcomeUnknown StartupError InternalError""",
 }
 _RETURNED_OBJECTS: Final = """TransactionCollection TransactionLookup QueueInTransaction LeaseResult LeaseStatus
     BackupResult CompactResult DigestResult DoneResult NodeStatus PeerStatus Member NodeReport NodeEvent SlowRequest

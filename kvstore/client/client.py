@@ -16,7 +16,7 @@ from collections.abc import (
 )
 from contextlib import AbstractContextManager, aclosing, suppress
 from functools import partial
-from typing import TYPE_CHECKING, Any, Never, TypeVar, cast, overload
+from typing import TYPE_CHECKING, Any, Never, TypeVar, TypeVarTuple, cast, overload
 
 from kvstore.client import bulk, index_building
 from kvstore.client.blocks import Outside, check_not_in_transaction, identify_clients, is_inside_block
@@ -62,6 +62,7 @@ from kvstore.client.sizes import RECORDS_MAX, count_sizes
 from kvstore.client.submitter import OnSubmit, Submitter, expect
 from kvstore.client.tracing import Traceable, Tracing
 from kvstore.client.transactions.intents import RetryState, find_changed_key
+from kvstore.client.transactions.once import ONCE_TTL_S, Once
 from kvstore.client.transactions.transaction import Transaction, open_transaction
 from kvstore.client.transport.call import Call
 from kvstore.client.transport.cluster_pin import ClusterPin, create_pin
@@ -149,6 +150,7 @@ _COMPACT_RETRY_DELAY_S = 0.1  # a continuous backup polls five times a second
 _KEYS_PER_REQUEST = 256  # fits in one request even at the maximum key length
 
 _T = TypeVar("_T")
+_Arguments = TypeVarTuple("_Arguments")
 
 
 class Client(Traceable):
@@ -993,24 +995,36 @@ class Client(Traceable):
 
     async def run_transaction(
         self,
-        body: Callable[[Transaction], Awaitable[_T]],
-        *,
+        body: Callable[[Transaction, *_Arguments], Awaitable[_T]],
+        *arguments: *_Arguments,
+        once: Key | None = None,
+        once_ttl: float = ONCE_TTL_S,
         compare: Sequence[Compare] = (),
         attempts: int = TRANSACTION_ATTEMPTS,
         timeout: float | None = None,
     ) -> _T:
-        """Run `body(txn)` as a transaction, and return its result. Retry it after a conflict.
+        """Run `body(txn, *arguments)` as a transaction, and return its result. Retry it after a conflict.
 
-            async def order(txn):
-                cart = await txn.get(b"cart/1")
+            async def order(txn, user: int) -> bool:
+                cart = await txn.get(("cart", user))
                 if cart is not None:
-                    txn.delete(b"cart/1")
-                    txn.put(b"order/1", cart.value)
+                    txn.delete(("cart", user))
+                    txn.put(("order", user), cart.value)
+                return cart is not None
 
-            await kv.run_transaction(order)
+            await kv.run_transaction(order, 1, once=(1, "request-17"))
 
         `body` may run several times, up to `attempts`, so it must have no side effects outside `txn`. If it raises an
         exception, nothing is written. See `transaction` for the calls that it makes on this client.
+
+        With `once`, the commit also stores the result for `once_ttl` seconds. A call with the same key and access key
+        then writes nothing and returns that result, whatever `body` returns or raises this time, so it is safe to
+        repeat a call after any error. Exceptions are not stored.
+
+        - `body` must be a named function. Its result is stored like a collection's value, with the type of its return
+          annotation, or as plain JSON if it has none.
+        - A repeat raises `KeyReused` if the function's name or the `arguments` differ. An optional field that only one
+          version of an argument's class has is ignored. So are the variables of a closure.
 
         After a conflict, the transaction waits for a write intent, which clients get in FIFO order. While it holds the
         intent, other writes to the keys that it read block for up to 2 seconds. `timeout` applies to this wait, to
@@ -1022,15 +1036,29 @@ class Client(Traceable):
         """
         check_not_in_transaction(self)
         retries = RetryState(self, attempts, timeout, compare)
+        if once is None:
+            return await self._run_attempts(retries, body, arguments, None)
+        call = Once(once, once_ttl, body, arguments)
+        try:
+            return await self._run_attempts(retries, body, arguments, call)
+        except Exception as failure:
+            if (record := await call.find(self._submitter, failure, timeout)) is None:
+                raise
+        return cast(_T, call.load(record))
+
+    async def _run_attempts(
+        self, retries: RetryState, body: Callable[..., Awaitable[_T]], arguments: tuple[object, ...], once: Once | None
+    ) -> _T:
         try:
             while True:
                 txn = retries.start_attempt()
                 try:
                     async with txn:
-                        result = body(txn)
+                        result = body(txn, *arguments)
                         check_callback_result("body", result, awaited=True)
                         value = await result
                         check_awaited("body", value)
+                        txn._put_once = None if once is None else once.store(value)
                         return value
                 except Refused as error:
                     if not txn.conflicted:

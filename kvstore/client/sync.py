@@ -20,7 +20,7 @@ import threading
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Concatenate, Generic, ParamSpec, TypeVar, overload
+from typing import TYPE_CHECKING, Any, Concatenate, Generic, ParamSpec, TypeVar, TypeVarTuple, cast, overload
 
 from kvstore.client import bulk
 from kvstore.client.blocks import (
@@ -82,6 +82,7 @@ from kvstore.client.queue.worker import LEASE_TTL_S, STOP_TIMEOUT_S
 from kvstore.client.submitter import Submitter, client_closed_error
 from kvstore.client.tracing import Traceable, Tracing
 from kvstore.client.transactions.intents import RetryState
+from kvstore.client.transactions.once import ONCE_TTL_S, Once
 from kvstore.client.transactions.transaction import Transaction
 from kvstore.protocol.errors import Refused, Unavailable
 from kvstore.protocol.keys import Key, Value
@@ -94,6 +95,7 @@ P = ParamSpec("P")
 R = TypeVar("R")
 T = TypeVar("T")
 Default = TypeVar("Default")
+Arguments = TypeVarTuple("Arguments")
 
 
 def _blocking_watch(method: Callable[Concatenate[Client, P], Watch]) -> Callable[Concatenate[SyncClient, P], SyncWatch]:
@@ -269,19 +271,35 @@ class SyncClient(Traceable):
 
     def run_transaction(
         self,
-        body: Callable[[SyncTransaction], T],
-        *,
+        body: Callable[[SyncTransaction, *Arguments], T],
+        *arguments: *Arguments,
+        once: Key | None = None,
+        once_ttl: float = ONCE_TTL_S,
         compare: Sequence[Compare] = (),
         attempts: int = TRANSACTION_ATTEMPTS,
         timeout: float | None = None,
     ) -> T:
-        """Run `body(txn)` as a transaction, and return its result. Retry it after a conflict.
+        """Run `body(txn, *arguments)` as a transaction, and return its result. Retry it after a conflict.
 
         `body` is an ordinary function, and runs in the calling thread. See `Client.run_transaction`.
         """
         thread = self._thread()
         check_not_in_transaction(thread.client)
         retries = RetryState(thread.client, attempts, timeout, compare)
+        if once is None:
+            return self._run_attempts(retries, body, arguments, None)
+        call = Once(once, once_ttl, body, arguments)
+        try:
+            return self._run_attempts(retries, body, arguments, call)
+        except Exception as failure:
+            if (record := thread.run(functools.partial(call.find, thread.client._submitter, failure, timeout))) is None:
+                raise
+        return cast(T, call.load(record))
+
+    def _run_attempts(
+        self, retries: RetryState, body: Callable[..., T], arguments: tuple[object, ...], once: Once | None
+    ) -> T:
+        thread = self._thread()
 
         async def release_intent() -> None:
             retries.release_intent()
@@ -292,10 +310,11 @@ class SyncClient(Traceable):
                 txn = SyncTransaction(thread, attempt)
                 try:
                     with txn:
-                        result = body(txn)
+                        result = body(txn, *arguments)
                         # A returned generator means that the body never ran, unless the transaction was used.
                         if not (inspect.isgenerator(result) and (attempt.revision is not None or attempt._writes)):
                             check_callback_result("body", result)
+                        attempt._put_once = None if once is None else once.store(result)
                         return result
                 except Refused as error:
                     if not txn.conflicted:

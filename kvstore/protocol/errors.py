@@ -125,6 +125,12 @@ class NotUnique(Refused):
     other_key: bytes | None = None
 
 
+class KeyReused(Refused):
+    """The `once` key of `run_transaction` was already used with other arguments or another function."""
+
+    default_code = "key_reused"
+
+
 class LeaseNotFound(Refused):
     """The lease has expired, was revoked, or never existed. `key` is the record being attached to it, if any."""
 
@@ -162,8 +168,8 @@ class LockHeld(Unavailable):
 
 
 class OutcomeUnknown(KvError):
-    """The request may have taken effect, or may still do so. Retrying could apply it twice, so add a condition that
-    holds only the first time, as `kvstore docs store/guide` shows."""
+    """The request may have taken effect, or may still do so. Retrying could apply it twice, so use `run_transaction`
+    with a `once` key, as `kvstore docs store/guide` shows."""
 
     default_code = "outcome_unknown"
 
@@ -250,6 +256,7 @@ REFUSED_CODES = frozenset(
         "session_full",  # too many unacknowledged responses
         "conflict",  # data read by an optimistic transaction has since changed
         "condition_failed",  # a lock was lost, or an optimistic transaction's condition is false (raised by the client)
+        "key_reused",  # a transaction's `once` key belongs to another request (raised by the client)
         "member_exists",
         "member_unknown",
         "node_identity_changed",  # a known member reconnected with a different node id

@@ -13,7 +13,19 @@ import msgspec
 from msgspec import Meta, Raw, Struct
 
 from kvstore.protocol.errors import Refused
-from kvstore.protocol.model import Add, Append, ControlRequest, Delete, Mutation, Put, Range, RunCommands, SetIndex, Txn
+from kvstore.protocol.model import (
+    Add,
+    Append,
+    ControlRequest,
+    Delete,
+    Mutation,
+    Put,
+    PutOnce,
+    Range,
+    RunCommands,
+    SetIndex,
+    Txn,
+)
 
 # Writes that wait for an intent must still complete within the default timeout of 5 s.
 HOLD_MS_MAX = 2_000
@@ -89,5 +101,7 @@ def written_keys(request: Mutation, *, with_deletes: bool = True) -> Iterator[by
     elif isinstance(request, Delete):
         if request.end is None and with_deletes:
             yield request.start
-    elif not isinstance(request, (Range, RunCommands, ControlRequest, SetIndex)):  # see `Extension.written_keys`
+    elif not isinstance(
+        request, (Range, PutOnce, RunCommands, ControlRequest, SetIndex)
+    ):  # see `Extension.written_keys`
         assert_never(request)

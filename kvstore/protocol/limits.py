@@ -137,6 +137,9 @@ def check_read(request: model.Read, size_bytes: int) -> None:
         if not 0 <= request.prefix_bytes <= len(request.start):
             raise Refused("prefix_bytes must be between 0 and the length of the start key", code="invalid_request")
         return
+    if isinstance(request, model.GetOnce):
+        _check_once_key(request.key, ())
+        return
     if isinstance(request, model.Export):
         _check_export(request)
         return
@@ -400,6 +403,11 @@ def _check_operation(operation: model.Operation, path: tuple[int, ...]) -> None:
             )
     elif kind is Add:
         _check_add(operation, path)  # type: ignore[arg-type]
+    elif isinstance(operation, model.PutOnce):
+        _check_once_key(operation.key, path)
+        if not model.LEASE_TTL_MS_MIN <= operation.ttl_ms <= model.LEASE_TTL_MS_MAX:
+            raise Refused(f"ttl_ms must be from {model.LEASE_TTL_MS_MIN} to {model.LEASE_TTL_MS_MAX}", operation=path)
+        _check_operation(Put(operation.key, operation.value), path)
     else:
         if not isinstance(operation, (Delete, Range)):
             raise TypeError(
@@ -408,6 +416,11 @@ def _check_operation(operation: model.Operation, path: tuple[int, ...]) -> None:
         _check_range(operation.start, operation.end, path)
         if isinstance(operation, Range) and (operation.limit < 0 or operation.revision < 0):
             raise Refused("limit and revision must not be negative", code="invalid_range", operation=path)
+
+
+def _check_once_key(key: bytes, path: tuple[int, ...]) -> None:
+    if len(key) != model.ONCE_KEY_BYTES:
+        raise Refused(f"the key of a stored result must be {model.ONCE_KEY_BYTES} bytes long", operation=path)
 
 
 def _check_add(add: Add, path: tuple[int, ...]) -> None:

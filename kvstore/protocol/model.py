@@ -49,6 +49,7 @@ RESULT_BYTES_MAX = 1024 * 1024
 # pause, to about 20 ms. It must not exceed `LEASE_KEYS_MAX`, because a whole request has to fit in one shared lease.
 TXN_OPERATIONS_MAX = 16_384
 APPENDS_MAX = 10_000  # per transaction, because a `Position` numbers them with four digits
+ONCE_KEY_BYTES = 16  # a hash of the caller's key
 # Unacknowledged responses stored per session.
 RESPONSES_MAX = 1024
 LEASE_TTL_MS_MIN = 1000  # the leader checks for expired leases once a second
@@ -381,6 +382,17 @@ class Append(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, g
             force_setattr(self, "value", value_bytes(self.value))
 
 
+class PutOnce(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False, tag=7):
+    """Store a transaction's result for `ttl_ms`, where only `GetOnce` with the same access key finds it.
+
+    `key` has `ONCE_KEY_BYTES`. If it already has a result, the whole transaction is rejected with `conflict`.
+    """
+
+    key: bytes
+    value: bytes
+    ttl_ms: int
+
+
 class Target(IntEnum):
     """The field that a `Compare` tests. `COUNT` is the number of records in its range."""
 
@@ -465,7 +477,7 @@ class Txn(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=F
     failure: tuple[Operation, ...] = ()
 
 
-Operation = Union[Put, Delete, Range, Add, Append, Txn]
+Operation = Union[Put, Delete, Range, Add, Append, PutOnce, Txn]
 OPERATION_TYPES: frozenset[type] = frozenset(get_args(Operation))
 
 
@@ -756,6 +768,12 @@ class ReadPage(Struct, array_like=True, forbid_unknown_fields=True, frozen=True,
         return Range(self.start, self.end, self.limit, self.revision, self.keys_only, False, self.reverse)
 
 
+class GetOnce(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False, tag=69):
+    """Read the record that a `PutOnce` with this client's access key has stored, like a `Range`."""
+
+    key: bytes
+
+
 class WatchedKey(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False):
     """A Redis key that must not have changed since `revision`.
 
@@ -828,6 +846,7 @@ Read = Union[
     ReadIndex,
     ListIndexes,
     ReadPage,
+    GetOnce,
     RunCommands,
 ]
 """A read-only request. A `Txn` qualifies if all its operations are ranges, and `RunCommands` if no command writes."""

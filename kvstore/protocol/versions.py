@@ -35,12 +35,14 @@ OLDEST = 13
 """The oldest version of stored states and log entries. 3.6.0 writes the first entries of every cluster with it."""
 OLDEST_PEER = 16
 """The `VERSION` of the previous release."""
-SINCE: dict[type, int] = {model.SetIndex: 16}
+SINCE: dict[type, int] = {model.SetIndex: 16, model.PutOnce: 17}
 """The minimum version of each request or operation type introduced after `OLDEST`."""
 CHECKSUM_VERSION = 15
 """The first version that computes and compares checksums of the state (`state/checksum.py`)."""
 INDEXES_VERSION = 16
 """The first version with indexes (`state/indexes/`), and with transactions above `SMALL_TXN_OPERATIONS_MAX`."""
+ONCE_VERSION = 17
+"""The first version that stores the results of transactions (`state/once.py`)."""
 SMALL_TXN_OPERATIONS_MAX = 1024
 """The largest transaction that every version accepts. It applies to a restored cluster until all members connect."""
 

@@ -19,7 +19,7 @@ from bisect import bisect_left
 from collections.abc import Callable
 from typing import NamedTuple, assert_never
 
-from kvstore.protocol import codec, model
+from kvstore.protocol import codec, model, versions
 from kvstore.protocol.counter import apply_add
 from kvstore.protocol.errors import Refused, Unavailable
 from kvstore.protocol.indexes import ENTRIES, entries_of
@@ -35,6 +35,7 @@ from kvstore.protocol.model import (
     Operation,
     OperationResult,
     Put,
+    PutOnce,
     PutResult,
     Range,
     Record,
@@ -49,6 +50,7 @@ from kvstore.state.indexes.reads import scan_index, scan_records
 from kvstore.state.indexes.upkeep import derive, first_to_expire
 from kvstore.state.leases import SHARED_IDS, LeaseMoves, lease_not_found
 from kvstore.state.mvcc import Overlay, Pending
+from kvstore.state.once import ONCE_PREFIX, once_key
 from kvstore.state.ranges import (
     HEADER_INDEX,
     RECORD_OVERHEAD_BYTES,
@@ -216,6 +218,7 @@ class _Executor:
         "_appends",
         "_before",
         "_lease_moves",
+        "_once",
         "_record_bytes",
         "_records",
         "_revision",
@@ -228,6 +231,7 @@ class _Executor:
         self._revision = view.revision + 1
         self._writes: Pending = {}
         self._before: Pending = {}
+        self._once: Pending = {}  # kept apart from `_writes`, in which `derive` rejects reserved keys
         self._appends = 0
         self._records = 0
         self._record_bytes = 0
@@ -292,14 +296,20 @@ class _Executor:
                 results.append(self._append(operation))
             elif type(operation) is Delete:
                 results.append(self._delete(operation))
+            elif type(operation) is PutOnce:
+                self._put_once(operation)
+                results.append(put_result)
             elif type(operation) is Range:
-                result = read_range(self._view, operation, writes)
-                for record in result.records:
-                    self._count_result(record.key, record.value)
-                results.append(result)
+                results.append(self._range(operation))
             else:
                 assert isinstance(operation, Txn)
                 results.append(self.run_txn(operation))
+
+    def _range(self, request: Range) -> model.RangeResult:
+        result = read_range(self._view, request, self._writes)
+        for record in result.records:
+            self._count_result(record.key, record.value)
+        return result
 
     def _append(self, append: Append) -> AppendResult:
         revision = self._revision
@@ -325,6 +335,18 @@ class _Executor:
         self._writes[key] = packed
         self._appends += 1
         return AppendResult(revision, key)
+
+    def _put_once(self, put: PutOnce) -> None:
+        view = self._view
+        revision = self._revision
+        key = once_key(view.leases.rights, put.key)
+        if key in self._once or view.get(key) is not None:
+            raise Refused("another transaction has already stored a result under this once key", code="conflict")
+        view.budget.work.spend(2 * _OPERATION_COST_US)
+        moves = self._lease_moves = self._lease_moves or LeaseMoves(view.leases, view.get)
+        lease = moves.write_with_ttl(key, None, put.ttl_ms, HEADER_BYTES + len(put.value), revision)
+        self._before[key] = None
+        self._once[key] = pack_header(FORMAT, revision, revision, 1, lease) + put.value
 
     def _attach_new_record(self, lease: int, key: bytes, size_bytes: int) -> None:
         if key.startswith(self._view.leases.rights.appends.prefixes):
@@ -373,6 +395,8 @@ class _Executor:
         writes = self._writes
         view = self._view
         if delete.end is None:
+            if delete.start.startswith(ONCE_PREFIX) and view.version >= versions.ONCE_VERSION:
+                raise Refused("the stored result of a transaction cannot be deleted: it expires")
             before = view.get(delete.start)
             if writes.get(delete.start) is not None:
                 raise _append_conflict(delete.start)
@@ -402,7 +426,7 @@ class _Executor:
             raise lease_not_found(lease)
 
     def _current_revision(self) -> int:
-        return self._revision if self._writes else self._revision - 1
+        return self._revision if self._writes or self._once else self._revision - 1
 
     def _unpack_for_result(self, key: bytes, packed: bytes) -> Record:
         record = unpack_record(key, packed)
@@ -419,6 +443,7 @@ class _Executor:
         derive(self._view, self._writes, self._before, self._view.budget.work.spend)
         if self._lease_moves is not None:
             self._lease_moves.finish()
+        self._writes |= self._once
         self._view.write(self._writes, self._before)
 
 
@@ -437,7 +462,7 @@ def check_written_once(txn: Txn, charge: Callable[[int], None] = pace) -> None:
             keys.append(operation.key)  # type: ignore[union-attr]
         elif kind is Delete and operation.end is None:  # type: ignore[union-attr]
             keys.append(operation.start)  # type: ignore[union-attr]
-        elif kind is not Range and kind is not Append:
+        elif kind is not Range and kind is not Append and kind is not PutOnce:
             _txn_write_set(txn, charge)
             return
     for operation in txn.failure:
@@ -502,7 +527,7 @@ def _operation_write_set(operation: Operation, charge: Callable[[int], None], de
         return _WriteSet(set(), [(operation.start, end)])
     if isinstance(operation, Txn):
         return _txn_write_set(operation, charge, depth + 1)
-    if isinstance(operation, (Range, Append)):
+    if isinstance(operation, (Range, Append, PutOnce)):
         return _WriteSet(set(), [])
     assert_never(operation)
 

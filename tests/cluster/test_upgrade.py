@@ -137,6 +137,7 @@ def build_writes(revision: int) -> list[model.Mutation]:
         model.GrantLease(model.LEASE_TTL_MS_MAX, revision),
         *operations,
         model.Txn((model.absent(b"kinds/absent"),), operations),
+        model.PutOnce(revision.to_bytes(model.ONCE_KEY_BYTES), b"v", model.LEASE_TTL_MS_MIN),
         model.KeepLease(revision),
         model.RevokeLease(revision),
         model.RunCommands(b"redis/", (block,)),

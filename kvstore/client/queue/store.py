@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
-from typing import Protocol, TypeVar
+from typing import Protocol, TypeVar, TypeVarTuple
 
 from kvstore.client.coordination.lease import Lease
 from kvstore.client.coordination.watch import Watch
@@ -13,6 +13,7 @@ from kvstore.client.transactions.transaction import Transaction
 from kvstore.protocol.model import Compare, DeleteResult, Operation, PutResult, RangeResult, Record, TxnResult
 
 T = TypeVar("T")
+Arguments = TypeVarTuple("Arguments")
 
 
 class Store(Protocol):
@@ -56,7 +57,11 @@ class Store(Protocol):
     async def txn(self, compare: Sequence[Compare] = ..., success: Sequence[Operation] = ...) -> TxnResult: ...
 
     async def run_transaction(
-        self, body: Callable[[Transaction], Awaitable[T]], *, compare: Sequence[Compare] = ..., attempts: int = ...
+        self,
+        body: Callable[[Transaction, *Arguments], Awaitable[T]],
+        *arguments: *Arguments,
+        compare: Sequence[Compare] = ...,
+        attempts: int = ...,
     ) -> T: ...
 
     def lease(self, ttl_s: float, *, on_lost: Callable[[], object] | None = ...) -> Lease: ...

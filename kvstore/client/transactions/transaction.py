@@ -61,6 +61,7 @@ from kvstore.protocol.model import (
     Compare,
     Delete,
     Put,
+    PutOnce,
     Range,
     RangeResult,
     ReadIndex,
@@ -118,6 +119,7 @@ class Transaction(AsyncOnlyContext):
         self._entries_lock = threading.RLock()  # other threads may read while the body writes
         self._lock_conditions: list[Compare] = []  # see `inner_locks.py`
         self._kept_locks: dict[asyncio.Task[None], asyncio.Event] = {}  # each task releases one once its event is set
+        self._put_once: PutOnce | None = None  # see `once.py`
         self._result: TxnResult | None = None
 
     @property
@@ -311,7 +313,7 @@ class Transaction(AsyncOnlyContext):
         try:
             if error is None and self._rejection:
                 raise RuntimeError(self._rejection)
-            if error is None and (self._writes or self._conditions):
+            if error is None and (self._writes or self._conditions or self._put_once):
                 if self._adds:
                     await self._check_replaced_adds()
                 await self._try_commit()
@@ -339,15 +341,16 @@ class Transaction(AsyncOnlyContext):
         if self._snapshot.first_read_at is not None:
             self._duration_s = asyncio.get_running_loop().time() - self._snapshot.first_read_at
         writes = tuple(sorted(self._writes.values(), key=lambda write: type(write) is Append))
+        operations = writes if self._put_once is None else (*writes, self._put_once)
         try:
-            if len(compares) + len(writes) > TXN_OPERATIONS_MAX:
+            if len(compares) + len(operations) > TXN_OPERATIONS_MAX:
                 raise Refused(
-                    f"this transaction has {len(writes)} writes and {len(compares)} read checks, but the limit is "
+                    f"this transaction has {len(operations)} writes and {len(compares)} read checks, but the limit is "
                     f"{TXN_OPERATIONS_MAX} in total: split the transaction",
                     code="too_many_operations",
                 )
             self._release_kept_locks()  # their tasks run only after the commit has been sent
-            result = await self._commit(Txn(tuple(compares), writes), self._timeout)
+            result = await self._commit(Txn(tuple(compares), operations), self._timeout)
         except Refused as error:
             self._explain_rejection(error)
             raise
@@ -364,7 +367,7 @@ class Transaction(AsyncOnlyContext):
                 await self._find_changed(compares, self._timeout) if self._find_changed else None,
             )
         if writes:
-            self._result = result
+            self._result = result if operations is writes else replace(result, results=result.results[:-1])
 
     def _explain_rejection(self, error: Refused) -> None:
         """Explain what counts towards a limit. For merged additions, raise the error of the one at fault."""

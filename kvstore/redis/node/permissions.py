@@ -22,6 +22,7 @@ from kvstore.protocol.model import (
     Delete,
     Mutation,
     Put,
+    PutOnce,
     Range,
     RunCommands,
     SetIndex,
@@ -68,7 +69,7 @@ def could_forge(request: Mutation) -> bool:
         return _is_redis_key(append_key(request.prefix, 0))  # the appended digits could form a database number
     if isinstance(request, (Put, Add)):
         return _is_redis_key(request.key)
-    if isinstance(request, (Delete, Range, ControlRequest, SetIndex)):
+    if isinstance(request, (Delete, Range, PutOnce, ControlRequest, SetIndex)):
         return False
     assert_never(request)
 

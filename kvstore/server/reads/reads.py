@@ -332,6 +332,8 @@ class Reads:
                 result = codec.encode_result(self._report(credential_id))
             elif type(request) is model.ListIndexes:
                 result = self._machine.reader.list_indexes(credential_id)
+            elif type(request) is model.GetOnce:
+                result = self._machine.reader.get_once(request, credential_id)
             elif type(request) is model.Export:
                 result = self._exports.read(request, read.share_owner)
             elif type(request) is model.ReadChanges:

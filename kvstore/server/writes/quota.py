@@ -92,7 +92,7 @@ class Quota:
 def _may_grow(operation: model.Operation | model.ControlRequest) -> bool:
     if isinstance(operation, model.Txn):
         return any(_may_grow(inner) for branch in (operation.success, operation.failure) for inner in branch)
-    if isinstance(operation, (model.Put, model.Add, model.Append, model.GrantLease)):
+    if isinstance(operation, (model.Put, model.Add, model.Append, model.PutOnce, model.GrantLease)):
         return True
     if isinstance(operation, (model.Delete, model.Range, model.ControlRequest)):
         return False
@@ -114,7 +114,7 @@ def _only_adds(operation: model.Operation | model.ControlRequest) -> bool:
         return not operation.lease
     if isinstance(operation, model.Add):
         return True
-    if isinstance(operation, (model.Delete, model.Range, model.ControlRequest)):
+    if isinstance(operation, (model.Delete, model.Range, model.PutOnce, model.ControlRequest)):
         return False
     assert_never(operation)
 
@@ -124,7 +124,7 @@ def _branch_only_adds(branch: tuple[model.Operation, ...], existing_keys: Set[by
     for operation in branch:
         if isinstance(operation, model.Delete) or (isinstance(operation, model.Put) and operation.key in existing_keys):
             return False
-        if not isinstance(operation, (model.Put, model.Add, model.Append, model.Range, model.Txn)):
+        if not isinstance(operation, (model.Put, model.Add, model.Append, model.PutOnce, model.Range, model.Txn)):
             assert_never(operation)
     return any(map(_only_adds, branch))
 

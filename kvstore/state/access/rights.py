@@ -10,7 +10,7 @@
 | read an index, or compare a range of it | read, for the whole collection |
 | test whether an index is ready | none |
 | build or drop an index | write and read, for the whole collection |
-| grant a lease | write or append, for at least one prefix |
+| grant a lease, or `PutOnce` | write or append, for at least one prefix |
 | list leases, access keys or revoked certificates; create or report a backup | read, for all keys |
 | run commands | per block: read for the keys of all commands, and write for the keys of write commands |
 | change members, access keys or versions; revoke certificates; compact; transfer leadership | admin |
@@ -43,6 +43,7 @@ from kvstore.protocol.model import (
     DescribeLease,
     Digest,
     Export,
+    GetOnce,
     GrantLease,
     KeepLease,
     KeepSession,
@@ -53,6 +54,7 @@ from kvstore.protocol.model import (
     NoteBackup,
     OpenSession,
     Put,
+    PutOnce,
     Range,
     ReadChanges,
     ReadIndex,
@@ -72,6 +74,7 @@ from kvstore.work import pace
 # extension, and reports and lists of indexes by filtering their contents.
 _ALWAYS_ALLOWED = frozenset(
     {OpenSession, CloseSession, KeepSession, KeepLease, RevokeLease, DescribeLease, RunCommands, Report, ListIndexes}
+    | {GetOnce}
 )
 _NEEDS_FULL_READ = frozenset({ListLeases, ListAccess, ListRevoked, Export, ReadChanges, NoteBackup})
 _DENIED_CODE = "access_denied"
@@ -125,6 +128,7 @@ class Rights:
         "_read_write",
         "appends",
         "is_admin",
+        "key_name",
         "name",
         "number",
         "puts",
@@ -135,6 +139,7 @@ class Rights:
 
     def __init__(self, key: AccessKey) -> None:
         self.number = key.number
+        self.key_name = key.name
         self.name = "a client without an access key" if key.name == ANYBODY else f"the access key {key.name!r}"
         self.is_admin = key.admin
         self.reads = Prefixes((b"",) if key.admin else key.read)
@@ -209,6 +214,9 @@ class Rights:
         elif kind is GrantLease:
             if not self.puts:
                 raise Refused(f"{self.name} may write nothing, so it needs no lease", code=_DENIED_CODE)
+        elif kind is PutOnce:
+            if not self.puts:
+                raise Refused(f"{self.name} may write nothing, so it cannot store a result", code=_DENIED_CODE)
         else:
             raise self.admin_required_error()
 

@@ -355,6 +355,8 @@ NATIVE: dict[str, Callable[[_Genome], Any]] = {
     ),
     "Digest": lambda genome: model.Digest(*_span(genome), genome.pick(1, 2, 3), model.DIGEST_RECORDS_MAX),
     "CountSizes": lambda genome: model.CountSizes(*_span(genome), 0),
+    "PutOnce": lambda genome: model.PutOnce(bytes(model.ONCE_KEY_BYTES), bytes(genome.pick(1, _MEGA)), 1000),
+    "GetOnce": lambda genome: model.GetOnce(bytes(model.ONCE_KEY_BYTES)),
     "NoteBackup": lambda genome: model.NoteBackup(0, 0, True, genome.pick("", "x" * model.BACKUP_PROBLEM_LENGTH_MAX)),
     "Export": lambda genome: model.Export(limit=model.EXPORT_RECORDS_MAX),
     "ReadChanges": lambda genome: model.ReadChanges(genome.pick(1, 2, 3), genome.pick(0, 10_000)),

@@ -169,6 +169,8 @@ def _read(machine: Machine, request: Any, credential_id: int) -> list[bytes]:
         return [machine.reader.changes_page(request, _NOW_MS, _NOW_MS)]
     if isinstance(request, model.ListIndexes):
         return [machine.reader.list_indexes(credential_id)]
+    if isinstance(request, model.GetOnce):
+        return [machine.reader.get_once(request, credential_id)]
     if isinstance(request, model.Export):
         return [codec.encode_result(model.ExportPage(0, 0, 0, *machine.state.start_export().page(request.limit)))]
     return [machine.reader.authorize_read(request, credential_id) or machine.reader.read(request)]

@@ -23,7 +23,9 @@ from tests.kvstore.state.node import StateNode
 
 KEY = b"app/key"
 
-pytestmark = pytest.mark.parametrize("kind", [kind for kind in get_args(model.Operation) if kind is not model.Txn])
+# These two name no record of their own.
+KINDS = [kind for kind in get_args(model.Operation) if kind not in (model.Txn, model.PutOnce)]
+pytestmark = pytest.mark.parametrize("kind", KINDS)
 
 
 def build_requests(kind: Any, key: bytes = KEY) -> tuple[model.Operation, model.Txn]:

@@ -135,6 +135,7 @@ class Workload:
             self.put(),
             model.Add(key, 9),
             model.Append(key, b"", self.pick(0, -1000, *LEASES)),
+            model.PutOnce(key.ljust(model.ONCE_KEY_BYTES), b"result", self.pick(1000, 30_000)),
             model.Delete(key, end=end, prev=True),
             Range(key, end, self.pick(0, 2), self.revision(), reverse=self.pick(False, True)),
             Range(key, end, count_only=self.pick(False, True), sort=self.pick(*model.SortBy)),
