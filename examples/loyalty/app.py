@@ -14,7 +14,7 @@ from .shop import Event, Sessions, is_transient, tracer
 
 
 class Redemption(msgspec.Struct, forbid_unknown_fields=True):
-    points: Annotated[int, msgspec.Meta(gt=0)]
+    points: Annotated[int, msgspec.Meta(gt=0, le=10**9)]
 
 
 class Reward(msgspec.Struct):
@@ -31,7 +31,6 @@ class Loyalty:
         self.erased = kv.collection(("loyalty", "erased"), bool)  # by user id
         indexes = {"history": kvstore.Index("user_id", "at")}
         self.rewards = kv.collection(("loyalty", "rewards"), Reward, indexes=indexes)  # by order id
-        self.redemptions = kv.collection(("loyalty", "redemptions"), int)  # by user id and idempotency key
         self.app = web.Application(middlewares=[trace_and_report_outages])
         self.app.router.add_get("/points", self.show_balance)
         self.app.router.add_get("/rewards", self.list_rewards)
@@ -82,21 +81,16 @@ class Loyalty:
             points = msgspec.json.decode(await request.read(), type=Redemption).points
         except (msgspec.DecodeError, UnicodeError) as error:
             raise web.HTTPBadRequest(text=str(error)) from error
-
-        async def spend(txn: kvstore.Transaction) -> None:
-            redeemed = await self.redemptions.within(txn).get((user_id, key))
-            if redeemed == points:
-                return
-            if redeemed is not None:
-                raise web.HTTPUnprocessableEntity(text="This Idempotency-Key was used with a different amount")
-            balance = await self.balances.within(txn).get(user_id, default=0)
-            if balance < points:
-                raise web.HTTPConflict(text="You do not have enough points")
-            self.balances.within(txn).put(user_id, balance - points)
-            self.redemptions.within(txn).put((user_id, key), points, ttl=24 * 3600)
-
-        await self.kv.run_transaction(spend)
+        try:
+            await self.kv.run_transaction(self.spend, user_id, points, once=(user_id, key))
+        except kvstore.OutOfRange as error:
+            raise web.HTTPConflict(text="You do not have enough points") from error
+        except kvstore.KeyReused as error:
+            raise web.HTTPUnprocessableEntity(text="This Idempotency-Key was used with a different amount") from error
         return web.json_response({"redeemed": points}, status=201)
+
+    async def spend(self, txn: kvstore.Transaction, user_id: int, points: int) -> None:
+        self.balances.within(txn).add(user_id, -points, min=0)
 
     async def check_ready(self, request: web.Request) -> web.Response:
         self.sessions.check_current()

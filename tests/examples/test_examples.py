@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import os
 import runpy
-import shlex
 import subprocess
 import sys
 from collections.abc import AsyncIterator
@@ -20,28 +19,13 @@ import pytest
 
 import kvstore
 from bench.rig.cluster import Cluster, free_ports, until
-from bench.rig.environment import ROOT
 from bench.rig.patience import PATIENCE_S
-from bench.rig.process import Process
 from examples import tickets
+from tests.examples.programs import EXAMPLES, documented_command, example_process
 from tests.support.fakes.gateway import InProcessGateway
 from tests.support.stores import embedded_store
 
-EXAMPLES = ROOT / "examples"
 HUGE_PRIME = 2**127 - 1  # too large for the example to factorise
-
-
-def documented_command(example: str, prefix: str) -> list[str]:
-    """Return the argv of the first line in `example` that starts with `prefix`."""
-    lines = (line.strip() for line in (EXAMPLES / example).read_text(encoding="utf-8").splitlines())
-    command = next(line for line in lines if line.startswith(prefix)).partition("#")[0]
-    return [word.replace("examples", str(EXAMPLES)) for word in shlex.split(command)]
-
-
-def example_process(argv: list[str], directory: Path, **environment: str) -> Process:
-    """Return a process that runs in `directory` for the duration of a `with` block."""
-    environment["PATH"] = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
-    return Process(directory / f"{free_ports(1)[0]}.log", argv, environment=environment, directory=directory)
 
 
 async def wait_for_url(url: str) -> None:
