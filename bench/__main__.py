@@ -17,6 +17,7 @@ from bench.commands import (
     features,
     imports,
     indexes,
+    once,
     redis_gateway,
     rough,
     sale,
@@ -76,6 +77,7 @@ def main() -> int:
     imports.add_arguments(commands.add_parser("import", help="measure an import of 50,000 rows of products"))
     bulk.add_arguments(commands.add_parser("bulk", help="measure `kvstore import` and `kvstore export`"))
     indexes.add_arguments(commands.add_parser("indexes", help="measure the CPU time of inserts and of index pages"))
+    once.add_arguments(commands.add_parser("once", help="measure what a once key adds to a transaction"))
     scale_out.add_arguments(
         commands.add_parser("scale-out", help="measure scaling over 1, 2 and 4 throttled processes")
     )
@@ -101,6 +103,7 @@ def main() -> int:
         "import": imports.run,
         "bulk": bulk.run,
         "indexes": indexes.run,
+        "once": once.run,
         "scale-out": scale_out.run,
         "compare": compare.run,
         "report": summary.run,
