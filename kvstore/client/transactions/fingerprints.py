@@ -1,15 +1,13 @@
 """Tells whether two calls have the same arguments, without storing them, and across versions of a program.
 
-A fingerprint has a hash for each field, such as `0.lines[].product`, of all the values found there. Two calls match
-unless a field that both have differs. An object's own hash covers the names of its required fields, so only optional
-ones can be added or removed.
+A fingerprint has one hash for everything that is required, and one for each optional field, such as `0.lines[].gift`,
+of all the values found there. Two calls match unless a hash that both have differs.
 """
 
 from __future__ import annotations
 
 import dataclasses
 import hashlib
-from collections import defaultdict
 from functools import lru_cache
 from typing import Any
 
@@ -23,10 +21,11 @@ _SCALARS = frozenset({str, int, float, bool, type(None)})
 
 def take_fingerprint(salt: bytes, function_name: str, arguments: tuple[object, ...]) -> Fingerprint:
     """Raises `TypeError` if an argument is not data. `salt` hinders guessing a value from its hash."""
-    columns: dict[str, list[object]] = defaultdict(list, {"": [function_name, len(arguments)]})
+    required: list[object] = [function_name]
+    columns = {"": required}
     try:
         for position, argument in enumerate(arguments):
-            _collect(argument, str(position), columns)
+            _collect(argument, str(position), required, columns)
         return {
             path: hashlib.blake2b(salt + _encode(values), digest_size=_HASH_BYTES).digest()
             for path, values in columns.items()
@@ -39,36 +38,46 @@ def have_same_arguments(first: Fingerprint, second: Fingerprint) -> bool:
     return all(second.get(path, digest) == digest for path, digest in first.items())
 
 
-def _collect(value: Any, path: str, columns: dict[str, list[object]]) -> None:
+def _collect(value: Any, path: str, column: list[object], columns: dict[str, list[object]]) -> None:
+    """Append `value` to `column`, except for its optional fields, which have columns of their own."""
     kind: Any = type(value)
     if kind in _SCALARS:
-        columns[path].append(value)
+        column.append(value)
     elif isinstance(value, (list, tuple)):
-        columns[path].append([len(value)])
+        column.append({"length": len(value)})
         for part in value:
-            _collect(part, f"{path}[]", columns)
+            _collect(part, f"{path}[]", column, columns)
     elif isinstance(value, dict):
-        _collect(sorted(value.items(), key=lambda item: _encode(item[0])), path, columns)
+        _collect(sorted(value.items(), key=lambda item: _encode(item[0])), path, column, columns)
     elif (fields := _fields(kind)) is not None:
-        columns[path].append({"required": sorted([name for name, is_required in fields.items() if is_required])})
-        columns[f"{path}({','.join(fields)})"].append(kind.__name__)  # `Deposit(amount)` is not `Withdrawal(amount)`
-        for name in fields:
-            _collect(getattr(value, name), f"{path}.{name}", columns)
+        required, optional = fields
+        column.append({"fields": required})
+        for name in required:
+            _collect(getattr(value, name), f"{path}.{name}", column, columns)
+        for name in optional:
+            _collect(getattr(value, name), f"{path}.{name}", columns.setdefault(f"{path}.{name}", []), columns)
+        # Among classes with the same fields, the name matters: `Deposit(amount)` is not `Withdrawal(amount)`.
+        columns.setdefault(f"{path}({','.join(optional)})", []).append(kind.__name__)
     else:
-        columns[path].append(value)
+        column.append(value)
 
 
 @lru_cache(maxsize=256)
-def _fields(kind: Any) -> dict[str, bool] | None:
-    """Return whether each field of a model, struct or dataclass is required, or None for any other type."""
+def _fields(kind: Any) -> tuple[list[str], list[str]] | None:
+    """Return the required and the optional fields of a model, struct or dataclass, or None for any other type."""
     if hasattr(kind, "model_validate_json"):
-        return {name: field.is_required() for name, field in kind.model_fields.items()} | {"model_extra": False}
-    if issubclass(kind, msgspec.Struct):
-        return {field.name: field.required for field in msgspec.structs.fields(kind)}
-    if dataclasses.is_dataclass(kind):
-        missing = dataclasses.MISSING
-        return {field.name: field.default is field.default_factory is missing for field in dataclasses.fields(kind)}
-    return None
+        is_required = {name: field.is_required() for name, field in kind.model_fields.items()} | {"model_extra": False}
+    elif issubclass(kind, msgspec.Struct):
+        is_required = {field.name: field.required for field in msgspec.structs.fields(kind)}
+    elif dataclasses.is_dataclass(kind):
+        is_required = {
+            field.name: field.default is field.default_factory is dataclasses.MISSING
+            for field in dataclasses.fields(kind)
+        }
+    else:
+        return None
+    names = sorted(is_required)
+    return [name for name in names if is_required[name]], [name for name in names if not is_required[name]]
 
 
 def _convert(value: Any) -> object:
