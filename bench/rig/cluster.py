@@ -40,7 +40,7 @@ from kvstore.unstable import NodeStatus
 
 TOKEN = "a token for tests"
 _POLL_INTERVAL_S = 0.02
-HELLO_FRAME = codec.encode_frame(codec.Hello(1, codec.PROTOCOL_VERSION))
+HELLO_FRAME = codec.encode_frame(codec.Hello(1, codec.PREVIOUS_PROTOCOL))  # which both releases accept
 # A file size limit that simulates a full disk.
 _FULL_DISK_LIMIT_BYTES = 1
 # Two disjoint ranges, above the ports of `make run` and below Linux's ephemeral ports.

@@ -190,7 +190,7 @@ class Connection(asyncio.Protocol):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         # uvloop's transports have asyncio's methods but not its base class.
         self._transport = cast(asyncio.Transport, transport)
-        self._transport.write(codec.encode_frame(codec.Hello(1, codec.PROTOCOL_VERSION)))
+        self._transport.write(codec.encode_frame(codec.Hello(1, codec.PREVIOUS_PROTOCOL)))  # `compare` runs old nodes
         if self._level is None:
             self._transport.write(codec.encode_frame(codec.Write(2, 0, 0, 0, Raw(codec.encode_request(OpenSession())))))
 

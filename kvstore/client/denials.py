@@ -1,8 +1,4 @@
-"""Rewrites `access_denied` errors to name the missing permission, as an option of `kvstore access`.
-
-The store's own messages show keys as truncated bytes, and cannot be reworded because they are replicated state. The
-client therefore finds the part of its request that a message describes. Other messages are left unchanged.
-"""
+"""Words `access_denied` errors so that they name the missing permission, as an option of `kvstore access`."""
 
 from __future__ import annotations
 
@@ -11,26 +7,11 @@ import shlex
 from collections.abc import Iterator
 from typing import NamedTuple
 
-from kvstore.protocol.errors import AccessDenied, KvError, describe_denied_range
+from kvstore.protocol.errors import KvError
 from kvstore.protocol.indexes import source_range
 from kvstore.protocol.keys import LOCKS_PREFIX, QUEUES_PREFIX, key_bytes, key_parts, show_key
-from kvstore.protocol.model import (
-    Add,
-    Append,
-    Compare,
-    CountSizes,
-    Delete,
-    Digest,
-    Put,
-    Range,
-    ReadIndex,
-    ReadPage,
-    SetIndex,
-    Txn,
-    prefix_end,
-)
+from kvstore.protocol.model import ANYBODY, Add, Append, Compare, Delete, Put, Range, SetIndex, Txn, prefix_end
 
-_DENIAL = re.compile(r"(?P<opening>.*? may not (?P<verb>read|write)) (?P<range>.*)")
 # Locks and queues generate their keys, so a permission for one of those keys would not cover the next request.
 _LOCK_OR_QUEUE = re.compile(rb"%b[^\0]+(?=\0)|%b[^/]*/" % (LOCKS_PREFIX, QUEUES_PREFIX))
 
@@ -51,33 +32,23 @@ class _Access(NamedTuple):
 
 def explain_denial(request: object, error: KvError) -> None:
     """Update `error` in place if it reports that `request` lacks a read or write permission."""
-    denial = _DENIAL.fullmatch(error.message) if isinstance(error, AccessDenied) else None
-    if denial is None:
+    facts = error._facts
+    if facts is None or facts.reason not in ("read", "write"):
         return
-    accesses = list(_accesses(request))
-    denied = [
-        access
-        for access in accesses
-        if access.verb == denial["verb"] and describe_denied_range(access.start, access.end) == denial["range"]
-    ]
-    if len({access.prefix or access for access in denied}) != 1:  # truncated keys can be ambiguous
-        return
-    prefix = denied[0].prefix
+    denied = _Access(facts.reason, facts.key, facts.end)
+    client = "a client without an access key" if facts.name == ANYBODY else f"the access key {facts.name!r}"
+    prefix = denied.prefix
     if prefix is None:
-        error.message = (
-            f"{denial['opening']} the range that starts at {show_key(denied[0].start)}: "
-            "its permissions must cover the whole range"
-        )
+        problem = f"the range that starts at {show_key(denied.start)}: its permissions must cover the whole range"
     else:
-        option = "-".join(sorted({access.verb for access in accesses if access.prefix == prefix}))
+        option = "-".join(sorted({access.verb for access in (denied, *accesses(request)) if access.prefix == prefix}))
         text = show_key(prefix) if prefix else ""
-        error.message = (
-            f"{denial['opening']} {text or 'all keys'}: "
-            f"it needs at least --{option} {shlex.quote(text)} in addition to its current permissions"
-            f"{_collection_hint(prefix)}"
+        problem = (
+            f"{text or 'all keys'}: it needs at least --{option} {shlex.quote(text)} in addition to its current "
+            f"permissions{_collection_hint(prefix)}"
         )
         error.key = error.key and prefix  # omits the generated part of a lock's or a queue's key
-    error.args = (error.message,)
+    error._reword(f"{client} may not {denied.verb} {problem}")
 
 
 def _collection_hint(key: bytes) -> str:
@@ -90,19 +61,17 @@ def _collection_hint(key: bytes) -> str:
     return f". For a whole collection, grant its name instead, as in {shlex.quote(show_key(key_bytes(parts[:1])))}"
 
 
-def _accesses(request: object) -> Iterator[_Access]:
-    """Yield the reads and writes that `state/access/rights.py` checks for a request."""
+def accesses(request: object) -> Iterator[_Access]:
+    """Yield the reads and writes that `state/access/rights.py` checks for a write or a range."""
     match request:
         case Txn():
             for part in (*request.compare, *request.success, *request.failure):
-                yield from _accesses(part)
+                yield from accesses(part)
         case Compare():
             yield _Access("read", *source_range(request.key, request.end))
-        case ReadIndex():
-            yield _Access("read", *source_range(request.start, request.end))
         case SetIndex():
-            yield from _accesses(Delete(request.prefix, end=prefix_end(request.prefix)))
-        case Range() | ReadPage() | Digest() | CountSizes():
+            yield from accesses(Delete(request.prefix, end=prefix_end(request.prefix)))
+        case Range():
             yield _Access("read", request.start, request.end)
         case Put() | Add():
             yield _Access("write", request.key, None)

@@ -5,10 +5,8 @@ Each such write is conditional on the index, because a cached result would be st
 
 from __future__ import annotations
 
-import ast
 import asyncio
 import logging
-import re
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
 from typing import Protocol, cast
 
@@ -16,7 +14,7 @@ from msgspec.structs import replace
 
 from kvstore.client.transport.pool import Route
 from kvstore.protocol import codec, limits
-from kvstore.protocol.errors import AccessDenied, NotUnique, OutcomeUnknown, Refused, Unavailable
+from kvstore.protocol.errors import AccessDenied, OutcomeUnknown, Refused, Unavailable
 from kvstore.protocol.indexes import StoredIndex
 from kvstore.protocol.intents import written_keys
 from kvstore.protocol.keys import show_key
@@ -33,8 +31,6 @@ from kvstore.protocol.model import (
 )
 
 _LOG_INTERVAL_S = 5.0
-_RECORD = re.compile(r"""the record (b'(?:[^'\\]|\\.)*'|b"(?:[^"\\]|\\.)*")""")
-_UNIQUE_INDEX = re.compile(r"unique index '([^']+)' as ")
 _log = logging.getLogger("kvstore")
 
 
@@ -140,16 +136,3 @@ async def run_steps(sender: Sender, request: SetIndex, timeout: float | None) ->
             log_at = now() + _LOG_INTERVAL_S
             subject = f"the index '{status.name}' of {show_key(status.prefix)}"
             _log.warning("%s %s: %s records so far", status.state.name.lower(), subject, f"{status.done:,}")
-
-
-def explain_index_error(error: Refused) -> None:
-    """Update `error` in place if it concerns an index. The store's own messages show keys as bytes."""
-    if error.code not in ("not_unique", "record_mismatch"):
-        return
-    keys = [ast.literal_eval(literal) for literal in _RECORD.findall(error.message)]
-    if isinstance(error, NotUnique) and (match := _UNIQUE_INDEX.search(_RECORD.sub("", error.message))):
-        error.index = match[1]
-        error.other_key = keys[1] if len(keys) > 1 else None
-    error.key = keys[0] if keys else None
-    error.message = _RECORD.sub(lambda match: f"the record {show_key(ast.literal_eval(match[1]))}", error.message)
-    error.args = (error.message,)

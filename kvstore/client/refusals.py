@@ -1,11 +1,10 @@
-"""Finds the cause of a `Refused` error, such as its key. The store reports only an operation's index in the request."""
+"""Completes a `Refused` error from its request and from the facts that the node sent."""
 
 from __future__ import annotations
 
-import ast
-import re
-
-from kvstore.protocol.errors import Refused
+from kvstore.client.denials import accesses, explain_denial
+from kvstore.protocol.errors import NotUnique, Refused
+from kvstore.protocol.indexes import DEPTH_MAX, ENTRY_BYTES_MAX, describe_kind
 from kvstore.protocol.keys import show_key
 from kvstore.protocol.model import Add, Append, Delete, Put, Range, Txn
 
@@ -17,15 +16,36 @@ _CAUSES: dict[str, tuple[type, ...]] = {
     **dict.fromkeys(("revision_compacted", "revision_in_future"), (Range,)),
     **dict.fromkeys(("access_denied", "quota_exceeded"), (Put, Append, Add, Range, Delete)),
 }
-_OPENING_KEY = r"""(?:an append cannot create )?(b'(?:[^'\\]|\\.)*'|b"(?:[^"\\]|\\.)*")"""
+_MISMATCH = "the record {key} does not fit the index '{name}': "
+# By `ErrorFacts.reason`. Any other error keeps the node's message.
+_MESSAGES = {
+    "written_twice": "{key} is written twice in one transaction",
+    "written_and_deleted": "{key} is written and also deleted in one transaction",
+    "appended_and_written": "{key} is appended, and then written or deleted in one transaction",
+    "append_blocked": "an append cannot create {key}, which exists: delete it, and write only appends to this prefix",
+    "not_unique": "the record {key} would have the same value in the unique index '{name}' as {other}",
+    "not_json": f"the record {{key}} is indexed, so it must be a JSON object, nested at most {DEPTH_MAX} deep",
+    "field_missing": _MISMATCH + "it lacks the field {field.name!r}, which has no fixed default",
+    "field_invalid": _MISMATCH + "its field {field.name!r} must be {kind}",
+    "entry_too_large": _MISMATCH + f"its entry would exceed {ENTRY_BYTES_MAX} bytes, so index a hash of the field",
+}
 
 
-def show_quoted_key(error: Refused) -> None:
-    """Reword a message that opens with a key as bytes. The store cannot, because its messages are replicated state."""
-    match = re.match(_OPENING_KEY, error.message) if error.code in ("duplicate_key", "record_exists") else None
-    if match is not None:
-        error.message = error.message.replace(match[1], show_key(ast.literal_eval(match[1])), 1)
-        error.args = (error.message,)
+def explain_refusal(request: object, error: Refused) -> None:
+    """Set the attributes and the message of the error that `request` was rejected with."""
+    error.key = find_rejected_key(request, error)
+    explain_denial(request, error)
+    facts = error._facts
+    if facts is None or facts.reason not in _MESSAGES:
+        return
+    error.key = error.key or facts.key
+    if isinstance(error, NotUnique):
+        error.index = facts.name
+        error.other_key = facts.other_key
+    other = "another record" if facts.other_key is None else f"the record {show_key(facts.other_key)}"
+    kind = facts.field and describe_kind(facts.field)
+    template = _MESSAGES[facts.reason]
+    error._reword(template.format(key=show_key(facts.key), name=facts.name, other=other, field=facts.field, kind=kind))
 
 
 def find_rejected_key(request: object, error: Refused) -> bytes | None:
@@ -37,14 +57,6 @@ def find_rejected_key(request: object, error: Refused) -> bytes | None:
     for index in error.operation:
         branches = [branch for txn in candidates if isinstance(txn, Txn) for branch in (txn.success, txn.failure)]
         candidates = [branch[index] for branch in branches if 0 <= index < len(branch)]
-    keys = {_operation_key(operation) for operation in candidates if isinstance(operation, _CAUSES.get(error.code, ()))}
+    causes = _CAUSES.get(error.code, ())
+    keys = {next(accesses(operation)).start for operation in candidates if isinstance(operation, causes)}
     return keys.pop() if len(keys) == 1 else None
-
-
-def _operation_key(operation: object) -> bytes:
-    if isinstance(operation, (Put, Add)):
-        return operation.key
-    if isinstance(operation, Append):
-        return operation.prefix
-    assert isinstance(operation, (Range, Delete))
-    return operation.start

@@ -17,11 +17,10 @@ from typing import TypeVar
 from kvstore.client.blocks import Outside, check_not_in_transaction, identify_clients, is_inside_block
 from kvstore.client.checks.arguments import validate_timeout
 from kvstore.client.checks.forks import register_for_forks
-from kvstore.client.denials import explain_denial
 from kvstore.client.direct_reads import DirectReads
 from kvstore.client.fence import required_fences, write_fenced
-from kvstore.client.index_building import UniqueIndexes, explain_index_error, write_guarded
-from kvstore.client.refusals import find_rejected_key, show_quoted_key
+from kvstore.client.index_building import UniqueIndexes, write_guarded
+from kvstore.client.refusals import explain_refusal
 from kvstore.client.staleness import Freshness
 from kvstore.client.tracing import Traceable
 from kvstore.client.transport.call import AdminCall, Call, ReadCall
@@ -290,10 +289,7 @@ class Submitter:
             call.drop()
             raise
         except Refused as error:
-            error.key = find_rejected_key(request, error)
-            show_quoted_key(error)
-            explain_denial(request, error)
-            explain_index_error(error)
+            explain_refusal(request, error)
             raise
         revision: int = getattr(result, "revision", 0)
         if revision > self.revision:

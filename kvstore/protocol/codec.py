@@ -23,10 +23,11 @@ import msgspec
 from msgspec import Raw, Struct
 
 from kvstore.protocol import model
-from kvstore.protocol.errors import Refused
+from kvstore.protocol.errors import KvError, Refused, error_for
 from kvstore.protocol.limits import request_too_large
 
-PROTOCOL_VERSION = 2
+PROTOCOL_VERSION = 3
+PREVIOUS_PROTOCOL = 2  # the same without `model.DetailedError`
 # Fits the largest possible message: an event whose new and previous records are both of the maximum size.
 FRAME_BYTES_MAX = 2 * 1024 * 1024 + 64 * 1024
 _LENGTH = struct.Struct(">I")
@@ -348,8 +349,9 @@ SentFrame = Union[ServerFrame, RawWatchEvents]
 """A frame that the server sends."""
 Frame = Union[ClientFrame, SentFrame]
 
-# The tag of `model.ErrorResult`. Requests and results are encoded as short arrays, so the tag is the second byte.
-_ERROR_TAG = 127
+# Requests and results are encoded as short arrays, so the tag is the second byte.
+_DETAILED_ERROR_TAG = 126
+_ERROR_TAGS = (_DETAILED_ERROR_TAG, 127)
 # KeepSession and KeepLease.
 _KEEP_ALIVE_TAGS = (18, 23)
 
@@ -357,6 +359,7 @@ _encoder = msgspec.msgpack.Encoder()
 _mutation_decoder: msgspec.msgpack.Decoder[model.Mutation] = msgspec.msgpack.Decoder(model.Mutation)
 _read_decoder: msgspec.msgpack.Decoder[model.Read] = msgspec.msgpack.Decoder(model.Read)
 _result_decoder: msgspec.msgpack.Decoder[model.Result] = msgspec.msgpack.Decoder(model.Result)
+_error_decoder = msgspec.msgpack.Decoder(model.DetailedError)
 _event_decoder: msgspec.msgpack.Decoder[model.Event] = msgspec.msgpack.Decoder(model.Event)
 _batch_decoder: msgspec.msgpack.Decoder[Batch] = msgspec.msgpack.Decoder(Batch)
 _client_frame_decoder: msgspec.msgpack.Decoder[ClientFrame] = msgspec.msgpack.Decoder(ClientFrame)
@@ -471,7 +474,37 @@ def decode_result(data: Buffer) -> model.Result:
 
 def is_error_result(result: Raw) -> bool:
     """Return whether an encoded result is an `ErrorResult`, without decoding it."""
-    return memoryview(result)[1] == _ERROR_TAG
+    return memoryview(result)[1] in _ERROR_TAGS
+
+
+def to_exception(response: model.ErrorResult | Failure) -> KvError:
+    error = error_for(response.code, response.message, () if isinstance(response, Failure) else response.operation)
+    return error._with_facts(response.facts if isinstance(response, model.DetailedError) else None)
+
+
+def without_facts(result: bytes) -> bytes:
+    """Return an encoded result as the previous release encodes it, which has no `DetailedError`."""
+    if result[1] != _DETAILED_ERROR_TAG:
+        return result
+    error = _error_decoder.decode(result)
+    return _encoder.encode(model.ErrorResult(error.code, error.message, error.operation))
+
+
+def for_previous_release(frame: ServerFrame) -> ServerFrame:
+    return Answer(frame.id, Raw(without_facts(bytes(frame.result)))) if isinstance(frame, Answer) else frame
+
+
+def replicated_part(result: bytes) -> bytes:
+    """Return the part of an encoded result that replicas must agree on, which omits a `DetailedError`'s message."""
+    if result[1] != _DETAILED_ERROR_TAG:
+        return result
+    return _encoder.encode(msgspec.structs.replace(_error_decoder.decode(result), message=""))
+
+
+def counted_bytes(result: bytes) -> int:
+    """Return the size that an encoded result counts for in replicated limits, whatever the wording of its message."""
+    # The factor leaves room for the message, which takes up to four bytes for each byte of a key that it quotes.
+    return 8 * len(replicated_part(result)) if result[1] == _DETAILED_ERROR_TAG else len(result)
 
 
 def is_keep_alive(request: Buffer) -> bool:

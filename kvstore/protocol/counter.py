@@ -5,10 +5,8 @@ Shared by the state machine and by client transactions, which can evaluate some 
 
 from __future__ import annotations
 
-import re
-
 from kvstore.protocol.errors import Refused
-from kvstore.protocol.model import INT64_MAX, INT64_MIN, Add
+from kvstore.protocol.model import INT64_MAX, INT64_MIN, Add, ErrorFacts
 
 _NUMBER_BYTES_MAX = 20  # "-9223372036854775808"
 
@@ -24,7 +22,6 @@ def parse_number(value: bytes) -> int:
             # int() also accepts spaces, underscores, "+1" and "007". Allow only the canonical form and "-0".
             if (b"%d" % number == value or value == b"-0") and INT64_MIN <= number <= INT64_MAX:
                 return number
-    # Do not reword this message or those in `apply_add`: they are replicated state (see `versions.py`).
     raise Refused("the value is no signed 64-bit decimal number", code="not_a_number")
 
 
@@ -37,16 +34,14 @@ def apply_add(add: Add, value: bytes | None) -> int:
     if not INT64_MIN <= number <= INT64_MAX:
         raise Refused("the sum leaves the signed 64-bit range", code="overflow")
     if add.min is not None and number < add.min:
-        raise Refused(f"the sum {number} is below the minimum of {add.min}", code="out_of_range")
+        raise _out_of_range(number, f"below the minimum of {add.min}")
     if add.max is not None and number > add.max:
-        raise Refused(f"the sum {number} is above the maximum of {add.max}", code="out_of_range")
+        raise _out_of_range(number, f"above the maximum of {add.max}")
     return number
 
 
-def rejected_sum(error: Refused) -> int | None:
-    """Return the sum that `apply_add` found to be out of range, or None for any other error."""
-    match = re.match(r"the sum (-?[0-9]+) is ", error.message)
-    return int(match[1]) if match else None
+def _out_of_range(total: int, problem: str) -> Refused:
+    return Refused(f"the sum {total} is {problem}", code="out_of_range")._with_facts(ErrorFacts("sum", sum=total))
 
 
 def combine(first: Add, second: Add) -> Add:

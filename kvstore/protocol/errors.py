@@ -16,14 +16,15 @@ Codes are stable, whereas messages may change. `CODES` lists every code.
 
 from __future__ import annotations
 
-from typing import Self
+from typing import TYPE_CHECKING, Self
 
 from kvstore.protocol.keys import show_key
 
+if TYPE_CHECKING:
+    from kvstore.protocol.model import ErrorFacts
+
 # Keys in error messages are truncated to this many characters.
 _KEY_DISPLAY_MAX = 200
-# Keys in the store's `access_denied` messages are truncated to this many bytes.
-_DENIED_KEY_BYTES_MAX = 64
 
 
 class KvError(Exception):
@@ -40,6 +41,7 @@ class KvError(Exception):
     default_code = "internal"
     written = 0
     uncertain = 0
+    _facts: ErrorFacts | None = None
 
     def __new__(cls, *_: object, code: str | None = None, **__: object) -> Self:
         subclass = _CLASSES.get(code or "", cls)
@@ -54,9 +56,16 @@ class KvError(Exception):
         self.operation = operation
         self.key = key
 
+    def _with_facts(self, facts: ErrorFacts | None) -> Self:
+        self._facts = facts
+        return self
+
+    def _reword(self, message: str) -> None:
+        self.message = message
+        self.args = (message,)
+
     def _add_advice(self, advice: str) -> None:
-        self.message = f"{self.message}; {advice}"
-        self.args = (self.message,)
+        self._reword(f"{self.message}; {advice}")
 
     def __str__(self) -> str:
         key_suffix = f" (key: {show_key(self.key)[:_KEY_DISPLAY_MAX]})" if self.key else ""
@@ -371,16 +380,3 @@ def error_for(code: str, message: str, operation: tuple[int, ...] = ()) -> KvErr
     if code == "internal":
         return InternalError(message, code=code)
     return Refused(message, code=code, operation=operation)
-
-
-def describe_denied_range(start: bytes, end: bytes | None) -> str:
-    """Describe a key or range for the store's `access_denied` message. Rewording it needs a new cluster version."""
-    if end is None:
-        return _short_repr(start)
-    if not start and not end:
-        return "all keys"
-    return f"all keys from {_short_repr(start)}" + (f" up to {_short_repr(end)}" if end else " on")
-
-
-def _short_repr(key: bytes) -> str:
-    return repr(key) if len(key) <= _DENIED_KEY_BYTES_MAX else f"{key[:_DENIED_KEY_BYTES_MAX]!r}…"

@@ -8,7 +8,7 @@
 Both are ordinary records, which only the store writes. An entry of a unique index omits the record's key unless a field
 is null. Because of the hash, a client with another definition finds no index, instead of misreading one.
 
-The encoding and the error messages are replicated state (`versions.py`). Numbers and times are matched here, because
+The encoding and the facts of errors are replicated state (`versions.py`). Numbers and times are matched here, because
 the standard parsers accept more in each Python version. `test_indexes.py` pins what msgspec accepts.
 """
 
@@ -26,7 +26,7 @@ import msgspec
 
 from kvstore.protocol.errors import Refused
 from kvstore.protocol.keys import encode_part
-from kvstore.protocol.model import FieldKind, IndexField, IndexSpec, prefix_end, present
+from kvstore.protocol.model import ErrorFacts, FieldKind, IndexField, IndexSpec, prefix_end, present
 
 ROOT = b"\xfd_index/"  # neither UTF-8 nor a tuple
 ROOT_END = prefix_end(ROOT)
@@ -42,7 +42,7 @@ DEFINITION_BYTES_MAX = 1024  # the catalog must fit in one record
 # Enough for a URL of 2,000 characters. The entries of a full lease are then about as large as its records may be.
 ENTRY_BYTES_MAX = 2560
 # The parser's own limit depends on the Python version and the call stack, so it would differ between replicas.
-_DEPTH_MAX = 64
+DEPTH_MAX = 64
 _LENGTH_BYTES = 2
 _HASH_BYTES = 8
 
@@ -80,21 +80,25 @@ class StoredIndex:
         parts = []
         for field in self.spec.fields:
             if not (text := bytes(fields.get(field.name, field.default))):
-                raise self._mismatch(key, f"it lacks the field {field.name!a}, which has no fixed default")
+                problem = f"it lacks the field {field.name!a}, which has no fixed default"
+                raise self._mismatch(key, problem, "field_missing", field)
             try:
                 parts.append(encode_field(field, text))
             except ValueError:
-                raise self._mismatch(key, f"its field {field.name!a} must be {describe_kind(field)}") from None
+                problem = f"its field {field.name!a} must be {describe_kind(field)}"
+                raise self._mismatch(key, problem, "field_invalid", field) from None
         short_key = key[len(self.prefix) :]
         if not self.spec.is_unique or NULL in parts:
             parts.append(short_key)
         entry = self.entries + b"".join(parts)
         if len(entry) + len(short_key) > ENTRY_BYTES_MAX:
-            raise self._mismatch(key, f"its entry would exceed {ENTRY_BYTES_MAX} bytes, so index a hash of the field")
+            problem = f"its entry would exceed {ENTRY_BYTES_MAX} bytes, so index a hash of the field"
+            raise self._mismatch(key, problem, "entry_too_large")
         return entry
 
-    def _mismatch(self, key: bytes, reason: str) -> Refused:
-        return Refused(f"the record {key!r} does not fit the index '{self.name}': {reason}", code="record_mismatch")
+    def _mismatch(self, key: bytes, problem: str, reason: str, field: IndexField | None = None) -> Refused:
+        error = Refused(f"the record {key!r} does not fit the index '{self.name}': {problem}", code="record_mismatch")
+        return error._with_facts(ErrorFacts(reason, key, name=self.name, field=field))
 
 
 def _collection_of(entry: bytes) -> bytes:
@@ -118,12 +122,12 @@ def source_range(start: bytes, end: bytes | None) -> tuple[bytes, bytes | None]:
 def parse(key: bytes, value: bytes) -> Fields:
     """Return the fields of a JSON object. Raises `Refused(record_mismatch)`."""
     try:
-        if is_nested_deeper(value, _DEPTH_MAX):
+        if is_nested_deeper(value, DEPTH_MAX):
             raise ValueError
         return _decode_object(value)
     except (ValueError, msgspec.DecodeError):
-        message = f"the record {key!r} is indexed, so it must be a JSON object, nested at most {_DEPTH_MAX} deep"
-        raise Refused(message, code="record_mismatch") from None
+        message = f"the record {key!r} is indexed, so it must be a JSON object, nested at most {DEPTH_MAX} deep"
+        raise Refused(message, code="record_mismatch")._with_facts(ErrorFacts("not_json", key)) from None
 
 
 def is_nested_deeper(document: bytes, depth_max: int) -> bool:

@@ -1227,6 +1227,24 @@ class ErrorResult(Struct, array_like=True, forbid_unknown_fields=True, frozen=Tr
     operation: tuple[int, ...] = ()
 
 
+class ErrorFacts(Struct, array_like=True, frozen=True, gc=False):
+    """What an error is about. `reason` determines which other fields are set (`docs/store/protocol.md`)."""
+
+    reason: str
+    key: bytes = b""
+    end: bytes | None = None
+    other_key: bytes | None = None
+    name: str = ""
+    field: IndexField | None = None
+    sum: int = 0
+
+
+class DetailedError(ErrorResult, frozen=True, tag=126):
+    """An `ErrorResult` that may have `facts`, and whose message is not replicated state (`versions.py`)."""
+
+    facts: ErrorFacts | None = None
+
+
 OperationResult = Union[PutResult, DeleteResult, RangeResult, AddResult, AppendResult, TxnResult]
 Result = Union[
     OperationResult,
@@ -1246,6 +1264,7 @@ Result = Union[
     IndexList,
     CommandsResult,
     ErrorResult,
+    DetailedError,
 ]
 
 

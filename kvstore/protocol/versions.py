@@ -2,8 +2,8 @@
 
 Stored logs may have entries of every version from `OLDEST` on. Version 14 changes one error code (`state/leases.py`).
 Version 15 changes the work counted for a denied renewal (`state/leases.py`), rejects more forged records in commands,
-and adds the checksum. Version 16 adds indexes and larger transactions. `server/upgrade.py` converts older data
-directories.
+and adds the checksum. Version 16 adds indexes and larger transactions. Version 17 adds `model.DetailedError` and
+`model.PutOnce`. `server/upgrade.py` converts older data directories.
 
 A rolling upgrade works as follows:
 
@@ -18,8 +18,10 @@ A rolling upgrade works as follows:
 Members can therefore be upgraded one at a time, in any order, and rolled back as long as one old member remains.
 
 To add a request type, increment `VERSION` and list the type in `SINCE`, for example `{model.Rename: 18}`. To change the
-behaviour of `apply`, increment `VERSION` and keep the old behaviour for entries with `entry.version < 18`. This
-includes rewording its error messages, because responses are stored in sessions and covered by the checksum.
+behaviour of `apply`, increment `VERSION` and keep the old behaviour for entries with `entry.version < 18`.
+
+An error's code and facts are replicated state, but its message is not, so rewording one needs no new version. Only
+entries before `FACTS_VERSION`, and the replies inside a `CommandsResult`, must keep their wording.
 """
 
 from __future__ import annotations
@@ -43,6 +45,8 @@ INDEXES_VERSION = 16
 """The first version with indexes (`state/indexes/`), and with transactions above `SMALL_TXN_OPERATIONS_MAX`."""
 ONCE_VERSION = 17
 """The first version that stores the results of transactions (`state/once.py`)."""
+FACTS_VERSION = 17
+"""The first version whose errors are `model.DetailedError`."""
 SMALL_TXN_OPERATIONS_MAX = 1024
 """The largest transaction that every version accepts. It applies to a restored cluster until all members connect."""
 

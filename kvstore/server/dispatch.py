@@ -201,10 +201,8 @@ class Dispatcher:
             if error is not None:
                 reply(self._failure(0, error))
             else:
-                welcome = codec.Welcome(
-                    hello.id, codec.PROTOCOL_VERSION, cluster_id, self._options.name, leader_address(self._raft)
-                )
-                reply(welcome)
+                leader = leader_address(self._raft)
+                reply(codec.Welcome(hello.id, hello.protocol, cluster_id, self._options.name, leader))
 
         needs_certificate = tls is not None and not tls.accepts_plain and not hello.name
         if (
@@ -217,7 +215,7 @@ class Dispatcher:
                 "client NAME`, and pass it as in kvstore://host:port?ca=ca.pem&certificate=NAME.pem"
             )
             respond(Refused(message, code="certificate_missing"))
-        elif hello.protocol != codec.PROTOCOL_VERSION:
+        elif hello.protocol not in (codec.PROTOCOL_VERSION, codec.PREVIOUS_PROTOCOL):
             respond(codec.protocol_mismatch(hello.protocol))
         elif hello.cluster_id and hello.cluster_id != cluster_id:
             message = f"this is cluster {cluster_id}, not {hello.cluster_id}; check the endpoints"

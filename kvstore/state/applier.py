@@ -15,8 +15,7 @@ Rules:
   `credential_id` identifies its access key.
 - Each write batch includes the position (applied index, terms, revisions, log time), so data and position are
   consistent after any crash.
-- A result is encoded once. The same bytes are sent to the client and stored in its session for retries, which makes
-  error messages part of the replicated state (`versions.py`).
+- A result is encoded once. The same bytes are sent to the client and stored in its session for retries.
 - Applying may pause to keep the event loop responsive (`kvstore/work.py`). A paused entry is invisible to reads and
   checkpoints.
 - *Commands* (`RunCommands`) are requests in another protocol, forwarded by a gateway and delegated to the extension
@@ -181,6 +180,7 @@ class Applier:
         respond = results.append
         size_bytes = retries = 0
         changes = view.changes
+        has_facts = entry.version >= versions.FACTS_VERSION
         for item, allowed_by in zip(paced(entry.items, _REQUEST_COST_US), authorized, strict=False):
             request = item.request
             kind = type(request)
@@ -210,7 +210,7 @@ class Applier:
             if item.session and kind not in _SESSION_REQUESTS:
                 admitted = admit(item, rights.number, not rights.is_admin)
                 if isinstance(admitted, bytes):
-                    size_bytes += len(admitted)
+                    size_bytes += codec.counted_bytes(admitted if has_facts else codec.without_facts(admitted))
                     respond(admitted)
                     continue
                 session = admitted
@@ -229,16 +229,17 @@ class Applier:
                 self.replay_cost.add_commands(request, len(changes) - changed_before)  # type: ignore[arg-type]
             else:
                 response = self._execute_other(view, _low_id_bits(view, len(results)), item)
+            stored = response if has_facts else codec.without_facts(response)
             if response is RETRY_LATER:
                 retries += 1
                 if session is not None:
                     sessions.record_skipped(session, item)
             elif session is not None:
                 # Store errors too, or a delayed duplicate of the request could still take effect.
-                store_response(session, item, response)
-            size_bytes += len(response)
-            respond(response)
-        return results
+                store_response(session, item, stored)
+            size_bytes += codec.counted_bytes(stored)
+            respond(stored)
+        return results if has_facts else list(map(codec.without_facts, results))
 
     def _commit(
         self,
@@ -323,7 +324,7 @@ class Applier:
             effects += view.access.effects(state.access)
         if self._next_backups is not state.backups:
             effects.append(self._next_backups)
-        return extend_checksum(state.position.checksum, responses + records, effects)
+        return extend_checksum(state.position.checksum, [*map(codec.replicated_part, responses), *records], effects)
 
     def _execute_other(self, view: Overlay, id_bits: int, item: codec.BatchItem) -> bytes:
         """Execute a session, lease, access or cluster request. `id_bits` supplies the low bits of any new id."""

@@ -29,8 +29,6 @@ Each access key gets a fair share (`kvstore/shares.py`) of the `LEASES_MAX` leas
 
 When an access key is removed, its leases expire as soon as they are empty. Until then they keep their deadlines,
 because removing a key must not delete data.
-
-Error messages for writes are replicated state, so rewording them requires a new cluster version (`versions.py`).
 """
 
 from __future__ import annotations

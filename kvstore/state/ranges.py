@@ -2,8 +2,6 @@
 
 A result contains at most `RESULT_BYTES_MAX` of records, or a single record of any size. Beyond that, a standalone Range
 is truncated and sets `more`, and any other request is rejected.
-
-Within a write, error messages are replicated state. Rewording one requires a new cluster version (`versions.py`).
 """
 
 from __future__ import annotations

@@ -29,7 +29,7 @@ from collections.abc import Callable, Iterable
 from itertools import islice, zip_longest
 from typing import Any
 
-from kvstore.protocol.codec import BatchItem
+from kvstore.protocol.codec import BatchItem, counted_bytes, replicated_part
 from kvstore.protocol.errors import Refused
 from kvstore.protocol.model import RESPONSES_MAX
 from kvstore.shares import ADMINS, Usage
@@ -101,6 +101,9 @@ class Session:
     def memory_bytes(self) -> int:
         return self.size_bytes + _RESPONSE_OVERHEAD_BYTES * len(self.responses)
 
+    def replicated_responses(self) -> list[tuple[int, bytes]]:
+        return [(seq, replicated_part(response)) for seq, response in sorted(self.responses.items())]
+
     def acknowledge(self, acked_below: int) -> int:
         """Discard the responses below `acked_below`, and return the number of bytes freed."""
         responses = self.responses
@@ -111,8 +114,9 @@ class Session:
         for seq in acked:
             response = responses.pop(seq, None)
             if response is not None:
-                self.size_bytes -= len(response)
-                freed_bytes += len(response) + _RESPONSE_OVERHEAD_BYTES
+                size_bytes = counted_bytes(response)
+                self.size_bytes -= size_bytes
+                freed_bytes += size_bytes + _RESPONSE_OVERHEAD_BYTES
         self.acked_below = acked_below
         return freed_bytes
 
@@ -187,8 +191,9 @@ class Sessions:
     def store_response(self, session: Session, item: BatchItem, response: bytes) -> None:
         seq = item.seq
         session.responses[seq] = response
-        session.size_bytes += len(response)
-        self._response_bytes.add(session.owner, len(response) + _RESPONSE_OVERHEAD_BYTES)
+        size_bytes = counted_bytes(response)
+        session.size_bytes += size_bytes
+        self._response_bytes.add(session.owner, size_bytes + _RESPONSE_OVERHEAD_BYTES)
         self._outcomes += (session.id, seq, item.acked_below, response)
 
     def record_skipped(self, session: Session, item: BatchItem) -> None:
@@ -288,7 +293,7 @@ class Sessions:
 
     def logical_state(self) -> list[tuple[int, int, int, list[tuple[int, bytes]]]]:
         return [
-            (session.id, session.last_ms, session.acked_below, sorted(session.responses.items()))
+            (session.id, session.last_ms, session.acked_below, session.replicated_responses())
             for _, session in sorted(self.by_id.items())
         ]
 
@@ -307,7 +312,7 @@ class Sessions:
             session = Session(session_id, record.last_ms, record.owner)
             session.acked_below = record.acked_below
             session.responses = dict(record.answers)
-            session.size_bytes = sum(map(len, session.responses.values()))
+            session.size_bytes = sum(map(counted_bytes, session.responses.values()))
             sessions._register(session)
             snapshot_indexes[session_id] = record.index
         for key, encoded in storage.scan(OUTCOME + pack_u64(outcomes_from), family_end(OUTCOME)):
@@ -338,7 +343,7 @@ class Sessions:
                 session.acknowledge(acked_below)
             if isinstance(response, bytes):
                 session.responses[seq] = response
-                session.size_bytes += len(response)
+                session.size_bytes += counted_bytes(response)
         for session_id in record.ended:
             if session_id in self.by_id:
                 self._remove(session_id)

@@ -9,8 +9,6 @@ Rules:
 - The key of an Append is not known until it runs. It must not exist, and no later operation may write or delete it.
 - A transaction that changes data increments the revision once. Each result carries the revision after its operation.
 - The size of a result is limited (`ranges.py`).
-- Sessions store responses, so error messages are replicated state. Rewording one requires a new cluster version
-  (`versions.py`).
 """
 
 from __future__ import annotations
@@ -21,7 +19,7 @@ from typing import NamedTuple, assert_never
 
 from kvstore.protocol import codec, model, versions
 from kvstore.protocol.counter import apply_add
-from kvstore.protocol.errors import Refused, Unavailable
+from kvstore.protocol.errors import KvError, Refused, Unavailable
 from kvstore.protocol.indexes import ENTRIES, entries_of
 from kvstore.protocol.model import (
     Add,
@@ -31,7 +29,8 @@ from kvstore.protocol.model import (
     Compare,
     Delete,
     DeleteResult,
-    ErrorResult,
+    DetailedError,
+    ErrorFacts,
     Operation,
     OperationResult,
     Put,
@@ -123,8 +122,8 @@ def too_much_work(view: Overlay) -> bytes:
     return encode_error(error) if isinstance(error, Refused) else RETRY_LATER
 
 
-def encode_error(error: Refused | Unavailable) -> bytes:
-    return _encode(ErrorResult(error.code, error.message, error.operation))
+def encode_error(error: KvError) -> bytes:
+    return _encode(DetailedError(error.code, error.message, error.operation, error._facts))
 
 
 RETRY_LATER = encode_error(retry_later_error())
@@ -323,7 +322,7 @@ class _Executor:
                 f"an append cannot create {key!r}, because somebody has put that key: delete it, and write only "
                 "appends to this prefix",
                 code="record_exists",
-            )
+            )._with_facts(ErrorFacts("append_blocked", key))
         if lease < 0:
             packed = self._pack_with_ttl(key, None, append)
         else:
@@ -449,7 +448,12 @@ class _Executor:
 
 def _append_conflict(key: bytes) -> Refused:
     """Return the error for writing a key that was just appended. `check_written_once` catches all other duplicates."""
-    return Refused(f"{key!r} is appended, and then written or deleted in one transaction", code="duplicate_key")
+    return _duplicate_key(key, "appended, and then written or deleted", "appended_and_written")
+
+
+def _duplicate_key(key: bytes, problem: str, reason: str, operation: tuple[int, ...] = ()) -> Refused:
+    error = Refused(f"{key!r} is {problem} in one transaction", code="duplicate_key", operation=operation)
+    return error._with_facts(ErrorFacts(reason, key))
 
 
 def check_written_once(txn: Txn, charge: Callable[[int], None] = pace) -> None:
@@ -497,7 +501,7 @@ def _branch_write_set(branch: tuple[Operation, ...], charge: Callable[[int], Non
             write_set = _operation_write_set(operation, charge, depth)
             duplicates = write_set.keys & writers.keys()
             if duplicates:  # report the lowest key, because set order is not deterministic across processes
-                raise Refused(f"{min(duplicates)!r} is written twice in one transaction", code="duplicate_key")
+                raise _duplicate_key(min(duplicates), "written twice", "written_twice")
             writers.update(dict.fromkeys(write_set.keys, position))
         except Refused as error:
             error.operation = (position, *error.operation)
@@ -511,11 +515,7 @@ def _branch_write_set(branch: tuple[Operation, ...], charge: Callable[[int], Non
             charge(1 + len(indexes_in_range) // 8)
             for index in indexes_in_range:
                 if writers[keys[index]] != position:
-                    raise Refused(
-                        f"{keys[index]!r} is written and also deleted in one transaction",
-                        code="duplicate_key",
-                        operation=(position,),
-                    )
+                    raise _duplicate_key(keys[index], "written and also deleted", "written_and_deleted", (position,))
     return _WriteSet(set(writers), [(start, end) for start, end, _ in deletes])
 
 

@@ -7,11 +7,14 @@ from __future__ import annotations
 
 import asyncio
 import os
+import subprocess
+import sys
 from pathlib import Path
 from random import Random
 from typing import get_args
 
 import pytest
+from msgspec import Raw
 
 from bench.rig import patience
 from bench.rig.cluster import CLI_MODULE, Cluster, run_command, until
@@ -19,7 +22,7 @@ from bench.rig.environment import ROOT
 from bench.rig.patience import PATIENCE_S
 from kvstore import Client, NotUnique, OutcomeUnknown, Refused, Unavailable
 from kvstore.backup.format import FORMAT, BackupWriter, Header
-from kvstore.protocol import model, versions
+from kvstore.protocol import codec, model, versions
 from kvstore.protocol.keys import key_bytes
 from kvstore.protocol.model import Record
 from tests.cluster.load import WRITE_INTERVAL_S, Load
@@ -307,6 +310,43 @@ async def test_previous_release_upgrades_under_load_and_keeps_its_indexes(tmp_pa
             assert await scanned(transfers.by("statement"), prefix=account) == expected
         with pytest.raises(NotUnique):
             await undeclared.put(-1, Transfer("eve", None, "psp-0"))
+        await cluster.converged()
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(not PREVIOUS, reason="run with `make verify NAME=upgrade`")
+async def test_clients_of_both_releases_understand_errors_during_an_upgrade(tmp_path: Path) -> None:
+    async def errors_seen_by(root: Path | str) -> list[list[str]]:
+        command = [sys.executable, str(ROOT / "tests/cluster/programs/print_errors.py"), cluster.endpoints]
+        output = await asyncio.to_thread(
+            subprocess.check_output, command, env={**os.environ, "PYTHONPATH": str(root)}, text=True
+        )
+        return [line.split() for line in output.splitlines()]
+
+    async with ReleaseCluster(tmp_path) as cluster, cluster.client() as kv:
+        expected = await errors_seen_by(PREVIOUS)
+        assert [error[0] for error in expected] == ["NotUnique", "RecordMismatch", "OutOfRange"]
+        assert "None" not in expected[0]
+        await cluster.restart_as("n1", new=True)
+        for leader in ("n2", "n1"):
+            await cluster.make_leader(kv, leader)
+            assert await errors_seen_by(PREVIOUS) == expected
+            assert [error[:2] for error in await errors_seen_by(ROOT)] == [error[:2] for error in expected]
+
+        # An old node relays the new leader's response unchanged, even to an old client.
+        write = codec.Write(2, 0, 0, 0, Raw(codec.encode_request(model.Put(b"", b""))))
+        answer = await cluster.request("n2", codec.Relayed(write, cluster.nodes["n1"].client_address), PATIENCE_S)
+        assert type(codec.decode_result(answer.result)) is model.ErrorResult
+
+        for name in ("n2", "n3"):
+            await cluster.restart_as(name, new=True)
+        await wait_for_version(cluster, versions.VERSION)
+        assert await errors_seen_by(PREVIOUS) == await errors_seen_by(ROOT) == expected
+        for leader in cluster.nodes:  # a client that connected before the upgrade now gets facts from every node
+            await cluster.make_leader(kv, leader)
+            with pytest.raises(NotUnique) as caught:
+                await kv.put(("members", "bob"), '{"email":"a"}')
+            assert caught.value.index == "email"
         await cluster.converged()
 
 

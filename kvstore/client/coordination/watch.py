@@ -37,9 +37,10 @@ from kvstore.protocol.codec import (
     Watching,
     WatchProgress,
     decode_result,
+    to_exception,
 )
 from kvstore.protocol.codec import Watch as WatchFrame
-from kvstore.protocol.errors import UNAVAILABLE_CODES, InternalError, KvError, Refused, Unavailable, error_for
+from kvstore.protocol.errors import InternalError, KvError, Refused, Unavailable, error_for
 from kvstore.protocol.model import ErrorResult, Event, Fingerprint, Range
 from kvstore.system.timing.backoff import backoff_s
 from kvstore.system.timing.countdown import Countdown
@@ -293,7 +294,7 @@ class Stream:
             self._timeout_timer.stop()
             self._notify()
         elif type(frame) is Failure:
-            self._on_failure(frame.code, frame.message, frame.leader)
+            self._on_failure(to_exception(frame), frame.leader)
         elif type(frame) is Answer:
             try:
                 result = decode_result(frame.result)
@@ -301,7 +302,7 @@ class Stream:
                 self._on_unexpected_response(f"undecodable data: {error.message}")
                 return
             if isinstance(result, ErrorResult):
-                self._on_failure(result.code, result.message, "")
+                self._on_failure(to_exception(result), "")
             else:
                 self._on_unexpected_response(type(result).__name__)
         else:
@@ -344,14 +345,13 @@ class Stream:
             self.ready.append(((), revision, 0))
         self._notify()
 
-    def _on_failure(self, code: str, message: str, leader: str) -> None:
+    def _on_failure(self, error: KvError, leader: str) -> None:
         link, self._link = self._link, None
-        if code in UNAVAILABLE_CODES:
-            self._last_error = f"{link.address if link else ''}: {message} [{code}]"
-            self._pool.report_failure(link, code, leader)
+        if isinstance(error, Unavailable):
+            self._last_error = f"{link.address if link else ''}: {error}"
+            self._pool.report_failure(link, error.code, leader)
             self._resubscribe()
         else:
-            error = error_for(code, message)
             explain_denial(Range(self._options.start, self._options.end), error)
             self._end(error)
 

@@ -46,7 +46,7 @@ from kvstore.client.checks.async_with import AsyncOnlyContext
 from kvstore.client.pages import part_read, read_pages
 from kvstore.client.transactions.buffered_entries import BufferedEntries
 from kvstore.client.transactions.snapshot import Read, Snapshot
-from kvstore.protocol.counter import apply_add, combine, rejected_sum
+from kvstore.protocol.counter import apply_add, combine
 from kvstore.protocol.errors import ConditionFailed, Conflict, Refused
 from kvstore.protocol.indexes import StoredIndex, source_range
 from kvstore.protocol.keys import Key, Value, key_bytes, show_key
@@ -374,9 +374,9 @@ class Transaction(AsyncOnlyContext):
         if self.revision is not None and error.code in ("too_many_operations", "range_too_large", "request_too_large"):
             error._add_advice(_READ_SET_ADVICE)
         merged = self._writes.get(error.key or b"")
-        if isinstance(merged, Add) and (total := rejected_sum(error)) is not None:
+        if isinstance(merged, Add) and error._facts and error._facts.reason == "sum":
             try:
-                _replay_adds(self._adds[merged.key], b"%d" % (total - merged.delta))
+                _replay_adds(self._adds[merged.key], b"%d" % (error._facts.sum - merged.delta))
             except Refused as cause:
                 cause.operation = error.operation
                 raise cause from None

@@ -33,15 +33,7 @@ from kvstore.client.transport.deadlines import Deadlines
 from kvstore.client.transport.pool import Link, Pool, Reason, Route
 from kvstore.protocol import codec
 from kvstore.protocol.codec import Answer, ClientFrame, Failure, Intent, Read, RelayableFrame, Relayed, ServerFrame
-from kvstore.protocol.errors import (
-    UNAVAILABLE_CODES,
-    KvError,
-    OutcomeUnknown,
-    Refused,
-    Unavailable,
-    error_for,
-    reports_corruption,
-)
+from kvstore.protocol.errors import KvError, OutcomeUnknown, Refused, Unavailable, error_for, reports_corruption
 from kvstore.protocol.model import ErrorResult
 from kvstore.system.timing.backoff import backoff_s
 
@@ -99,9 +91,9 @@ class Call:
     def frame(self, frame_id: int) -> ClientFrame:
         raise NotImplementedError
 
-    def on_rejected(self, code: str, message: str, operation: tuple[int, ...]) -> None:
+    def on_rejected(self, error: KvError) -> None:
         """Handle a definitive rejection by the store."""
-        self.fail(error_for(code, message, operation))
+        self.fail(error)
 
     def on_outcome_unknown(self) -> None:
         """Handle an attempt whose outcome is unknown."""
@@ -226,30 +218,26 @@ class Call:
                     link.close(f"the node sent an undecodable response: {error}")
                 self.on_outcome_unknown()
                 return
-            if type(result) is not ErrorResult:
+            if not isinstance(result, ErrorResult):
                 self.finish(result)
                 return
-            code = result.code
-            message = result.message
-            operation = result.operation
+            cause = codec.to_exception(result)
             leader_hint = ""
         elif type(frame) is Failure:
-            code = frame.code
-            message = frame.message
-            operation = ()
+            cause = codec.to_exception(frame)
             leader_hint = frame.leader
         else:
             self.finish(frame)
             return
-        if code in UNAVAILABLE_CODES:
-            self.last_code, self.last_error = code, f"{link.address if link else ''}: {message} [{code}]"
-            self._dispatcher.on_unavailable(self, link, code, message, leader_hint)
-        elif code == "outcome_unknown":
-            self.last_code, self.last_error = "", f"{link.address if link else ''}: {message} [{code}]"
+        if isinstance(cause, Unavailable):
+            self.last_code, self.last_error = cause.code, f"{link.address if link else ''}: {cause}"
+            self._dispatcher.on_unavailable(self, link, cause.code, cause.message, leader_hint)
+        elif isinstance(cause, OutcomeUnknown):
+            self.last_code, self.last_error = "", f"{link.address if link else ''}: {cause}"
             self.outcome_unknown = True
             self.on_outcome_unknown()
         else:
-            self.on_rejected(code, message, operation)
+            self.on_rejected(cause)
 
     def on_lost(self) -> None:
         if self._is_done:

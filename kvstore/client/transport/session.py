@@ -113,7 +113,8 @@ class WriteCall(Call):
         # Retries carry the latest `acked_below`, which cannot exceed `seq` while this call is pending.
         return Write(frame_id, session.id, self.seq, session.acked_below, Raw(self.request))
 
-    def on_rejected(self, code: str, message: str, operation: tuple[int, ...]) -> None:
+    def on_rejected(self, error: KvError) -> None:
+        code = error.code
         session = self.session
         if session is not None and code == "session_expired":
             self._sessions.on_expired(session)
@@ -123,14 +124,14 @@ class WriteCall(Call):
                 self._sessions.requeue(self)
         elif session is not None and code == "session_full":
             # The retry carries a newer `acked_below`, which frees space in the store's response cache.
-            self.last_code, self.last_error = "", f"{message} [{code}]"
+            self.last_code, self.last_error = "", str(error)
             self._dispatcher.schedule_retry(self)
         elif code == "stale_sequence":
             self.fail(OutcomeUnknown(self._format_error("the store has already discarded the response")))
         elif code in _PRE_LOG_REJECTIONS and self.outcome_unknown:
-            self.reject(error_for(code, message))
+            self.reject(error)
         else:
-            super().on_rejected(code, message, operation)
+            super().on_rejected(error)
 
     def reject(self, error: KvError) -> None:
         if self.outcome_unknown:

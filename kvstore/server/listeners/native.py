@@ -321,13 +321,13 @@ class _Connection(asyncio.Protocol):
         "_cpu_account",
         "_flush_due",
         "_held_bytes",
-        "_hello_received",
         "_in_flight",
         "_in_flight_bytes",
         "_listener",
         "_over_time_share",
         "_postponed",
         "_progress_at",
+        "_protocol",
         "_reader",
         "_reading",
         "_request_sizes",
@@ -349,7 +349,7 @@ class _Connection(asyncio.Protocol):
         self._listener = listener
         self._transport: asyncio.Transport | None = None
         self._reader = codec.FrameReader(_HELLO_BYTES_MAX)
-        self._hello_received = False
+        self._protocol: int | None = None  # set by Hello
         self._authenticated = False
         self._closing = False
         self._reading = True
@@ -502,9 +502,9 @@ class _Connection(asyncio.Protocol):
                 raise Refused(
                     "the first frame must be Hello, and further frames must wait for Welcome", code=_MALFORMED_FRAME
                 )
-            if self._hello_received:
+            if self._protocol is not None:
                 raise Refused("duplicate Hello message", code=_MALFORMED_FRAME)
-            self._hello_received = True
+            self._protocol = frame.protocol
             listener.handle(frame, self._respond_to_hello, self)
             self.update_reading()  # pause until authenticated, because the client may send an early keep-alive
             return not self._closing
@@ -576,6 +576,8 @@ class _Connection(asyncio.Protocol):
         self._in_flight -= 1
         if self._request_sizes:
             self._in_flight_bytes -= self._request_sizes.pop(response.id, 0)
+        if outcome == "refused" and self._protocol == codec.PREVIOUS_PROTOCOL:
+            response = codec.for_previous_release(response)
         self._send(response)
 
     def _send(self, response: codec.SentFrame) -> None:
@@ -688,7 +690,7 @@ class _Connection(asyncio.Protocol):
             or self._send_paused
             or self._closing
             or self._listener.is_reading_paused
-            or (self._hello_received and not self._authenticated)
+            or (self._protocol is not None and not self._authenticated)
         )
 
     # --- reading, deadlines, closing ----------------------------------------------------------------------------------

@@ -30,6 +30,7 @@ from msgspec import Struct
 from kvstore.protocol import codec
 from kvstore.protocol.errors import KvError, OutcomeUnknown, Refused, Unavailable
 from kvstore.protocol.model import RESULT_BYTES_MAX
+from kvstore.protocol.versions import FACTS_VERSION
 from kvstore.raft.node import RaftNode
 from kvstore.raft.wire.transport import Connection, Purpose
 from kvstore.server.requests.replies import (
@@ -373,6 +374,8 @@ class _Downstream(_StreamEnd):
     def _reply(self, number: int, frame: codec.ServerFrame) -> None:
         if self._stream is None:
             return
+        if self._stream.peer_identity is not None and self._stream.peer_identity.version < FACTS_VERSION:
+            frame = codec.for_previous_release(frame)  # that node passes it to its client unchanged
         self._send(_Response(number, frame))
         if self._unsent_bytes > UNSENT_BYTES_MAX:
             message = f"{self._stream.peer} has left more than {UNSENT_BYTES_MAX} bytes of responses unread"

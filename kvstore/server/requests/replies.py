@@ -7,10 +7,11 @@ from typing import Protocol
 
 from msgspec import Raw
 
-from kvstore.protocol import codec, model
+from kvstore.protocol import codec
 from kvstore.protocol.errors import KvError, Unavailable
 from kvstore.raft.node import RaftNode
 from kvstore.shares import ShareOwner, Usage
+from kvstore.state.txn import encode_error
 from kvstore.system.tls.x509 import Certificate
 
 Reply = Callable[[codec.ServerFrame], None]
@@ -86,8 +87,7 @@ def shutdown_error() -> Unavailable:
 
 def error_response(request_id: int, error: KvError) -> codec.Answer:
     """Build the response to an invalid request, which is an `ErrorResult` rather than a `Failure`."""
-    result = model.ErrorResult(error.code, error.message, error.operation)
-    return codec.Answer(request_id, Raw(codec.encode_result(result)))
+    return codec.Answer(request_id, Raw(encode_error(error)))
 
 
 def fair_share_error(pool: str) -> Unavailable:

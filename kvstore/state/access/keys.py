@@ -17,8 +17,6 @@ not yet applied that entry when it accepted the request.
 `Access` also tracks revoked certificates, which the node's listeners reject (`system/tls/trust.py`).
 
 `Access` is immutable. Each change creates a new instance, which applies from the next request, even within an entry.
-
-Error messages in this module are replicated state, so rewording them requires a new cluster version (`versions.py`).
 """
 
 from __future__ import annotations

@@ -23,14 +23,14 @@ keys that `Append` generates, which would block later appends or forge earlier o
 The extension may deny additional writes under its prefix (`state/extension.py`), and `leases.py` controls access to
 leases. Admin keys bypass the checks here, because they could grant themselves any permission.
 
-Changing these rules or their error messages requires a new cluster version (`versions.py`).
+Changing these rules requires a new cluster version (`versions.py`).
 """
 
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
 
-from kvstore.protocol.errors import Refused, describe_denied_range
+from kvstore.protocol.errors import Refused
 from kvstore.protocol.indexes import ENTRIES, entries_of, source_range
 from kvstore.protocol.model import (
     ANYBODY,
@@ -42,6 +42,7 @@ from kvstore.protocol.model import (
     Delete,
     DescribeLease,
     Digest,
+    ErrorFacts,
     Export,
     GetOnce,
     GrantLease,
@@ -78,6 +79,8 @@ _ALWAYS_ALLOWED = frozenset(
 )
 _NEEDS_FULL_READ = frozenset({ListLeases, ListAccess, ListRevoked, Export, ReadChanges, NoteBackup})
 _DENIED_CODE = "access_denied"
+# Keys in messages are truncated to this many bytes.
+_SHOWN_BYTES_MAX = 64
 
 
 class Prefixes:
@@ -255,7 +258,20 @@ class Rights:
                 raise
 
     def _denied_error(self, verb: str, start: bytes, end: bytes | None, detail: str = "") -> Refused:
-        return Refused(f"{self.name} may not {verb} {describe_denied_range(start, end)}{detail}", code=_DENIED_CODE)
+        error = Refused(f"{self.name} may not {verb} {_describe_range(start, end)}{detail}", code=_DENIED_CODE)
+        return error if detail else error._with_facts(ErrorFacts(verb, start, end, name=self.key_name))
+
+
+def _describe_range(start: bytes, end: bytes | None) -> str:
+    if end is None:
+        return _short_repr(start)
+    if not start and not end:
+        return "all keys"
+    return f"all keys from {_short_repr(start)}" + (f" up to {_short_repr(end)}" if end else " on")
+
+
+def _short_repr(key: bytes) -> str:
+    return repr(key) if len(key) <= _SHOWN_BYTES_MAX else f"{key[:_SHOWN_BYTES_MAX]!r}…"
 
 
 FULL_ACCESS = Rights(AccessKey("", 0, (), (), True))

@@ -38,7 +38,8 @@ def derive(view: Overlay, writes: Pending, before: Pending, charge: Charge) -> N
         if key.startswith(indexes.ROOT):
             if new is None and old is not None and old[RECORD_LEASE] != NO_LEASE:
                 continue  # a client wrote it before version 16, and its lease must be able to end
-            raise Refused(f"the key {key!r} is reserved for indexes: write the indexed record instead")
+            error = Refused(f"the key {key!r} is reserved for indexes: write the indexed record instead")
+            raise error._with_facts(model.ErrorFacts("reserved_key", key))
         covering = catalog.covering(key)
         old_entries = {} if old is None else _stored_entries(covering, key, old, charge)
         if new is not None:
@@ -86,9 +87,11 @@ def add_entry(view: Overlay, writes: Pending, before: Pending, index: StoredInde
     holder = writes.get(entry, stored)
     if holder is not None and holder[HEADER_BYTES:] != short_key:
         other = index.prefix + holder[HEADER_BYTES:]
-        other_name = f"the record {other!r}" if view.leases.rights.reads.contains(other, None) else "another record"
+        other_key = other if view.leases.rights.reads.contains(other, None) else None
+        other_name = "another record" if other_key is None else f"the record {other_key!r}"
         message = f"the record {key!r} would have the same value in the unique index '{index.name}' as {other_name}"
-        raise Refused(message, code="not_unique")
+        facts = model.ErrorFacts("not_unique", key, other_key=other_key, name=index.name)
+        raise Refused(message, code="not_unique")._with_facts(facts)
     if stored is not None and stored[HEADER_BYTES:] == short_key:
         writes.pop(entry, None)
     else:

@@ -12,6 +12,6 @@ from kvstore.server import identity, upgrade
 
 if __name__ == "__main__":
     versions.VERSION = versions.OLDEST = versions.OLDEST_PEER = 12
-    codec.PROTOCOL_VERSION = connection.PROTOCOL_VERSION = 1
+    codec.PROTOCOL_VERSION = codec.PREVIOUS_PROTOCOL = connection.PROTOCOL_VERSION = 1
     identity.DATA_FORMAT = upgrade.DATA_FORMAT = 3
     sys.exit(run())

@@ -98,12 +98,11 @@ async def test_denial_names_a_sufficient_grant(
 
 
 async def test_denial_does_not_guess_a_grant(app: Client, shell: Shell) -> None:
-    await shell("access", "change", "app", "--write", LONG_KEY + "1", "--append", "log/")
+    await shell("access", "change", "app", "--append", "log/")
     calls: list[Callable[[], Awaitable[object]]] = [
         lambda: app.range("a", "z"),
         lambda: app.range("_queue/emails/", "z"),
         lambda: app.delete("log/1"),
-        lambda: app.txn(success=[Put(LONG_KEY + "1", ""), Put(LONG_KEY + "2", "")]),
     ]
     for call in calls:
         with pytest.raises(AccessDenied) as caught:

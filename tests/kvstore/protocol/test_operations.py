@@ -11,7 +11,7 @@ import pytest
 from msgspec.structs import fields
 
 from kvstore.cli.data import txn_text
-from kvstore.client.denials import _accesses
+from kvstore.client.denials import accesses
 from kvstore.client.refusals import find_rejected_key
 from kvstore.protocol import limits, model
 from kvstore.protocol.errors import Refused
@@ -73,7 +73,7 @@ def test_refusals_report_the_key(kind: type) -> None:
 
 def test_denials_name_the_key(kind: type) -> None:
     for request in build_requests(kind):
-        assert {access.prefix for access in _accesses(request)} == {KEY}
+        assert {access.prefix for access in accesses(request)} == {KEY}
 
 
 def test_cli_accepts_the_operation(kind: type) -> None:

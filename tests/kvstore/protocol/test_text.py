@@ -8,9 +8,10 @@ from hypothesis import strategies as st
 
 from kvstore.client.coordination.lock import lock_prefix
 from kvstore.client.queue.typed import queue_prefixes
-from kvstore.client.refusals import show_quoted_key
+from kvstore.client.refusals import explain_refusal
 from kvstore.protocol.errors import Refused
 from kvstore.protocol.keys import key_bytes, parse_key, show_key
+from kvstore.protocol.model import ErrorFacts
 from kvstore.protocol.text import escape_controls, unescape_text
 from tests.kvstore.protocol.texts import DISGUISED_TEXTS, ORDINARY_TEXTS
 
@@ -41,8 +42,8 @@ def test_stored_names_of_locks_and_queues_keep_their_escapes() -> None:
 
 
 def test_errors_quote_keys_as_text() -> None:
-    error = Refused(f"{'山田'.encode()!r} is written twice in one transaction", code="duplicate_key")
-    show_quoted_key(error)
+    error = Refused("", code="duplicate_key")._with_facts(ErrorFacts("written_twice", "山田".encode()))
+    explain_refusal(None, error)
     assert error.message == "山田 is written twice in one transaction"
     with pytest.raises(ValueError, match="山田\u3000太郎"):
         parse_key("(山田\u3000太郎")

@@ -35,6 +35,7 @@ STORED_RESULTS = (
     model.LeaseResult,
     model.CommandsResult,
     model.ErrorResult,
+    model.DetailedError,
 )
 ADVICE = (
     "During a rolling upgrade, older nodes exit on an entry that they cannot decode, and diverge if a result differs. "

@@ -18,11 +18,19 @@ from kvstore.protocol.model import (
     RevokeLease,
 )
 from kvstore.protocol.versions import CHECKSUM_VERSION
-from kvstore.state.machine import DATA
+from kvstore.state.machine import DATA, Machine
 from tests.kvstore.state.node import StateNode
 
 MANY_PUTS = [Put(b"%d" % number, b"") for number in range(1500)]
 LARGE_PUTS = [Put(b"%d" % number, bytes(600_000)) for number in range(2)]
+
+
+def replay(name: str) -> Machine:
+    log = Path(__file__).parents[2] / "compatibility" / name
+    machine = StateNode().machine
+    for index, payload in enumerate(msgpack.decode(lzma.decompress(log.read_bytes())), 1):
+        machine.apply(index, 1, DATA, payload)
+    return machine
 
 
 def checksum_after(*requests: Any, version: int = CHECKSUM_VERSION) -> int:
@@ -61,8 +69,10 @@ def test_checksum_of_a_cluster_version_never_changes() -> None:
 
     If this fails, make your change depend on a new cluster version. The log was recorded from `test_twin.Workload`.
     """
-    log = Path(__file__).parents[2] / "compatibility/log-15.msgpack.xz"
-    machine = StateNode().machine
-    for index, payload in enumerate(msgpack.decode(lzma.decompress(log.read_bytes())), 1):
-        machine.apply(index, 1, DATA, payload)
-    assert machine.checksum == 2010678548
+    assert replay("log-15.msgpack.xz").checksum == 2010678548
+
+
+def test_log_of_4_0_0_replays_to_the_same_state() -> None:
+    """4.0.0 wrote this log from `refusals.py` and `test_twin.Workload`, and computed these values."""
+    machine = replay("log-16.msgpack.xz")
+    assert (machine.checksum, machine.digest()) == (2488479685, "fa37dc6c264acbd4f69b25dc643636a9")

@@ -123,7 +123,7 @@ def test_results_keep_the_order_of_requests(node: Node) -> None:
     assert [type(response).__name__ for response in responses] == [
         "PutResult",
         "AddResult",
-        "ErrorResult",
+        "DetailedError",
         "RangeResult",
         "PutResult",
     ]

@@ -19,7 +19,7 @@ from kvstore.protocol.model import (
     Compare,
     Delete,
     DeleteResult,
-    ErrorResult,
+    DetailedError,
     Put,
     PutResult,
     Range,
@@ -301,7 +301,7 @@ def test_error_contains_path_of_failed_operation(store: Store) -> None:
     store.execute(Put(b"a", b"x"))
     nested = Txn(success=(Put(b"b", b""), Txn(success=(Range(b"a"), Range(b"a"), Add(b"a", 1)))))
     error = store.txn(Put(b"c", b""), nested)
-    assert error == ErrorResult("not_a_number", error.message, (1, 1, 2))
+    assert error == DetailedError("not_a_number", error.message, (1, 1, 2))
     assert store.machine.revision == 1
 
 

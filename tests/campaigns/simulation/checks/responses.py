@@ -9,11 +9,12 @@ A second execution is detectable because a mutation's result contains its revisi
 
 from __future__ import annotations
 
+from msgspec import Raw
+
 from kvstore.protocol import codec
 from kvstore.protocol.model import CloseSession, ErrorResult, KeepSession
 from tests.campaigns.simulation.checks.ledger import InvariantViolation, short_repr
 
-_ERROR_TAG = 127
 # Requests that renew or close a session. Their seq is ignored.
 _SESSION_REQUESTS = frozenset({KeepSession, CloseSession})
 
@@ -41,7 +42,7 @@ class ExactlyOnceCheck:
     def _check_item(self, index: int, item: codec.BatchItem, response: bytes) -> None:
         session = item.session
         seq = item.seq
-        error_code = _error_code(response) if response[1] == _ERROR_TAG else ""
+        error_code = _error_code(response) if codec.is_error_result(Raw(response)) else ""
         if error_code == "unauthenticated":
             return  # the access key was rejected before the session was consulted
         if error_code == "session_expired":
