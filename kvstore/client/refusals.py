@@ -6,7 +6,8 @@ from kvstore.client.denials import accesses, explain_denial
 from kvstore.protocol.errors import NotUnique, Refused
 from kvstore.protocol.indexes import DEPTH_MAX, ENTRY_BYTES_MAX, describe_kind
 from kvstore.protocol.keys import show_key
-from kvstore.protocol.model import Add, Append, Delete, Put, Range, Txn
+from kvstore.protocol.limits import PAST_RANGES_MAX, WRITTEN_KEYS_PER_RECORD
+from kvstore.protocol.model import SCANNED_MAX, Add, Append, Delete, Put, Range, Txn
 
 # Error codes that concern a single key, and the operations that can cause them.
 _CAUSES: dict[str, tuple[type, ...]] = {
@@ -35,6 +36,7 @@ def explain_refusal(request: object, error: Refused) -> None:
     """Set the attributes and the message of the error that `request` was rejected with."""
     error.key = find_rejected_key(request, error)
     explain_denial(request, error)
+    _explain_limit(request, error)
     facts = error._facts
     if facts is None or facts.reason not in _MESSAGES:
         return
@@ -53,10 +55,29 @@ def find_rejected_key(request: object, error: Refused) -> bytes | None:
 
     Returns None if the error does not concern a key, or if the key is ambiguous between a transaction's two branches.
     """
+    candidates = _find_rejected(request, error)
+    causes = _CAUSES.get(error.code, ())
+    keys = {next(accesses(operation)).start for operation in candidates if isinstance(operation, causes)}
+    return keys.pop() if len(keys) == 1 else None
+
+
+def _explain_limit(request: object, error: Refused) -> None:
+    """Add to `error` what else counts towards the limit that a transaction's operation exceeded."""
+    kinds = set(map(type, _find_rejected(request, error)))
+    if error.code == "result_too_large" and Append in kinds:
+        error._add_advice("the result includes every appended key, so split the transaction or shorten the prefix")
+    elif error.code == "range_too_large" and kinds & {Range, Delete} and any(error.operation):
+        error._add_advice(
+            f"each range also counts as one scanned record for every {WRITTEN_KEYS_PER_RECORD} keys that the "
+            f"transaction has already written or deleted, or as {SCANNED_MAX // PAST_RANGES_MAX} if it reads an "
+            "earlier revision, so split the transaction or put its ranges before its writes"
+        )
+
+
+def _find_rejected(request: object, error: Refused) -> list[object]:
+    """Return the operations at the error's path, in either branch of each transaction."""
     candidates = [request]
     for index in error.operation:
         branches = [branch for txn in candidates if isinstance(txn, Txn) for branch in (txn.success, txn.failure)]
         candidates = [branch[index] for branch in branches if 0 <= index < len(branch)]
-    causes = _CAUSES.get(error.code, ())
-    keys = {next(accesses(operation)).start for operation in candidates if isinstance(operation, causes)}
-    return keys.pop() if len(keys) == 1 else None
+    return candidates

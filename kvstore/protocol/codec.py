@@ -437,7 +437,7 @@ def _check_part_count(request: Buffer) -> None:
             if tag == model.Txn.__struct_config__.tag:
                 txn = _txn_parts.decode(encoded)
                 count += len(txn.compare) + len(txn.success) + len(txn.failure)
-                count += _PARTS_MAX * (depth > model.TXN_DEPTH_MAX) + 1
+                count += (_PARTS_MAX + 1) * (depth > model.TXN_DEPTH_MAX)
                 stack += [(part, depth + 1) for part in (*txn.success, *txn.failure)]
             elif tag == model.RunCommands.__struct_config__.tag:
                 blocks = map(_block_parts.decode, _commands_parts.decode(encoded).blocks)

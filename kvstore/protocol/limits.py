@@ -43,6 +43,11 @@ _VALUE = Target.VALUE
 _SAMPLE_APPEND_SUFFIX = model.append_key(b"", 0)
 # The name of the single node in an embedded store.
 EMBEDDED_NODE = "embedded"
+# A range at an older revision also scans history, which differs between replicas and cannot be counted. Each such range
+# is charged a flat cost instead, so that this many use up a transaction's whole budget (`state/budget.py`).
+PAST_RANGES_MAX = 16
+# A range also checks the keys written by its entry. This many keys cost as much as scanning one record.
+WRITTEN_KEYS_PER_RECORD = 16  # the results of `apply` depend on both, so a change requires a new cluster version
 
 
 def check_mutation(request: model.Mutation, size_bytes: int) -> None:

@@ -30,6 +30,7 @@ from itertools import islice
 from kvstore import work
 from kvstore.protocol import model
 from kvstore.protocol.errors import Refused, Unavailable
+from kvstore.protocol.limits import PAST_RANGES_MAX, WRITTEN_KEYS_PER_RECORD
 from kvstore.work import TooMuchWork, Work
 
 Pairs = Iterator[tuple[bytes, bytes]]
@@ -37,11 +38,6 @@ Pairs = Iterator[tuple[bytes, bytes]]
 # Records accessed by key are counted only if they are at least this large. Smaller ones need no limit, because they add
 # up to at most 8 MiB per transaction and about 50 MiB per entry.
 LARGE_RECORD_BYTES = 512
-# A range at an older revision also scans history, which differs between replicas and cannot be counted. Each such range
-# is charged a flat cost instead, so that this many use up a transaction's whole budget.
-_PAST_RANGES_MAX = 16
-# A range also checks the keys written by its entry. This many keys cost as much as scanning one record.
-_WRITTEN_KEYS_PER_RECORD = 16
 # The cost of reading and processing a record, and of copying its bytes a few times.
 _SCAN_COST_US = 3
 BYTES_PER_US = 256
@@ -174,10 +170,10 @@ class Budget:
 
     def count_written(self, count: int) -> None:
         """Charge a range for checking `count` keys written by this entry."""
-        self.count_scanned(count // _WRITTEN_KEYS_PER_RECORD, 0)
+        self.count_scanned(count // WRITTEN_KEYS_PER_RECORD, 0)
 
     def count_past_range(self) -> None:
-        self.count_scanned(model.SCANNED_MAX // _PAST_RANGES_MAX, 0)
+        self.count_scanned(model.SCANNED_MAX // PAST_RANGES_MAX, 0)
 
     def count_ahead(self, pairs: Pairs) -> int:
         """Count `pairs` up to the look-ahead limit. The first pair is counted even if the limit has been reached."""
