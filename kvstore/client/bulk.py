@@ -86,19 +86,20 @@ class BulkLoad:
                 yield self._unsent.pop()
 
     @contextmanager
-    def sending(self, batch: list[Put]) -> Iterator[None]:
+    def sending(self, batch: list[Put], *, may_split: bool = True) -> Iterator[None]:
         """Count `batch` as written if the block succeeds. If it is too much work for one request, split it instead."""
         self._sent = self.written + len(batch)
         try:
             yield
         except (Refused, Unavailable) as error:
             self._sent = self.written
-            if error.code == "range_too_large" and len(batch) > 1:
+            if error.code == "range_too_large" and may_split and len(batch) > 1:
                 middle = len(batch) // 2
                 self._unsent += [batch[middle:], batch[:middle]]
                 return
-            if error.operation:
-                error.operation = (self.written + error.operation[0],)
+            # An index rejects a key rather than an operation.
+            if positions := error.operation or [position for position, put in enumerate(batch) if put.key == error.key]:
+                error.operation = (self.written + positions[0],)
             raise
         self.written = self._sent
 

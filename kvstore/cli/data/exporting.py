@@ -12,7 +12,7 @@ from typing import BinaryIO
 import click
 
 from kvstore.backup.take import atomic_write, sync_parent_directory
-from kvstore.cli.data.json_lines import Header, Trailer, encode_line, encode_record
+from kvstore.cli.data.json_lines import Header, IndexDefinition, Trailer, encode_line, encode_record
 from kvstore.cli.shared.options import AbsolutePath, Connection, DataCommand, connection_options
 from kvstore.cli.shared.output import binary_output, echo, progress
 from kvstore.cli.shared.stores import data_dir_option, is_store, open_store
@@ -20,6 +20,7 @@ from kvstore.cli.shared.text import to_key
 from kvstore.client.sync import SyncClient
 from kvstore.protocol.errors import AccessDenied, LeaseNotFound, RevisionCompacted
 from kvstore.protocol.keys import show_key
+from kvstore.protocol.model import IndexState
 from kvstore.system.files import disk
 
 # Records with a TTL have at most about 21,000 distinct deadlines.
@@ -42,8 +43,8 @@ def export(prefix: str, file: str, force: bool, data_dir: str | None, connection
       kvstore export "" all.jsonl --data-dir shop.data   a whole embedded store
       kvstore export user/ | jq 'select(.key) | .value'
 
-    All records come from one revision, with their expiry times. `kvstore import` reads the file, and rejects it if it
-    is truncated. FILE is readable only by you, and appears when it is complete. The default is standard output.
+    All records come from one revision, with their expiry times and indexes. `kvstore import` rejects a truncated file.
+    FILE is readable only by you, and appears when it is complete. The default is standard output.
 
     To save a whole store with its revisions, leases and access keys, use `kvstore backup`.
     """
@@ -55,8 +56,14 @@ def export(prefix: str, file: str, force: bool, data_dir: str | None, connection
             nullcontext(binary_output()) if file == "-" else _new_file(file, force) as output,
             open_store(connection, data_dir) as kv,
         ):
+            indexes = tuple(  # listed first, so that they are complete at the revision
+                IndexDefinition.from_status(index)
+                for index in kv.indexes()
+                if index.state is IndexState.READY
+                and (index.prefix.startswith(raw_prefix) or raw_prefix.startswith(index.prefix))
+            )
             revision = kv.range(prefix=raw_prefix, limit=1, keys_only=True).revision
-            output.write(encode_line(Header(1, show_key(raw_prefix), revision)))
+            output.write(encode_line(Header(1, show_key(raw_prefix), revision, indexes)))
             count = _write_records(kv, raw_prefix, revision, output) if revision else 0  # 0 would mean "the latest"
             output.write(encode_line(Trailer(True, count)))
             output.flush()

@@ -2,23 +2,28 @@
 
 from __future__ import annotations
 
+import asyncio
 import sqlite3
 import time
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import closing
-from itertools import islice
+from itertools import chain, islice
 from typing import BinaryIO
 
 import click
 
 from kvstore.cli.data.json_lines import Entry, bad_line, read_entries
 from kvstore.cli.shared.options import Connection, connection_options, output_option
-from kvstore.cli.shared.output import echo, print_result, progress
+from kvstore.cli.shared.output import OUTCOME_UNKNOWN, echo, print_result, progress
 from kvstore.cli.shared.stores import data_dir_option, is_store, open_store
+from kvstore.client.bridge.wrappers import blocking
 from kvstore.client.bulk import BATCH_RECORDS_MAX, BulkLoad
+from kvstore.client.client import Client
 from kvstore.client.sync import SyncClient
-from kvstore.protocol.errors import KvError, OutcomeUnknown, RecordExists, Refused
+from kvstore.protocol import model
+from kvstore.protocol.errors import AccessDenied, KvError, NotUnique, RecordExists, Refused
+from kvstore.protocol.indexes import ENTRY_BYTES_MAX, StoredIndex, describe_kind, parse
 from kvstore.protocol.keys import show_key
 from kvstore.protocol.model import LEASE_TTL_MS_MAX, LEASE_TTL_MS_MIN, Put, absent, append_position, has_append_suffix
 
@@ -29,10 +34,15 @@ _EXPIRY_MS_MAX = LEASE_TTL_MS_MAX * 1.01
 _PROGRESS_RECORDS = 100
 
 
+class _Incomplete(click.ClickException):
+    exit_code = OUTCOME_UNKNOWN  # that of the cause would imply that nothing changed
+
+
 @click.command("import")
 @click.argument("file", type=click.File("rb"))
 @click.option("--replace", is_flag=True, help="Replace records that already exist in the store.")
 @click.option("--skip-existing", is_flag=True, help="Keep records that already exist, and import the others.")
+@click.option("--skip-duplicates", is_flag=True, help="Skip records that repeat a value of a unique index.")
 @click.option("--no-appends", is_flag=True, help="Confirm that nothing will append to the logs in FILE.")
 @data_dir_option
 @output_option
@@ -41,6 +51,7 @@ def import_(
     file: BinaryIO,
     replace: bool,
     skip_existing: bool,
+    skip_duplicates: bool,
     no_appends: bool,
     data_dir: str | None,
     output: str,
@@ -53,8 +64,9 @@ def import_(
       kvstore import users.jsonl --data-dir shop.data    an embedded store, created if missing
       echo '{"key": "user/1", "value": "Ada"}' | kvstore import -
 
-    Nothing changes if a line is invalid, if the export is truncated, or if a key already has a different record.
-    Identical and expired records are skipped. The records are staged in a temporary file in TMPDIR.
+    Nothing changes if a line is invalid, the export is truncated, a key already has a different record, or an index
+    would reject a record. Identical and expired records are skipped. An export's indexes are created in empty
+    collections. The records are staged in a temporary file in TMPDIR.
 
     An import is not atomic. If it stops after writing some records, it says how many, and the exit code is 4. Run the
     same command again to finish it.
@@ -64,7 +76,7 @@ def import_(
     store = open_store(connection, data_dir)
     is_new = data_dir is not None and not is_store(data_dir)
     try:
-        with closing(_Staging()) as staging:
+        with closing(_Staging(skip_duplicates)) as staging:
             staging.fill(file)
             with store as kv:
                 if is_new:
@@ -73,10 +85,11 @@ def import_(
                     _check_positions(kv, staging)
                 if not replace:
                     _skip_existing(kv, staging, may_differ=skip_existing)
-                imported = _write(kv, staging, replace=replace)
+                moved = _prepare_indexes(kv, staging, replace=replace)
+                imported = _write(kv, staging, moved, replace=replace)
     except sqlite3.OperationalError as error:
         raise click.ClickException(f"cannot stage the records: {error}. Set TMPDIR to a disk with more space") from None
-    counts = {"imported": imported, **{reason: staging.skipped[reason] for reason in ("identical", "kept", "expired")}}
+    counts = {"imported": imported, "identical": 0, "kept": 0, "expired": 0, **staging.skipped}
     summary = ", ".join(f"{count:,} {name}" for name, count in counts.items() if count or name == "imported")
     print_result(output, counts, f"records: {summary}")
 
@@ -84,10 +97,13 @@ def import_(
 class _Staging:
     """The records to import, in a private temporary database, because they and even their keys may exceed memory."""
 
-    def __init__(self) -> None:
+    def __init__(self, skip_duplicates: bool) -> None:
+        self.skip_duplicates = skip_duplicates
         self._database = sqlite3.connect("")
         self._database.execute("PRAGMA journal_mode = OFF")
         self._database.execute("CREATE TABLE entries (line INTEGER PRIMARY KEY, key UNIQUE, value, expires_ms)")
+        self._database.execute("CREATE TABLE claims (index_entry PRIMARY KEY, key) WITHOUT ROWID")
+        self.indexes: dict[bytes, StoredIndex] = {}  # by `StoredIndex.entries`
         self.count = 0
         self.last_appended = (0, 0)  # the highest revision in a key that `append` created, and its line
         self.skipped = Counter[str]()
@@ -99,6 +115,9 @@ class _Staging:
         """Read a whole file. Raises `Refused` if any part of it is invalid."""
         with progress("records checked") as report:
             for entry in read_entries(file):
+                if isinstance(entry, StoredIndex):
+                    self.indexes[entry.entries] = entry
+                    continue
                 if (_remaining_ms(entry) or 0) > _EXPIRY_MS_MAX:
                     raise bad_line(entry.line, 'a record must expire within ten years. To keep it, remove "expires"')
                 try:
@@ -125,11 +144,24 @@ class _Staging:
         self.count -= 1
         self.skipped[reason] += 1
 
-    def describe(self, index: int) -> str:
-        """Return the line and key of the remaining record at `index`."""
-        query = "SELECT line, key FROM entries ORDER BY line LIMIT 1 OFFSET ?"
-        line, key = self._database.execute(query, [index]).fetchone()
-        return f"line {line} (key: {show_key(key)})"
+    def find(self, key: bytes | None) -> Entry | None:
+        row = self._database.execute("SELECT * FROM entries WHERE key = ?", [key]).fetchone()
+        return None if row is None else Entry._make(row)
+
+    def claim(self, index_entry: bytes, key: bytes) -> Entry | None:
+        """Reserve a unique value for `key`, or return the remaining record that has reserved it."""
+        row = self._database.execute("SELECT key FROM claims WHERE index_entry = ?", [index_entry]).fetchone()
+        if (rival := self.find(row[0]) if row else None) is None:
+            self._database.execute("REPLACE INTO claims VALUES (?, ?)", [index_entry, key])
+        return rival
+
+    def reject_duplicate(self, entry: Entry, index_name: str, other: str) -> None:
+        """Skip a duplicate if that is allowed, and otherwise raise `NotUnique`."""
+        reason = f"{show_key(entry.key)} has the same value in the unique index '{index_name}' as {other}"
+        if not self.skip_duplicates:
+            raise bad_line(entry.line, f"{reason}. Pass --skip-duplicates to skip such lines", "not_unique")
+        echo(f"skipped line {entry.line}: {reason}", err=True)
+        self.skip(entry, "duplicate")
 
 
 def _remaining_ms(entry: Entry) -> int | None:
@@ -170,19 +202,87 @@ def _skip_existing(kv: SyncClient, staging: _Staging, *, may_differ: bool) -> No
             report(compared, total)
 
 
-def _write(kv: SyncClient, staging: _Staging, *, replace: bool) -> int:
-    """Write the remaining records, and return their number.
+def _prepare_indexes(kv: SyncClient, staging: _Staging, *, replace: bool) -> set[bytes]:
+    """Check the records against all indexes, then create or name the missing ones. Return the moved keys."""
+    states = {StoredIndex(index.prefix, index.name, index.spec): index.state for index in kv.indexes()}
+    ready = {index.entries: index for index, state in states.items() if state is model.IndexState.READY}
+    missing = [index for index in staging.indexes.values() if index.entries not in ready]
+    taken = {(index.prefix, index.name) for index in ready.values()}  # by another definition
+    new = [index for index in missing if (index.prefix, index.name) not in taken and _is_empty(kv, index.prefix)]
+    for index, state in states.items():
+        may_hide_moves = replace and index.spec.is_unique and state is model.IndexState.BUILDING
+        if may_hide_moves and any(entry.key.startswith(index.prefix) for entry in staging.entries()):
+            raise Refused(f"{_describe(index)} is incomplete: build or drop it, then import", code="index_missing")
+    moved = _check_indexes(kv, staging, list(ready.values()), new) if ready or new else set()
+    for index in missing:
+        if index in new:
+            blocking(Client._build_index)(kv, index, None)
+            echo(f"created {_describe(index)}", err=True)
+        else:
+            echo(f"{_describe(index)} is missing: declare it in a program, and call `build_indexes`", err=True)
+    return moved
 
-    A failure after the first batch raises `OutcomeUnknown`, because other errors would imply that nothing changed.
-    """
+
+def _is_empty(kv: SyncClient, prefix: bytes) -> bool:
+    try:
+        return not kv.range(prefix=prefix, limit=1, keys_only=True).records
+    except AccessDenied:  # this access key could not create an index there either
+        return False
+
+
+def _describe(index: StoredIndex) -> str:
+    return f"the {'unique ' if index.spec.is_unique else ''}index '{index.name}' of {show_key(index.prefix)}"
+
+
+def _check_indexes(kv: SyncClient, staging: _Staging, ready: list[StoredIndex], new: list[StoredIndex]) -> set[bytes]:
+    """Return the keys between which unique values move. Raises `Refused` at a record that an index would reject."""
+    moved: set[bytes] = set()
+    claims = (claim for entry in staging.entries() for claim in _unique_values(entry, ready + new))
+    while batch := list(islice(claims, _COMPARED_RECORDS_MAX)):
+        holders = blocking(_find_holders)(kv, [value for _, index, value in batch if index in ready])
+        for entry, index, value in (claim for claim in batch if staging.find(claim[0].key)):
+            holder = holders.get(value)
+            if holder and not staging.find(holder):
+                staging.reject_duplicate(entry, index.name, f"the stored record {show_key(holder)}")
+            # If the record already has the value, the store rejects the rival instead.
+            elif (rival := staging.claim(value, entry.key)) and not (holder == entry.key and staging.skip_duplicates):
+                staging.reject_duplicate(entry, index.name, f"{show_key(rival.key)} on line {rival.line}")
+            elif holder and holder != entry.key:
+                moved |= {holder, entry.key}
+    return moved
+
+
+def _unique_values(entry: Entry, indexes: list[StoredIndex]) -> Iterator[tuple[Entry, StoredIndex, bytes]]:
+    for index in (index for index in indexes if entry.key.startswith(index.prefix)):
+        try:
+            value = index.entry(entry.key, parse(entry.key, entry.value))
+        except Refused as error:
+            fields = ", ".join(f"{field.name!r} as {describe_kind(field)}" for field in index.spec.fields)
+            reason = (
+                f"{_describe(index)} needs a JSON object with {fields}, indexed in {ENTRY_BYTES_MAX:,} bytes at most"
+            )
+            raise bad_line(entry.line, reason, error.code) from None
+        if index.spec.is_unique:
+            yield entry, index, value
+
+
+async def _find_holders(client: Client, values: list[bytes]) -> dict[bytes, bytes]:
+    """Return the key of the stored record that has each of these entries in a unique index."""
+    requests = [model.ReadIndex(value, model.key_after(value), 1) for value in values]
+    pages = await asyncio.gather(*(client._page_reader("linearizable", None)(request) for request in requests))
+    return {value: page.records[0].key for value, page in zip(values, pages, strict=True) if page.records}
+
+
+def _write(kv: SyncClient, staging: _Staging, moved: set[bytes], *, replace: bool) -> int:
+    """Write the remaining records, starting with all `moved` keys in one transaction, and return their number."""
     load = BulkLoad()
+    first_batch = [_to_put(entry) for entry in staging.entries() if entry.key in moved] if moved else []
+    puts = (_to_put(entry) for entry in staging.entries() if entry.key not in moved)
     try:
         with progress("records imported") as report:
             # Leave room for a condition on each key.
-            for batch in load.batches(map(_to_put, staging.entries()), BATCH_RECORDS_MAX // 2):
-                with load.sending(batch):
-                    if not kv.txn([] if replace else [absent(put.key) for put in batch], batch):
-                        raise RecordExists("another client has just created one of the file's keys")
+            for batch in chain([first_batch], load.batches(puts, BATCH_RECORDS_MAX // 2)):
+                _send(kv, staging, load, batch, replace=replace, is_atomic=batch is first_batch)
                 report(load.written, staging.count)
     except BaseException as error:
         summary = f"imported {load.written:,} of {staging.count:,} records"
@@ -192,13 +292,35 @@ def _write(kv: SyncClient, staging: _Staging, *, replace: bool) -> int:
         echo(f"{summary}. Running the same command again resumes the import{condition}.", err=True)
         if not isinstance(error, KvError):
             raise
-        if error.operation:
-            error.message = f"{staging.describe(error.operation[0])}: {error.message}"
+        if rejected := staging.find(error.key):
+            error.message = f"line {rejected.line} (key: {show_key(rejected.key)}): {error.message}"
             error.operation = ()
         if load.written:
-            raise OutcomeUnknown(f"the import is incomplete. It failed with: [{error.code}] {error.message}") from error
+            raise _Incomplete(f"the import is incomplete. It failed with: [{error.code}] {error.message}") from error
         raise
     return load.written
+
+
+def _send(
+    kv: SyncClient, staging: _Staging, load: BulkLoad, batch: list[Put], *, replace: bool, is_atomic: bool
+) -> None:
+    """Write a batch. The store may find duplicates that the check could not see, such as those of other clients."""
+    while batch:
+        try:
+            with load.sending(batch, may_split=not is_atomic):
+                if not kv.txn([] if replace else [absent(put.key) for put in batch], batch):
+                    raise RecordExists("another client has just created one of the file's keys")
+            return
+        except Refused as error:
+            if is_atomic and error.code in ("request_too_large", "too_many_operations", "range_too_large"):
+                error.message = (
+                    f"unique values move between {len(batch):,} records, which is too much for one transaction. Import "
+                    "into an empty collection, or drop the unique index first and build it again afterwards"
+                )
+            if not (isinstance(error, NotUnique) and staging.skip_duplicates and (entry := staging.find(error.key))):
+                raise
+            staging.reject_duplicate(entry, error.index, show_key(error.other_key or b"another record"))
+            batch = [put for put in batch if put.key != entry.key]
 
 
 def _to_put(entry: Entry) -> Put:

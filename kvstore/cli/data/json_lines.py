@@ -20,17 +20,19 @@ from msgspec import Raw, Struct
 from kvstore.backup.times import format_time, parse_time
 from kvstore.cli.shared.output import escape_json
 from kvstore.cli.shared.text import to_text
+from kvstore.protocol.codec import encode_request
 from kvstore.protocol.errors import Refused
-from kvstore.protocol.indexes import is_nested_deeper
+from kvstore.protocol.indexes import StoredIndex, is_nested_deeper
 from kvstore.protocol.keys import parse_key, show_key
 from kvstore.protocol.limits import check_mutation
-from kvstore.protocol.model import VALUE_BYTES_MAX, Put, Record
+from kvstore.protocol.model import VALUE_BYTES_MAX, FieldKind, IndexField, IndexSpec, IndexStatus, Put, Record, SetIndex
 from kvstore.protocol.text import escape_controls
 
 # Escaping turns a byte into at most six.
 _LINE_BYTES_MAX = 7 * VALUE_BYTES_MAX
 # Deeper JSON is exported as a string, because parsers limit nesting. jq 1.6 stops at 128 objects.
 _DEPTH_MAX = 100
+_KINDS = {kind.name.lower(): kind for kind in FieldKind}
 _WRONG_FILES = {
     (b"kvstore backup ", b"age-encryption.org/"): "this is a backup: use `kvstore restore`",
     (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE): "the file is UTF-16: save it as UTF-8",
@@ -39,10 +41,39 @@ _WRONG_FILES = {
 }
 
 
-class Header(Struct, forbid_unknown_fields=True):
+class _Field(Struct, forbid_unknown_fields=True, omit_defaults=True):
+    name: str
+    kind: str
+    default: str = ""  # JSON
+
+
+class IndexDefinition(Struct, forbid_unknown_fields=True):
+    collection: str
+    name: str
+    fields: tuple[_Field, ...]
+    unique: bool
+
+    @classmethod
+    def from_status(cls, index: IndexStatus) -> IndexDefinition:
+        fields = [_Field(field.name, field.kind.name.lower(), field.default.decode()) for field in index.spec.fields]
+        return cls(show_key(index.prefix), index.name, tuple(fields), index.spec.is_unique)
+
+    def to_index(self) -> StoredIndex:
+        """Return the index. Raises `ValueError` or `Refused` if the store would reject its definition."""
+        if unknown := {field.kind for field in self.fields} - _KINDS.keys():
+            raise ValueError(f"the kind of an indexed field must be one of {', '.join(_KINDS)}, not {min(unknown)!r}")
+        fields = [IndexField(field.name, _KINDS[field.kind], field.default.encode()) for field in self.fields]
+        spec = IndexSpec(tuple(fields), self.unique)
+        request = SetIndex(parse_key(self.collection), self.name, spec)
+        check_mutation(request, len(encode_request(request)))
+        return StoredIndex(request.prefix, self.name, spec)
+
+
+class Header(Struct, forbid_unknown_fields=True, omit_defaults=True):
     kvstore_export: Literal[1]  # the format's version
     prefix: str
     revision: int
+    indexes: tuple[IndexDefinition, ...] = ()
 
 
 class Trailer(Struct, forbid_unknown_fields=True):
@@ -94,14 +125,16 @@ def _can_embed(text: str) -> bool:
     return not is_nested_deeper(text.encode(), _DEPTH_MAX) and escape_controls(text) == text
 
 
-def read_entries(file: BinaryIO) -> Iterator[Entry]:
-    """Yield the records of a file. Raises `Refused` at a bad line, or at the end if the file is incomplete."""
+def read_entries(file: BinaryIO) -> Iterator[Entry | StoredIndex]:
+    """Yield a file's indexes and records. Raises `Refused` at a bad line, or at the end if the file is incomplete."""
     is_empty = True
     in_export = False  # between a header and its trailer
     count = 0
     for number, line in enumerate(iter(lambda: file.readline(_LINE_BYTES_MAX), b""), 1):
         try:
             item = _decode_line(number, line)
+            if isinstance(item, Header):
+                yield from map(IndexDefinition.to_index, item.indexes)
         except (ValueError, RecursionError, Refused) as error:
             reason = error.message if isinstance(error, Refused) else error
             if in_export and not line.endswith(b"\n"):
@@ -130,8 +163,8 @@ def read_entries(file: BinaryIO) -> Iterator[Entry]:
         raise Refused('the export is truncated (it has no "end_of_export" line), so nothing was imported: export again')
 
 
-def bad_line(number: int, reason: object) -> Refused:
-    return Refused(f"line {number}: {reason}. Nothing was imported")
+def bad_line(number: int, reason: object, code: str = "invalid_request") -> Refused:
+    return Refused(f"line {number}: {reason}. Nothing was imported", code=code)
 
 
 def _decode_line(number: int, line: bytes) -> Entry | Header | Trailer | None:
