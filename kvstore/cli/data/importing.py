@@ -35,7 +35,7 @@ _PROGRESS_RECORDS = 100
 
 
 class _Incomplete(click.ClickException):
-    exit_code = OUTCOME_UNKNOWN  # that of the cause would imply that nothing changed
+    exit_code = OUTCOME_UNKNOWN  # the cause's own exit code would imply that nothing changed
 
 
 @click.command("import")
