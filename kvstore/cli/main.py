@@ -46,7 +46,7 @@ Exit codes:
   1    refused: nothing changed, and the same command would fail again
   2    usage error
   3    unavailable: nothing changed; try again later
-  4    outcome unknown: the change may have taken effect; check before you retry
+  4    outcome unknown, or partly done: the change may have taken effect; check before you retry
   5    a node refused to start, or a package is missing
   6    no such key, dead letter or index
   7    done, but the output could not be written

@@ -2,36 +2,27 @@
 
 from __future__ import annotations
 
-import asyncio
 import sqlite3
-import time
-from collections import Counter
-from collections.abc import Iterator
 from contextlib import closing
 from itertools import chain, islice
 from typing import BinaryIO
 
 import click
 
-from kvstore.cli.data.json_lines import Entry, bad_line, read_entries
+from kvstore.cli.data.import_indexes import prepare_indexes
+from kvstore.cli.data.json_lines import Entry, bad_line
+from kvstore.cli.data.staging import Staging, time_left_ms
 from kvstore.cli.shared.options import Connection, connection_options, output_option
 from kvstore.cli.shared.output import OUTCOME_UNKNOWN, echo, print_result, progress
 from kvstore.cli.shared.stores import data_dir_option, is_store, open_store
-from kvstore.client.bridge.wrappers import blocking
 from kvstore.client.bulk import BATCH_RECORDS_MAX, BulkLoad
-from kvstore.client.client import Client
 from kvstore.client.sync import SyncClient
-from kvstore.protocol import model
-from kvstore.protocol.errors import AccessDenied, KvError, NotUnique, RecordExists, Refused
-from kvstore.protocol.indexes import ENTRY_BYTES_MAX, StoredIndex, describe_kind, parse
+from kvstore.protocol.errors import KvError, NotUnique, RecordExists, Refused
 from kvstore.protocol.keys import show_key
-from kvstore.protocol.model import LEASE_TTL_MS_MAX, LEASE_TTL_MS_MIN, Put, absent, append_position, has_append_suffix
+from kvstore.protocol.model import LEASE_TTL_MS_MAX, LEASE_TTL_MS_MIN, Put, absent
 
 # The store's records may have 1 MiB each, whatever their size in the file.
 _COMPARED_RECORDS_MAX = 64
-# The store rounds a deadline up, so the export of the longest TTL is slightly longer still.
-_EXPIRY_MS_MAX = LEASE_TTL_MS_MAX * 1.01
-_PROGRESS_RECORDS = 100
 
 
 class _Incomplete(click.ClickException):
@@ -76,7 +67,7 @@ def import_(
     store = open_store(connection, data_dir)
     is_new = data_dir is not None and not is_store(data_dir)
     try:
-        with closing(_Staging(skip_duplicates)) as staging:
+        with closing(Staging(skip_duplicates)) as staging:
             staging.fill(file)
             with store as kv:
                 if is_new:
@@ -85,7 +76,7 @@ def import_(
                     _check_positions(kv, staging)
                 if not replace:
                     _skip_existing(kv, staging, may_differ=skip_existing)
-                moved = _prepare_indexes(kv, staging, replace=replace)
+                moved = prepare_indexes(kv, staging, replace=replace)
                 imported = _write(kv, staging, moved, replace=replace)
     except sqlite3.OperationalError as error:
         raise click.ClickException(f"cannot stage the records: {error}. Set TMPDIR to a disk with more space") from None
@@ -94,81 +85,7 @@ def import_(
     print_result(output, counts, f"records: {summary}")
 
 
-class _Staging:
-    """The records to import, in a private temporary database, because they and even their keys may exceed memory."""
-
-    def __init__(self, skip_duplicates: bool) -> None:
-        self.skip_duplicates = skip_duplicates
-        self._database = sqlite3.connect("")
-        self._database.execute("PRAGMA journal_mode = OFF")
-        self._database.execute("CREATE TABLE entries (line INTEGER PRIMARY KEY, key UNIQUE, value, expires_ms)")
-        self._database.execute("CREATE TABLE claims (index_entry PRIMARY KEY, key) WITHOUT ROWID")
-        self.indexes: dict[bytes, StoredIndex] = {}  # by `StoredIndex.entries`
-        self.count = 0
-        self.last_appended = (0, 0)  # the highest revision in a key that `append` created, and its line
-        self.skipped = Counter[str]()
-
-    def close(self) -> None:
-        self._database.close()
-
-    def fill(self, file: BinaryIO) -> None:
-        """Read a whole file. Raises `Refused` if any part of it is invalid."""
-        with progress("records checked") as report:
-            for entry in read_entries(file):
-                if isinstance(entry, StoredIndex):
-                    self.indexes[entry.entries] = entry
-                    continue
-                if (_remaining_ms(entry) or 0) > _EXPIRY_MS_MAX:
-                    raise bad_line(entry.line, 'a record must expire within ten years. To keep it, remove "expires"')
-                try:
-                    self._database.execute("INSERT INTO entries VALUES (?, ?, ?, ?)", entry)
-                except sqlite3.IntegrityError:
-                    (first,) = self._database.execute("SELECT line FROM entries WHERE key = ?", [entry.key]).fetchone()
-                    raise bad_line(entry.line, f"the key {show_key(entry.key)} is also on line {first}") from None
-                self.count += 1
-                if has_append_suffix(entry.key):
-                    self.last_appended = max(self.last_appended, (append_position(entry.key).revision, entry.line))
-                if self.count % _PROGRESS_RECORDS == 0:
-                    report(self.count, 0)
-
-    def entries(self) -> Iterator[Entry]:
-        """Yield the remaining records in the file's order, and skip those that have expired by then."""
-        for entry in map(Entry._make, self._database.execute("SELECT * FROM entries ORDER BY line")):
-            if (remaining_ms := _remaining_ms(entry)) is not None and remaining_ms <= 0:
-                self.skip(entry, "expired")
-            else:
-                yield entry
-
-    def skip(self, entry: Entry, reason: str) -> None:
-        self._database.execute("DELETE FROM entries WHERE line = ?", [entry.line])
-        self.count -= 1
-        self.skipped[reason] += 1
-
-    def find(self, key: bytes | None) -> Entry | None:
-        row = self._database.execute("SELECT * FROM entries WHERE key = ?", [key]).fetchone()
-        return None if row is None else Entry._make(row)
-
-    def claim(self, index_entry: bytes, key: bytes) -> Entry | None:
-        """Reserve a unique value for `key`, or return the remaining record that has reserved it."""
-        row = self._database.execute("SELECT key FROM claims WHERE index_entry = ?", [index_entry]).fetchone()
-        if (rival := self.find(row[0]) if row else None) is None:
-            self._database.execute("REPLACE INTO claims VALUES (?, ?)", [index_entry, key])
-        return rival
-
-    def reject_duplicate(self, entry: Entry, index_name: str, other: str) -> None:
-        """Skip a duplicate if that is allowed, and otherwise raise `NotUnique`."""
-        reason = f"{show_key(entry.key)} has the same value in the unique index '{index_name}' as {other}"
-        if not self.skip_duplicates:
-            raise bad_line(entry.line, f"{reason}. Pass --skip-duplicates to skip such lines", "not_unique")
-        echo(f"skipped line {entry.line}: {reason}", err=True)
-        self.skip(entry, "duplicate")
-
-
-def _remaining_ms(entry: Entry) -> int | None:
-    return None if entry.expires_ms is None else entry.expires_ms - time.time_ns() // 1_000_000
-
-
-def _check_positions(kv: SyncClient, staging: _Staging) -> None:
+def _check_positions(kv: SyncClient, staging: Staging) -> None:
     """Raise `Refused` if the store's next appends would sort before an imported one, or collide with it."""
     revision, line = staging.last_appended
     if revision and revision > kv.status().revision:
@@ -179,7 +96,7 @@ def _check_positions(kv: SyncClient, staging: _Staging) -> None:
         )
 
 
-def _skip_existing(kv: SyncClient, staging: _Staging, *, may_differ: bool) -> None:
+def _skip_existing(kv: SyncClient, staging: Staging, *, may_differ: bool) -> None:
     """Skip the records whose keys exist. Raises `RecordExists` if one is different, unless `may_differ` is set."""
     entries = staging.entries()
     total = staging.count
@@ -202,78 +119,7 @@ def _skip_existing(kv: SyncClient, staging: _Staging, *, may_differ: bool) -> No
             report(compared, total)
 
 
-def _prepare_indexes(kv: SyncClient, staging: _Staging, *, replace: bool) -> set[bytes]:
-    """Check the records against all indexes, then create or name the missing ones. Return the moved keys."""
-    states = {StoredIndex(index.prefix, index.name, index.spec): index.state for index in kv.indexes()}
-    ready = {index.entries: index for index, state in states.items() if state is model.IndexState.READY}
-    missing = [index for index in staging.indexes.values() if index.entries not in ready]
-    taken = {(index.prefix, index.name) for index in ready.values()}  # by another definition
-    new = [index for index in missing if (index.prefix, index.name) not in taken and _is_empty(kv, index.prefix)]
-    for index, state in states.items():
-        may_hide_moves = replace and index.spec.is_unique and state is model.IndexState.BUILDING
-        if may_hide_moves and any(entry.key.startswith(index.prefix) for entry in staging.entries()):
-            raise Refused(f"{_describe(index)} is incomplete: build or drop it, then import", code="index_missing")
-    moved = _check_indexes(kv, staging, list(ready.values()), new) if ready or new else set()
-    for index in missing:
-        if index in new:
-            blocking(Client._build_index)(kv, index, None)
-            echo(f"created {_describe(index)}", err=True)
-        else:
-            echo(f"{_describe(index)} is missing: declare it in a program, and call `build_indexes`", err=True)
-    return moved
-
-
-def _is_empty(kv: SyncClient, prefix: bytes) -> bool:
-    try:
-        return not kv.range(prefix=prefix, limit=1, keys_only=True).records
-    except AccessDenied:  # this access key could not create an index there either
-        return False
-
-
-def _describe(index: StoredIndex) -> str:
-    return f"the {'unique ' if index.spec.is_unique else ''}index '{index.name}' of {show_key(index.prefix)}"
-
-
-def _check_indexes(kv: SyncClient, staging: _Staging, ready: list[StoredIndex], new: list[StoredIndex]) -> set[bytes]:
-    """Return the keys between which unique values move. Raises `Refused` at a record that an index would reject."""
-    moved: set[bytes] = set()
-    claims = (claim for entry in staging.entries() for claim in _unique_values(entry, ready + new))
-    while batch := list(islice(claims, _COMPARED_RECORDS_MAX)):
-        holders = blocking(_find_holders)(kv, [value for _, index, value in batch if index in ready])
-        for entry, index, value in (claim for claim in batch if staging.find(claim[0].key)):
-            holder = holders.get(value)
-            if holder and not staging.find(holder):
-                staging.reject_duplicate(entry, index.name, f"the stored record {show_key(holder)}")
-            # If the record already has the value, the store rejects the rival instead.
-            elif (rival := staging.claim(value, entry.key)) and not (holder == entry.key and staging.skip_duplicates):
-                staging.reject_duplicate(entry, index.name, f"{show_key(rival.key)} on line {rival.line}")
-            elif holder and holder != entry.key:
-                moved |= {holder, entry.key}
-    return moved
-
-
-def _unique_values(entry: Entry, indexes: list[StoredIndex]) -> Iterator[tuple[Entry, StoredIndex, bytes]]:
-    for index in (index for index in indexes if entry.key.startswith(index.prefix)):
-        try:
-            value = index.entry(entry.key, parse(entry.key, entry.value))
-        except Refused as error:
-            fields = ", ".join(f"{field.name!r} as {describe_kind(field)}" for field in index.spec.fields)
-            reason = (
-                f"{_describe(index)} needs a JSON object with {fields}, indexed in {ENTRY_BYTES_MAX:,} bytes at most"
-            )
-            raise bad_line(entry.line, reason, error.code) from None
-        if index.spec.is_unique:
-            yield entry, index, value
-
-
-async def _find_holders(client: Client, values: list[bytes]) -> dict[bytes, bytes]:
-    """Return the key of the stored record that has each of these entries in a unique index."""
-    requests = [model.ReadIndex(value, model.key_after(value), 1) for value in values]
-    pages = await asyncio.gather(*(client._page_reader("linearizable", None)(request) for request in requests))
-    return {value: page.records[0].key for value, page in zip(values, pages, strict=True) if page.records}
-
-
-def _write(kv: SyncClient, staging: _Staging, moved: set[bytes], *, replace: bool) -> int:
+def _write(kv: SyncClient, staging: Staging, moved: set[bytes], *, replace: bool) -> int:
     """Write the remaining records, starting with all `moved` keys in one transaction, and return their number."""
     load = BulkLoad()
     first_batch = [_to_put(entry) for entry in staging.entries() if entry.key in moved] if moved else []
@@ -302,7 +148,7 @@ def _write(kv: SyncClient, staging: _Staging, moved: set[bytes], *, replace: boo
 
 
 def _send(
-    kv: SyncClient, staging: _Staging, load: BulkLoad, batch: list[Put], *, replace: bool, is_atomic: bool
+    kv: SyncClient, staging: Staging, load: BulkLoad, batch: list[Put], *, replace: bool, is_atomic: bool
 ) -> None:
     """Write a batch. The store may find duplicates that the check could not see, such as those of other clients."""
     while batch:
@@ -324,6 +170,6 @@ def _send(
 
 
 def _to_put(entry: Entry) -> Put:
-    remaining_ms = _remaining_ms(entry)
+    remaining_ms = time_left_ms(entry)
     ttl_ms = 0 if remaining_ms is None else min(max(remaining_ms, LEASE_TTL_MS_MIN), LEASE_TTL_MS_MAX)
     return Put(entry.key, entry.value, -ttl_ms)
