@@ -82,7 +82,7 @@ async def _measure(path: Path, options: argparse.Namespace, console: Console) ->
     async with Cluster(path) as cluster, cluster.client() as kv:
         shop = _Shop(kv)
         await shop.users.put("ada", "Ada")
-        await shop.stock.put_many({str(product): 10**9 for product in range(_PRODUCTS)})
+        await shop.stock.put_many((str(product), 10**9) for product in range(_PRODUCTS))
         await shop.orders.build_indexes()
         await shop.buy(_PRODUCTS, uses_once=True)  # warm up
         for number in range(options.rounds):

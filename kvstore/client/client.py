@@ -45,6 +45,7 @@ from kvstore.client.collections.layout import ItemKey, Layout
 from kvstore.client.coordination.lease import Lease
 from kvstore.client.coordination.lock import LOCK_TTL_S, Election, Lock
 from kvstore.client.coordination.watch import Stream, Watch, WatchOptions
+from kvstore.client.once import ONCE_TTL_S, Once
 from kvstore.client.pages import (
     PAGE_RECORDS,
     SCAN_PAGE_RECORDS,
@@ -62,7 +63,6 @@ from kvstore.client.sizes import RECORDS_MAX, count_sizes
 from kvstore.client.submitter import OnSubmit, Submitter, expect
 from kvstore.client.tracing import Traceable, Tracing
 from kvstore.client.transactions.intents import RetryState, find_changed_key
-from kvstore.client.transactions.once import ONCE_TTL_S, Once
 from kvstore.client.transactions.transaction import Transaction, open_transaction
 from kvstore.client.transport.call import Call
 from kvstore.client.transport.cluster_pin import ClusterPin, create_pin

@@ -65,6 +65,7 @@ from kvstore.client.coordination.lease import Lease
 from kvstore.client.coordination.lock import LOCK_TTL_S, Election, Lock
 from kvstore.client.coordination.watch import Watch
 from kvstore.client.index_building import UniqueIndexes
+from kvstore.client.once import ONCE_TTL_S, Once
 from kvstore.client.pages import replace_return_type
 from kvstore.client.queue.jobs import ATTEMPTS_MAX, JOB_BACKOFF_MAX_S, JOB_BACKOFF_MIN_S
 from kvstore.client.queue.sigterm import handling_sigterm
@@ -82,7 +83,6 @@ from kvstore.client.queue.worker import LEASE_TTL_S, STOP_TIMEOUT_S
 from kvstore.client.submitter import Submitter, client_closed_error
 from kvstore.client.tracing import Traceable, Tracing
 from kvstore.client.transactions.intents import RetryState
-from kvstore.client.transactions.once import ONCE_TTL_S, Once
 from kvstore.client.transactions.transaction import Transaction
 from kvstore.protocol.errors import Refused, Unavailable
 from kvstore.protocol.keys import Key, Value

@@ -119,7 +119,7 @@ class Transaction(AsyncOnlyContext):
         self._entries_lock = threading.RLock()  # other threads may read while the body writes
         self._lock_conditions: list[Compare] = []  # see `inner_locks.py`
         self._kept_locks: dict[asyncio.Task[None], asyncio.Event] = {}  # each task releases one once its event is set
-        self._put_once: PutOnce | None = None  # see `once.py`
+        self._put_once: PutOnce | None = None  # see `client/once.py`
         self._result: TxnResult | None = None
 
     @property

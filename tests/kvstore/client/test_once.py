@@ -18,7 +18,7 @@ import pytest
 import kvstore
 from bench.rig.cluster import run_command
 from kvstore import KeyReused, OutcomeUnknown, Unavailable
-from kvstore.client.transactions.fingerprints import have_same_arguments, take_fingerprint
+from kvstore.client.fingerprints import have_same_arguments, take_fingerprint
 from kvstore.protocol import model
 
 if TYPE_CHECKING:

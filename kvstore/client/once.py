@@ -20,8 +20,8 @@ import msgspec
 
 from kvstore.client.checks.arguments import ttl_ms
 from kvstore.client.collections.values import ValueCodec
+from kvstore.client.fingerprints import Fingerprint, have_same_arguments, take_fingerprint
 from kvstore.client.submitter import Submitter, expect
-from kvstore.client.transactions.fingerprints import Fingerprint, have_same_arguments, take_fingerprint
 from kvstore.client.transport.pool import Route
 from kvstore.protocol.codec import ReadLevel
 from kvstore.protocol.errors import KeyReused, KvError, OutcomeUnknown
@@ -43,7 +43,7 @@ class Once:
         self._key = key_bytes(key, "once")
         if not self._key or (isinstance(key, tuple) and ("" in key or b"" in key)):
             raise ValueError("the once key and its parts must not be empty: give each request a unique key")
-        function = inspect.unwrap(getattr(body, "__func__", body))
+        function = getattr(body, "__func__", body)
         if not inspect.isfunction(function) or function.__name__ == "<lambda>":
             raise TypeError("once needs a named function and its arguments: run_transaction(place, order, once=key)")
         self._digest = hashlib.blake2b(self._key, digest_size=ONCE_KEY_BYTES).digest()
@@ -86,6 +86,6 @@ def _result_codec(function: Callable[..., object]) -> ValueCodec[Any]:
     if (codec := _codecs_by_function.get(function)) is None:
         # Resolve only the return annotation, because the others may name types that exist only for type checkers.
         annotated = SimpleNamespace(__annotations__={"return": function.__annotations__.get("return", Any)})
-        result_type = get_type_hints(annotated, function.__globals__, include_extras=True)["return"]
+        result_type = get_type_hints(annotated, inspect.unwrap(function).__globals__, include_extras=True)["return"]
         codec = _codecs_by_function[function] = _codec_of_type(result_type)
     return codec
