@@ -121,12 +121,12 @@ async def read_range(read_page: ReadPage, request: Range) -> RangeResult:
         return first
     if request.sort is not SortBy.KEY and not request.count_only:
         raise Refused("a sorted range returns at most 1 MiB: pass a limit", code="result_too_large")
-    pages = read_pages(read_page, _rest_of(request, first, first.records[-1].key))
+    rest = _rest_of(request, first, first.records[-1].key)
     if request.count_only:
-        return RangeResult(first.revision, (), first.count + sum([page.count async for page in pages]))
+        return RangeResult(first.revision, (), first.count + await count_pages(read_page, rest))
     records = list(first.records)
     size_bytes = _size_bytes(first)
-    async with aclosing(pages):
+    async with aclosing(read_pages(read_page, rest)) as pages:
         async for page in pages:
             records += page.records
             size_bytes += _size_bytes(page)
@@ -138,6 +138,11 @@ async def read_range(read_page: ReadPage, request: Range) -> RangeResult:
                     key=request.start,
                 )
     return RangeResult(first.revision, tuple(records), len(records))
+
+
+async def count_pages(read_page: Callable[[_Request], Awaitable[RangeResult]], request: _Request) -> int:
+    """Return the total of a request that only counts. The store counts a large range in several parts."""
+    return sum([page.count async for page in read_pages(read_page, request)])
 
 
 def _size_bytes(page: RangeResult) -> int:

@@ -59,7 +59,7 @@ from kvstore.client.collections.collection import (
     TransactionCollection,
 )
 from kvstore.client.collections.declarations import Index
-from kvstore.client.collections.layout import Item, ItemKey, Layout
+from kvstore.client.collections.layout import ItemKey, Layout
 from kvstore.client.collections.lookups import Lookup, TransactionLookup
 from kvstore.client.coordination.lease import Lease
 from kvstore.client.coordination.lock import LOCK_TTL_S, Election, Lock
@@ -690,6 +690,8 @@ class SyncCollection(BaseCollection[T]):
     get_item = blocking_get(Collection[T].get_item)
     get_many = blocking(Collection[T].get_many)
     page = blocking(Collection[T].page)
+    scan = blocking_pages(Collection[T].scan)
+    count = blocking(Collection[T].count)
     build_indexes = blocking(Collection[T].build_indexes)
 
     def put_many(self, items: Pairs[ItemKey, T], *, ttl: float | None = None, timeout: float | None = None) -> int:
@@ -724,27 +726,6 @@ class SyncCollection(BaseCollection[T]):
         ) -> T | Default: ...
     else:
         get = blocking_get(Collection[T].get)
-
-    def scan(
-        self,
-        *,
-        prefix: ItemKey = (),
-        start: ItemKey | None = None,
-        after: ItemKey | None = None,
-        end: ItemKey | None = None,
-        limit: int = 0,
-        reverse: bool = False,
-        revision: int = 0,
-        level: Level = "linearizable",
-        timeout: float | None = None,
-    ) -> Iterator[Item[T]]:
-        """Iterate in key order over a snapshot of the items. See `Collection.scan`."""
-        low, high = self._layout.bounds(prefix, start, after, end, reverse)
-        records = self._client.scan(
-            low, high, limit=limit, revision=revision, reverse=reverse, level=level, timeout=timeout
-        )
-        for record in records:
-            yield Item(self._layout, record)
 
     def watch(
         self,
@@ -786,6 +767,7 @@ class SyncLookup(Generic[T]):
     get_item = blocking(Lookup[T].get_item)
     page = blocking(Lookup[T].page)
     scan = blocking_pages(Lookup[T].scan)
+    count = blocking(Lookup[T].count)
 
 
 class SyncTransactionLookup(SyncWrapper[TransactionLookup[T]]):
@@ -794,6 +776,9 @@ class SyncTransactionLookup(SyncWrapper[TransactionLookup[T]]):
     get = blocking(TransactionLookup[T].get)
     get_item = blocking(TransactionLookup[T].get_item)
     range = blocking(TransactionLookup[T].range)
+    page = blocking(TransactionLookup[T].page)
+    scan = blocking_pages(TransactionLookup[T].scan)
+    count = blocking(TransactionLookup[T].count)
 
 
 class SyncTransactionCollection(SyncWrapper[TransactionCollection[T]]):
@@ -804,7 +789,11 @@ class SyncTransactionCollection(SyncWrapper[TransactionCollection[T]]):
     add = delegate(TransactionCollection[int].add)
     delete = delegate(TransactionCollection[T].delete)
     get_many = blocking(TransactionCollection[T].get_many)
+    get_item = blocking(TransactionCollection[T].get_item)
     range = blocking(TransactionCollection[T].range)
+    page = blocking(TransactionCollection[T].page)
+    scan = blocking_pages(TransactionCollection[T].scan)
+    count = blocking(TransactionCollection[T].count)
 
     def by(self, index: str) -> SyncTransactionLookup[T]:
         """Return the collection in the order of a declared index, as the transaction sees it."""

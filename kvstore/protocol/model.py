@@ -768,6 +768,13 @@ class ReadPage(Struct, array_like=True, forbid_unknown_fields=True, frozen=True,
         return Range(self.start, self.end, self.limit, self.revision, self.keys_only, False, self.reverse)
 
 
+class CountIndex(ReadIndex, frozen=True, tag=68):
+    """Count the index entries in `[start, end)`, like a `Range` with `count_only`, which also ignores `limit`.
+
+    If the result has `more`, the key of its only record is the last entry that was counted.
+    """
+
+
 class GetOnce(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False, tag=69):
     """Read the record that a `PutOnce` with this client's access key has stored, like a `Range`."""
 
@@ -846,6 +853,7 @@ Read = Union[
     ReadIndex,
     ListIndexes,
     ReadPage,
+    CountIndex,
     GetOnce,
     RunCommands,
 ]

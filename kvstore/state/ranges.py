@@ -25,7 +25,7 @@ from kvstore.protocol.model import (
     TxnResult,
 )
 from kvstore.state.budget import BYTES_PER_US, LARGE_RECORD_BYTES, Budget, Pairs
-from kvstore.state.indexes.reads import scan_index, scan_records
+from kvstore.state.indexes.reads import scan_entries, scan_index, scan_records
 from kvstore.state.mvcc import Overlay, Pending
 from kvstore.state.storage.layout import (
     HEADER_BYTES,
@@ -118,12 +118,16 @@ def read_digest(view: Overlay, request: model.Digest) -> bytes:
 
 
 def read_index(view: Overlay, request: model.ReadIndex) -> bytes:
-    """Return an encoded page of an index. Its `count` is the number of its records. Raises `Refused`."""
+    """Return an encoded page of an index, or only its `count` for a `CountIndex`. Raises `Refused`."""
     _check_readable(view, request.revision, view.revision)
     status = view.indexes.ready.get(entries_of(request.start))
     if status is None or 0 < request.revision < status.changed_at:
         raise Refused("this index was not complete at the revision that was read: read again", code="index_missing")
     revision = 0 if request.revision == view.revision else request.revision
+    if isinstance(request, model.CountIndex):
+        view.budget.begin()
+        entries = scan_entries(view, request.start, request.end, request.reverse, revision)
+        return _encode(_count_range(view.revision, view.budget, entries, may_truncate=True))
     limit = min(request.limit or _RECORDS_MAX, _RECORDS_MAX)
     pairs = scan_index(view, request.start, request.end, request.reverse, revision, limit + 1)
     page = fill_page(Range(request.start, request.end, limit), pairs, model.SCANNED_MAX, model.INT64_MAX)

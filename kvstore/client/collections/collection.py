@@ -5,22 +5,35 @@ A collection only encodes keys and values, and inherits the guarantees and error
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Iterable, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Iterable, Sequence
+from contextlib import aclosing
 from functools import cached_property
 from typing import Any, Generic, Protocol, TypeVar, overload
 
 from kvstore.client.blocks import check_can_build_operation
-from kvstore.client.checks.arguments import Level, Pairs, encode_keys, resolve_lease
+from kvstore.client.checks.arguments import Level, Pairs, check_int, check_limit, encode_keys, resolve_lease
 from kvstore.client.checks.async_with import AsyncOnlyContext
 from kvstore.client.collections.index_reads import submitter_of
 from kvstore.client.collections.layout import Item, ItemKey, Layout
-from kvstore.client.collections.lookups import IndexClient, Lookup, TransactionLookup
+from kvstore.client.collections.lookups import Lookup, TransactionLookup
+from kvstore.client.collections.readers import RecordReader, TransactionReader
 from kvstore.client.coordination.watch import Watch
-from kvstore.client.pages import PAGE_RECORDS, Page
+from kvstore.client.pages import (
+    PAGE_RECORDS,
+    SCAN_PAGE_RECORDS,
+    Page,
+    count_pages,
+    cursor_after,
+    narrow_bounds,
+    page_bounds,
+    paged,
+    read_pages,
+)
 from kvstore.client.transactions.transaction import Transaction
 from kvstore.protocol.indexes import StoredIndex
 from kvstore.protocol.keys import Key, KeyPart, show_key
 from kvstore.protocol.model import (
+    INT64_MAX,
     Add,
     AddResult,
     Append,
@@ -44,7 +57,7 @@ T = TypeVar("T")
 Default = TypeVar("Default")
 
 
-class CollectionClient(IndexClient, Protocol):
+class CollectionClient(RecordReader, Protocol):
     """The subset of `Client` that a collection uses."""
 
     async def put(
@@ -60,27 +73,6 @@ class CollectionClient(IndexClient, Protocol):
     async def add(
         self, key: Key, delta: int, *, min: int | None, max: int | None, timeout: float | None
     ) -> AddResult: ...
-
-    async def get(self, key: Key, *, level: Level, revision: int, timeout: float | None) -> Record | None: ...
-
-    async def get_many(self, keys: list[bytes], *, level: Level, timeout: float | None) -> Sequence[Record | None]: ...
-
-    async def page(
-        self,
-        *,
-        prefix: Key,
-        start: Key,
-        end: Key,
-        limit: int,
-        cursor: str | None,
-        reverse: bool,
-        level: Level,
-        timeout: float | None,
-    ) -> Page[Record]: ...
-
-    def scan(
-        self, start: Key, end: Key, *, limit: int, revision: int, reverse: bool, level: Level, timeout: float | None
-    ) -> AsyncIterator[Record]: ...
 
     def watch(
         self, *, prefix: Key, from_revision: int, fingerprint: Fingerprint | None, prev: bool, timeout: float | None
@@ -188,7 +180,126 @@ class BaseCollection(Generic[T]):
         return Range(self.key(key))
 
 
-class Collection(BaseCollection[T]):
+class CollectionReads(Generic[T]):
+    """The reads that a collection shares with its view in a transaction."""
+
+    _reader: RecordReader
+    _layout: Layout[T]
+    _scan_page_records = SCAN_PAGE_RECORDS
+
+    @overload
+    async def get(
+        self,
+        key: ItemKey,
+        default: None = None,
+        *,
+        level: Level = ...,
+        revision: int = ...,
+        timeout: float | None = ...,
+    ) -> T | None: ...
+    @overload
+    async def get(
+        self, key: ItemKey, default: Default, *, level: Level = ..., revision: int = ..., timeout: float | None = ...
+    ) -> T | Default: ...
+    async def get(
+        self,
+        key: ItemKey,
+        default: object = None,
+        *,
+        level: Level = "linearizable",
+        revision: int = 0,
+        timeout: float | None = None,
+    ) -> object:
+        """Return the value of one key, or `default` if there is no such record."""
+        item = await self.get_item(key, level=level, revision=revision, timeout=timeout)
+        return default if item is None else item.value
+
+    async def get_item(
+        self, key: ItemKey, *, level: Level = "linearizable", revision: int = 0, timeout: float | None = None
+    ) -> Item[T] | None:
+        """Return the value of one key together with its revision, or `None` if there is no such record."""
+        record = await self._reader.get(self._layout.key(key), level=level, revision=revision, timeout=timeout)
+        return None if record is None else Item(self._layout, record)
+
+    async def get_many(
+        self, keys: Iterable[ItemKey], *, level: Level = "linearizable", timeout: float | None = None
+    ) -> list[T | None]:
+        """Return the values of `keys` in order, from one snapshot, with `None` for each missing key."""
+        records = await self._reader.get_many(encode_keys("keys", keys, self._layout.key), level=level, timeout=timeout)
+        return [self._layout.value(record) for record in records]
+
+    @paged
+    async def scan(
+        self,
+        *,
+        prefix: ItemKey = (),
+        start: ItemKey | None = None,
+        after: ItemKey | None = None,
+        end: ItemKey | None = None,
+        limit: int = 0,
+        reverse: bool = False,
+        revision: int = 0,
+        level: Level = "linearizable",
+        timeout: float | None = None,
+    ) -> AsyncGenerator[Sequence[Item[T]]]:
+        """Iterate in key order over a snapshot of up to `limit` items, or of all if it is 0.
+
+        A key must start with `prefix`. `start` and `end` (exclusive) bound its next part, or as a longer tuple, the
+        whole key. It must also follow `after` in the direction of the scan, so pass the last key that you received to
+        continue.
+        """
+        check_int("revision", revision)
+        check_limit(limit)
+        low, high = self._layout.bounds(prefix, start, after, end, reverse)
+        request = Range(low, high, self._scan_page_records, revision, reverse=bool(reverse))
+        read_page = await self._reader._range_reader(level, revision, timeout)
+        async with aclosing(read_pages(read_page, request, limit)) as pages:
+            async for page in pages:
+                yield [Item(self._layout, record) for record in page.records]
+
+    async def page(
+        self,
+        *,
+        prefix: ItemKey = (),
+        start: ItemKey | None = None,
+        end: ItemKey | None = None,
+        limit: int = PAGE_RECORDS,
+        cursor: str | None = None,
+        reverse: bool = False,
+        level: Level = "linearizable",
+        timeout: float | None = None,
+    ) -> Page[Item[T]]:
+        """Return up to `limit` items in key order. Pass the returned `cursor` to get the next page.
+
+        See `scan` for `prefix`, `start` and `end`.
+        """
+        check_limit(limit, 1)
+        reverse = bool(reverse)
+        full_prefix = self._layout.full_prefix(prefix)
+        after_prefix = prefix_end(full_prefix)
+        bounds = (min(bound, after_prefix) for bound in self._layout.bounds(prefix, start, None, end, reverse))
+        low, high = narrow_bounds(full_prefix, *page_bounds(full_prefix, cursor, reverse), *bounds)
+        read_page = await self._reader._range_reader(level, 0, timeout)
+        page = await read_page(Range(low, high, limit, reverse=reverse))
+        next_cursor = cursor_after(full_prefix, page.records[-1].key, reverse) if page.more else None
+        return Page(tuple([Item(self._layout, record) for record in page.records]), next_cursor, page.revision)
+
+    async def count(
+        self,
+        *,
+        prefix: ItemKey = (),
+        start: ItemKey | None = None,
+        end: ItemKey | None = None,
+        level: Level = "linearizable",
+        timeout: float | None = None,
+    ) -> int:
+        """Return the number of items that `scan` would yield. The store counts them without sending them."""
+        low, high = self._layout.bounds(prefix, start, None, end, reverse=False)
+        read_page = await self._reader._range_reader(level, 0, timeout)
+        return await count_pages(read_page, Range(low, high, count_only=True))
+
+
+class Collection(BaseCollection[T], CollectionReads[T]):
     """Values of one type, stored under one prefix. Returned by `Client.collection`.
 
     Each method behaves like the `Client` method with the same name, and also validates values:
@@ -214,6 +325,7 @@ class Collection(BaseCollection[T]):
     def __init__(self, client: CollectionClient, layout: Layout[T]) -> None:
         super().__init__(layout)
         self._client: CollectionClient = client
+        self._reader = client
 
     async def put(
         self, key: ItemKey, value: T, *, ttl: float | None = None, lease: int = 0, timeout: float | None = None
@@ -251,104 +363,6 @@ class Collection(BaseCollection[T]):
     async def delete(self, key: ItemKey, *, timeout: float | None = None) -> bool:
         """Delete one record, and return whether it existed."""
         return (await self._client.delete(self.key(key), timeout=timeout)).deleted > 0
-
-    @overload
-    async def get(
-        self,
-        key: ItemKey,
-        default: None = None,
-        *,
-        level: Level = ...,
-        revision: int = ...,
-        timeout: float | None = ...,
-    ) -> T | None: ...
-    @overload
-    async def get(
-        self, key: ItemKey, default: Default, *, level: Level = ..., revision: int = ..., timeout: float | None = ...
-    ) -> T | Default: ...
-    async def get(
-        self,
-        key: ItemKey,
-        default: object = None,
-        *,
-        level: Level = "linearizable",
-        revision: int = 0,
-        timeout: float | None = None,
-    ) -> object:
-        """Return the value of one key, or `default` if there is no such record."""
-        item = await self.get_item(key, level=level, revision=revision, timeout=timeout)
-        return default if item is None else item.value
-
-    async def get_item(
-        self, key: ItemKey, *, level: Level = "linearizable", revision: int = 0, timeout: float | None = None
-    ) -> Item[T] | None:
-        """Return the value of one key together with its revision, or `None` if there is no such record."""
-        record = await self._client.get(self.key(key), level=level, revision=revision, timeout=timeout)
-        return None if record is None else Item(self._layout, record)
-
-    async def get_many(
-        self, keys: Iterable[ItemKey], *, level: Level = "linearizable", timeout: float | None = None
-    ) -> list[T | None]:
-        """Return the values of `keys` in order, from one snapshot, with `None` for each missing key."""
-        records = await self._client.get_many(encode_keys("keys", keys, self.key), level=level, timeout=timeout)
-        return [self._layout.value(record) for record in records]
-
-    async def scan(
-        self,
-        *,
-        prefix: ItemKey = (),
-        start: ItemKey | None = None,
-        after: ItemKey | None = None,
-        end: ItemKey | None = None,
-        limit: int = 0,
-        reverse: bool = False,
-        revision: int = 0,
-        level: Level = "linearizable",
-        timeout: float | None = None,
-    ) -> AsyncIterator[Item[T]]:
-        """Iterate in key order over a snapshot of up to `limit` items, or of all if it is 0.
-
-        A key must start with `prefix`. `start` and `end` (exclusive) bound its next part, or as a longer tuple, the
-        whole key. It must also follow `after` in the direction of the scan, so pass the last key that you received to
-        continue.
-        """
-        low, high = self._layout.bounds(prefix, start, after, end, reverse)
-        records = self._client.scan(
-            low, high, limit=limit, revision=revision, reverse=reverse, level=level, timeout=timeout
-        )
-        async for record in records:
-            yield Item(self._layout, record)
-
-    async def page(
-        self,
-        *,
-        prefix: ItemKey = (),
-        start: ItemKey | None = None,
-        end: ItemKey | None = None,
-        limit: int = PAGE_RECORDS,
-        cursor: str | None = None,
-        reverse: bool = False,
-        level: Level = "linearizable",
-        timeout: float | None = None,
-    ) -> Page[Item[T]]:
-        """Return up to `limit` items in key order. Pass the returned `cursor` to get the next page.
-
-        See `scan` for `prefix`, `start` and `end`.
-        """
-        full_prefix = self._layout.full_prefix(prefix)
-        after_prefix = prefix_end(full_prefix)
-        low, high = (min(bound, after_prefix) for bound in self._layout.bounds(prefix, start, None, end, reverse))
-        page = await self._client.page(
-            prefix=full_prefix,
-            start=low,
-            end=high,
-            limit=limit,
-            cursor=cursor,
-            reverse=reverse,
-            level=level,
-            timeout=timeout,
-        )
-        return Page(tuple([Item(self._layout, record) for record in page.records]), page.cursor, page.revision)
 
     def watch(
         self,
@@ -390,32 +404,26 @@ class Collection(BaseCollection[T]):
         return TransactionCollection(txn, self._layout)
 
 
-class TransactionCollection(Generic[T]):
-    """A collection inside a `Transaction`, returned by `Collection.within`. Writes are buffered until the commit."""
+class TransactionCollection(CollectionReads[T]):
+    """A collection inside a `Transaction`, returned by `Collection.within`. Writes are buffered until the commit.
+
+    Reads see the buffered writes, and raise `ValueError` if given a `level`, `revision` or `timeout`. An item that the
+    transaction has written has no new `revision` yet. `scan` reads all its items before it yields the first, so that a
+    loop never meets its own writes: pass a `limit`, or use `page`, to read fewer.
+    """
+
+    _scan_page_records = INT64_MAX
 
     def __init__(self, txn: Transaction, layout: Layout[T]) -> None:
         self._txn = txn
+        self._reader = TransactionReader(txn)
         self._layout = layout
         if layout.indexes:  # the transaction may belong to another client
             submitter_of(txn).unique_indexes.declare(layout.indexes.values())
 
     def by(self, index: str) -> TransactionLookup[T]:
         """Return the collection in the order of a declared index, as the transaction sees it."""
-        return TransactionLookup(self._txn, self._layout, index)
-
-    @overload
-    async def get(self, key: ItemKey, default: None = None) -> T | None: ...
-    @overload
-    async def get(self, key: ItemKey, default: Default) -> T | Default: ...
-    async def get(self, key: ItemKey, default: object = None) -> object:
-        """Return a copy of the value as the transaction sees it, or `default`. Call `put` to save changes to it."""
-        record = await self._txn.get(self._layout.key(key))
-        return default if record is None else self._layout.values.decode(record)
-
-    async def get_many(self, keys: Iterable[ItemKey]) -> list[T | None]:
-        """Return the values of `keys` in order, with `None` for each missing key."""
-        records = await self._txn.get_many(encode_keys("keys", keys, self._layout.key))
-        return [self._layout.value(record) for record in records]
+        return TransactionLookup(self._reader, self._layout, index)
 
     async def range(
         self,
@@ -428,9 +436,8 @@ class TransactionCollection(Generic[T]):
         reverse: bool = False,
     ) -> list[Item[T]]:
         """Return up to `limit` items, or all of them if it is 0. See `Collection.scan` for the filters."""
-        low, high = self._layout.bounds(prefix, start, after, end, reverse)
-        result = await self._txn.range(low, high, limit=limit, reverse=reverse)
-        return [Item(self._layout, record) for record in result.records]
+        items = self.scan(prefix=prefix, start=start, after=after, end=end, limit=limit, reverse=reverse)
+        return [item async for item in items]
 
     def put(self, key: ItemKey, value: T, *, ttl: float | None = None, lease: int = 0) -> None:
         """Set `key` to `value` on commit.

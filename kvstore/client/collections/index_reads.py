@@ -14,14 +14,14 @@ from msgspec.structs import replace
 
 from kvstore.client.collections.declarations import DeclaredIndex
 from kvstore.client.index_building import build, build_until
-from kvstore.client.pages import SCAN_PAGE_RECORDS, part_read, read_pages
+from kvstore.client.pages import SCAN_PAGE_RECORDS, count_pages, part_read, read_pages
 from kvstore.client.submitter import Submitter
 from kvstore.client.transactions.intents import IntentClient
 from kvstore.client.transactions.transaction import Transaction, missed_write_error
 from kvstore.protocol import indexes
 from kvstore.protocol.errors import Conflict, Refused
 from kvstore.protocol.indexes import StoredIndex
-from kvstore.protocol.model import INT64_MAX, Append, FieldKind, RangeResult, ReadIndex, Record
+from kvstore.protocol.model import INT64_MAX, Append, CountIndex, FieldKind, RangeResult, ReadIndex, Record
 
 Fetch = Callable[[ReadIndex], Awaitable[RangeResult]]
 
@@ -72,19 +72,24 @@ async def fetch_built(
     return await fetch(request)
 
 
-async def read_in_transaction(txn: Transaction, index: StoredIndex, request: ReadIndex, limit: int) -> list[Record]:
-    """Return up to `limit` records, or all if it is 0, as the transaction sees them. The commit validates them."""
+async def read_in_transaction(txn: Transaction, index: StoredIndex, request: ReadIndex) -> RangeResult:
+    """Return the result of `request` as the transaction sees it, however large it is. The commit validates it."""
     txn._check_open()
-    limit = limit or INT64_MAX
+    if isinstance(request, CountIndex):
+        count = await _count_in_transaction(txn, index, request)
+        return RangeResult(txn.revision or 0, (), count)
+    limit = request.limit
     records: list[Record] = []
-    request = replace(request, limit=min(limit, request.limit))
-    pages = read_pages(partial(read_page, txn, index), request, 0, partial(entry_of, index), SCAN_PAGE_RECORDS)
+    first = replace(request, limit=min(limit, SCAN_PAGE_RECORDS))
+    pages = read_pages(partial(read_page, txn, index), first, 0, partial(entry_of, index), SCAN_PAGE_RECORDS)
     async with aclosing(pages):
         async for page in pages:
             records += [record for record in page.records if record.key not in txn._writes]
             if len(records) >= limit:
                 break
-    if buffered := txn._find_buffered(index, request, limit):
+    buffered = txn._find_buffered(index, request, limit + 1)
+    more = page.more or len(records) + len(buffered) > limit
+    if buffered:
         stored = {record.key: record for record in records}
         entries = sorted([*buffered, *[(entry_of(index, record), record.key) for record in records]])
         records = []
@@ -92,7 +97,23 @@ async def read_in_transaction(txn: Transaction, index: StoredIndex, request: Rea
             if isinstance(write := txn._writes.get(key), Append):
                 raise missed_write_error(write)
             records += filter(None, [stored.get(key) or await txn._get(key)])
-    return records[:limit]
+    del records[limit:]
+    return RangeResult(txn.revision or 0, tuple(records), len(records), more)
+
+
+async def _count_in_transaction(txn: Transaction, index: StoredIndex, request: CountIndex) -> int:
+    stored = await count_pages(partial(read_page, txn, index), request)
+    buffered = txn._find_buffered(index, request, INT64_MAX)
+    for _, key in buffered:
+        if isinstance(write := txn._writes[key], Append):
+            raise missed_write_error(write)
+    return stored - len(await _replaced_keys(txn, txn, index, request)) + len(buffered)
+
+
+async def _replaced_keys(txn: Transaction, writer: Transaction, index: StoredIndex, request: ReadIndex) -> list[bytes]:
+    """Return the keys that `writer` has written, and whose entries in the snapshot `request` covers."""
+    records = await txn._replaced_records([key for key in writer._writes.copy() if key.startswith(index.prefix)])
+    return [record.key for record in records if request.start <= entry_of(index, record) < request.end]
 
 
 async def read_page(txn: Transaction, index: StoredIndex, request: ReadIndex) -> RangeResult:
@@ -115,13 +136,21 @@ async def read_page(txn: Transaction, index: StoredIndex, request: ReadIndex) ->
         snapshot.is_outdated = True
         snapshot.errors.append(conflict)
         raise conflict from None
-    start, end = part_read(request, entry_of(index, page.records[-1]) if page.more else None)
+    is_count = isinstance(request, CountIndex)
+    last = None
+    if page.more:
+        last = page.records[-1].key if is_count else entry_of(index, page.records[-1])
+    start, end = part_read(request, last)
     if outer := txn._outer:
-        missed = [key for _, key in outer._find_buffered(index, replace(request, start=start, end=end), 1)]
-        missed += [record.key for record in page.records if record.key in outer._writes]
+        part = replace(request, start=start, end=end)
+        missed = [key for _, key in outer._find_buffered(index, part, 1)]
+        if is_count:
+            missed += await _replaced_keys(txn, outer, index, part)
+        else:
+            missed += [record.key for record in page.records if record.key in outer._writes]
         if missed:
             raise missed_write_error(outer._writes[missed[0]])
-    snapshot.add_range(start, end, page.count, page.records)
+    snapshot.add_range(start, end, page.count, () if is_count else page.records)
     return page
 
 

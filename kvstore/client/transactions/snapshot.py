@@ -42,6 +42,7 @@ class Snapshot:
         self.errors: list[KvError] = []  # of the reads
         self.keys: dict[bytes, Record | None] = {}  # validated one by one
         self.ranges: dict[tuple[bytes, bytes], int] = {}  # the number of records from each start to its end
+        self.counted: dict[bytes, Record | None] = {}  # read to correct a count, whose range the commit validates
         self._range_records: dict[bytes, Record] = {}
         self._range_bytes = 0
         self._lock = threading.Lock()

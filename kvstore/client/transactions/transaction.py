@@ -43,7 +43,7 @@ from kvstore.client.checks.arguments import (
     resolve_range,
 )
 from kvstore.client.checks.async_with import AsyncOnlyContext
-from kvstore.client.pages import part_read, read_pages
+from kvstore.client.pages import count_pages, part_read, read_pages
 from kvstore.client.transactions.buffered_entries import BufferedEntries
 from kvstore.client.transactions.snapshot import Read, Snapshot
 from kvstore.protocol.counter import apply_add, combine
@@ -463,6 +463,26 @@ class Transaction(AsyncOnlyContext):
             records = (await snapshot.fetch(self._read, Range(key), self._timeout)).records
             snapshot.keys[key] = records[0] if records else None
         return snapshot.record(key)
+
+    async def _replaced_records(self, keys: list[bytes]) -> list[Record]:
+        """Return the snapshot's records of `keys`, to correct a count. This adds nothing to the read set."""
+        snapshot = self._snapshot
+
+        async def read(key: bytes) -> Record | None:
+            if not snapshot.has_read(key) and key not in snapshot.counted:
+                records = (await snapshot.fetch(self._read, Range(key), self._timeout)).records
+                snapshot.counted[key] = records[0] if records else None
+            return snapshot.record(key) or snapshot.counted.get(key)
+
+        return [record for record in await self._read_all(read, keys) if record is not None]
+
+    async def _count(self, request: Range) -> int:
+        """Return the number of records in a range, including this transaction's own writes."""
+        self._check_open()
+        stored = await count_pages(self._read_page, request)
+        start, end = part_read(request, None)
+        replaced = await self._replaced_records([key for key in self._writes.copy() if in_range(key, start, end)])
+        return stored - len(replaced) + len(self._merge_writes(replaced, start, end, keys_only=True, reverse=False))
 
     async def _read_page(self, request: Range) -> RangeResult:
         """Read a page from the snapshot, and add it to the read set. Raises if it misses an outer write."""

@@ -31,14 +31,18 @@ def scan_records(
     return chain.from_iterable(scan_records(view, *span, reverse, pending, revision) for span in spans)
 
 
+def scan_entries(view: Overlay, start: bytes, end: bytes, reverse: bool, revision: int) -> Pairs:
+    """Yield the entries in `[start, end)` that belong to the index of `start`, without reading their records."""
+    end = min(end or ROOT_END, prefix_end(entries_of(start)))
+    return view.scan_at(start, end, revision, reverse) if revision else view.scan(start, end, reverse)
+
+
 def scan_index(
     view: Overlay, start: bytes, end: bytes, reverse: bool = False, revision: int = 0, limit: int | None = None
 ) -> Pairs:
     """Yield up to `limit` records whose entries are in `[start, end)`. The index of `start` must be ready."""
-    entries = entries_of(start)
-    prefix = view.indexes.ready[entries].prefix
-    end = min(end or ROOT_END, prefix_end(entries))
-    pairs = islice(view.scan_at(start, end, revision, reverse) if revision else view.scan(start, end, reverse), limit)
+    prefix = view.indexes.ready[entries_of(start)].prefix
+    pairs = islice(scan_entries(view, start, end, reverse, revision), limit)
     count = _FIRST_BATCH_RECORDS
     while keys := [prefix + entry[HEADER_BYTES:] for _, entry in islice(pairs, count)]:
         view.budget.work.spend(_LOOKUP_COST_US * len(keys))

@@ -12,7 +12,7 @@ from hashlib import sha256
 from random import Random
 from typing import Any, NamedTuple, TypeVar
 
-from msgspec import msgpack
+from msgspec import msgpack, structs
 
 from kvstore.protocol import codec, model, versions
 from kvstore.protocol.indexes import FIELDS_MAX, PER_RECORD_MAX, StoredIndex
@@ -323,6 +323,10 @@ def _read_index(genome: _Genome) -> model.ReadIndex:
     return model.ReadIndex(entries, model.prefix_end(entries), genome.pick(0, 50), 0, genome.pick(False, True))
 
 
+def _count_index(genome: _Genome) -> model.CountIndex:
+    return model.CountIndex(*structs.astuple(_read_index(genome)))
+
+
 def _access(genome: _Genome) -> model.SetAccess:
     prefixes = tuple(b"%d" % number * 100 for number in range(genome.pick(1, 32)))
     return model.SetAccess("narrow", False, prefixes, prefixes)
@@ -338,6 +342,7 @@ NATIVE: dict[str, Callable[[_Genome], Any]] = {
     "Txn": _txn,
     "IndexedWrite": _indexed_write,
     "ReadIndex": _read_index,
+    "CountIndex": _count_index,
     "SetIndex": lambda genome: genome.pick(
         model.SetIndex(INDEXED, "0", None), model.SetIndex(INDEXED, "new", _index_spec("n"))
     ),
