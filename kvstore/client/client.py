@@ -59,6 +59,7 @@ from kvstore.client.pages import (
     read_range,
 )
 from kvstore.client.queue.jobs import ATTEMPTS_MAX, JOB_BACKOFF_MAX_S, JOB_BACKOFF_MIN_S
+from kvstore.client.rewrites import check_puts, has_checked_put, marked_keys
 from kvstore.client.sizes import RECORDS_MAX, count_sizes
 from kvstore.client.submitter import OnSubmit, Submitter, expect
 from kvstore.client.tracing import Traceable, Tracing
@@ -408,6 +409,8 @@ class Client(Traceable):
             has_conditions = request.compare or Txn in map(type, request.success)
             read = self._submitter.read if has_conditions else self._submitter.read_records
             return expect(await read(request, codec.ReadLevel.LINEARIZABLE, 0, timeout, Route.ANY), TxnResult)
+        if marked_keys and has_checked_put(request):
+            request = await check_puts(self, request, timeout)
         return expect(await self._submitter.write(request, timeout), TxnResult)
 
     async def compact(self, revision: int, *, timeout: float | None = None) -> CompactResult:

@@ -43,7 +43,7 @@ class Program:
 def test_uniqueness_and_lookups_hold_throughout(open_client: Any) -> None:
     kv = open_client()
     section = (ROOT / "docs/store/guide.md").read_text(encoding="utf-8").partition("## Renaming a field")[2]
-    guide = {"kv": kv, "dataclass": dataclass, "Unique": kvstore.Unique, "__name__": __name__}
+    guide = {"kv": kv, "dataclass": dataclass, "replace": replace, "Unique": kvstore.Unique, "__name__": __name__}
     exec(section.partition("```python")[2].partition("```")[0], guide)
     kv.close()  # it declares the old index
     guide["kv"] = open_client()

@@ -5,10 +5,10 @@ A collection only encodes keys and values, and inherits the guarantees and error
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, AsyncIterator, Iterable, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterable, Sequence
 from contextlib import aclosing
 from functools import cached_property
-from typing import Any, Generic, Protocol, TypeVar, overload
+from typing import Any, Generic, Protocol, TypeVar, cast, overload
 
 from kvstore.client.blocks import check_can_build_operation
 from kvstore.client.checks.arguments import Level, Pairs, check_int, check_limit, encode_keys, resolve_lease
@@ -29,6 +29,7 @@ from kvstore.client.pages import (
     paged,
     read_pages,
 )
+from kvstore.client.rewrites import marked_keys
 from kvstore.client.transactions.transaction import Transaction
 from kvstore.protocol.indexes import StoredIndex
 from kvstore.protocol.keys import Key, KeyPart, show_key
@@ -47,6 +48,7 @@ from kvstore.protocol.model import (
     PutResult,
     Range,
     Record,
+    TxnResult,
     absent,
     prefix_end,
     present,
@@ -77,6 +79,8 @@ class CollectionClient(RecordReader, Protocol):
     def watch(
         self, *, prefix: Key, from_revision: int, fingerprint: Fingerprint | None, prev: bool, timeout: float | None
     ) -> Watch: ...
+
+    async def run_transaction(self, body: Callable[[Transaction], Awaitable[T]], *, timeout: float | None) -> T: ...
 
     async def _put_many(self, puts: Iterable[Put], timeout: float | None) -> int: ...
 
@@ -156,7 +160,7 @@ class BaseCollection(Generic[T]):
     def put_op(self, key: ItemKey, value: T, *, ttl: float | None = None, lease: int = 0) -> Put:
         """Return a `put` as an operation for `txn`."""
         check_can_build_operation(self._client)
-        return Put(*self._layout.encode_put(key, value), resolve_lease(lease, ttl))
+        return self._layout.put_op(key, value, resolve_lease(lease, ttl))
 
     def append_op(self, value: T, *, prefix: ItemKey = (), ttl: float | None = None, lease: int = 0) -> Append:
         """Return an `append` as an operation for `txn`."""
@@ -211,15 +215,15 @@ class CollectionReads(Generic[T]):
         timeout: float | None = None,
     ) -> object:
         """Return the value of one key, or `default` if there is no such record."""
-        item = await self.get_item(key, level=level, revision=revision, timeout=timeout)
-        return default if item is None else item.value
+        record = await self._reader.get(self._layout.key(key), level=level, revision=revision, timeout=timeout)
+        return default if record is None else self._layout.decode(record)
 
     async def get_item(
         self, key: ItemKey, *, level: Level = "linearizable", revision: int = 0, timeout: float | None = None
     ) -> Item[T] | None:
         """Return the value of one key together with its revision, or `None` if there is no such record."""
         record = await self._reader.get(self._layout.key(key), level=level, revision=revision, timeout=timeout)
-        return None if record is None else Item(self._layout, record)
+        return None if record is None else Item(self._layout, record)._decode_early()
 
     async def get_many(
         self, keys: Iterable[ItemKey], *, level: Level = "linearizable", timeout: float | None = None
@@ -309,6 +313,10 @@ class Collection(BaseCollection[T], CollectionReads[T]):
     - A record that does not match the type raises `RecordMismatch`, which names its key. `get` and `get_many` raise it
       immediately. An `Item` or a `Change` raises it only when you access `value`, so a loop can continue.
 
+    Once the process has read a record with fields that the type lacks, `put` keeps them, at the cost of a transaction.
+    It raises `RecordMismatch` if such a field is indexed, or is nested in a field that changes. `put_many`, and `txn`
+    with a `put_op`, always raise it for such a record.
+
     A Pydantic model is stored as its JSON, with aliases, and must be able to read that JSON back:
 
     - A write is rejected if it would lose a `SecretStr`, an excluded field, or a field whose validation and
@@ -317,8 +325,8 @@ class Collection(BaseCollection[T], CollectionReads[T]):
     - Pydantic's dataclasses and constrained types, such as `PositiveInt`, are validated only inside a model.
     - With `extra="forbid"`, a model cannot read a record with a field that it lacks, even a null one.
     - A default that needs conversion, such as a string for an `HttpUrl`, requires `validate_default=True`.
-    - A transaction treats any field that the model does not write as unknown, including a computed field or an old name
-      in `AliasChoices`, so follow the guide's recipe to rename one.
+    - A stored field that the model does not write counts as one that it lacks, even an old name in `AliasChoices`, so
+      follow the guide's recipe to rename one.
     - Wrap a union of several models in a `RootModel`.
     """
 
@@ -331,7 +339,16 @@ class Collection(BaseCollection[T], CollectionReads[T]):
         self, key: ItemKey, value: T, *, ttl: float | None = None, lease: int = 0, timeout: float | None = None
     ) -> PutResult:
         """Set `key` to `value`. With `ttl`, the record expires after that many seconds. Returns the `revision`."""
-        return await self._client.put(*self._layout.encode_put(key, value), ttl=ttl, lease=lease, timeout=timeout)
+        full_key, encoded = self._layout.encode_put(key, value)
+        if not marked_keys.may_contain(self._layout.prefix, full_key):
+            return await self._client.put(full_key, encoded, ttl=ttl, lease=lease, timeout=timeout)
+
+        async def rewrite(txn: Transaction) -> Transaction:
+            self.within(txn).put(key, value, ttl=ttl, lease=lease)
+            return txn
+
+        committed = await self._client.run_transaction(rewrite, timeout=timeout)
+        return cast(PutResult, cast(TxnResult, committed.result).results[0])
 
     async def put_many(
         self, items: Pairs[ItemKey, T], *, ttl: float | None = None, timeout: float | None = None
@@ -439,15 +456,25 @@ class TransactionCollection(CollectionReads[T]):
         items = self.scan(prefix=prefix, start=start, after=after, end=end, limit=limit, reverse=reverse)
         return [item async for item in items]
 
-    def put(self, key: ItemKey, value: T, *, ttl: float | None = None, lease: int = 0) -> None:
-        """Set `key` to `value` on commit.
+    def put(
+        self, key: ItemKey, value: T, *, ttl: float | None = None, lease: int = 0, keep_ttl: bool | None = None
+    ) -> None:
+        """Set `key` to `value` on commit. See `Transaction.put` for a record that expires.
 
-        Raises `RecordMismatch` if the transaction has read the record, and it has a field that the type lacks.
+        Fields that the type lacks are kept, as `Collection` describes. Call `delete` first to drop them.
         """
+        txn = self._txn
         full_key, encoded = self._layout.encode_put(key, value)
-        if (record := self._txn._record_to_replace(full_key)) is not None:
-            self._layout.values.check_all_fields_known(record)
-        self._txn.put(full_key, encoded, ttl=ttl, lease=lease)
+        merge = self._layout.values.keep_unknown_fields
+        is_marked = marked_keys.may_contain(self._layout.prefix, full_key)
+        needs_read = is_marked and (full_key in txn._unmerged or txn._is_unknown(full_key))
+        record = txn._record_to_replace(full_key)
+        encoded, kept = (encoded, None) if record is None else merge(record, encoded)
+        txn.put(full_key, encoded, ttl=ttl, lease=lease, keep_ttl=keep_ttl)
+        if needs_read:
+            txn._unmerged[full_key] = merge
+        elif kept:
+            txn._kept_fields[full_key] = kept
 
     def append(self, value: T, *, prefix: ItemKey = (), ttl: float | None = None, lease: int = 0) -> None:
         """Create a record on commit, keyed by `prefix` and a `Position`. See `Transaction.append`."""

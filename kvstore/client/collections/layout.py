@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
+from contextlib import suppress
 from functools import cached_property
 from typing import Any, Generic, TypeVar
 
 from kvstore.client.checks.arguments import Pairs, iter_pairs
 from kvstore.client.collections.declarations import DeclaredIndex, Index
 from kvstore.client.collections.values import ValueCodec
+from kvstore.client.rewrites import CheckedPut, marked_keys
 from kvstore.protocol.errors import RecordMismatch
 from kvstore.protocol.keys import KeyPart, Position, key_bytes, key_parts, show_key
 from kvstore.protocol.model import (
@@ -59,7 +61,14 @@ class Layout(Generic[T]):
         return full_key, self.values.encode(full_key, value)
 
     def encode_many(self, items: Pairs[ItemKey, T], lease: int) -> Iterator[Put]:
-        return (Put(*self.encode_put(key, value), lease) for key, value in iter_pairs(items))
+        return (self.put_op(key, value, lease) for key, value in iter_pairs(items))
+
+    def put_op(self, key: ItemKey, value: T, lease: int) -> Put:
+        """Return a put, which is a `CheckedPut` if the record may have been read with unknown fields."""
+        full_key, encoded = self.encode_put(key, value)
+        if marked_keys.may_contain(self.prefix, full_key):
+            return CheckedPut(full_key, encoded, lease, check=self.values.check_all_fields_known)
+        return Put(full_key, encoded, lease)
 
     def encode_append(self, prefix: ItemKey, value: T) -> tuple[bytes, bytes]:
         if Position in map(type, as_tuple(prefix)):
@@ -99,7 +108,14 @@ class Layout(Generic[T]):
         return parts[0] if len(parts) == 1 else parts
 
     def value(self, record: Record | None) -> T | None:
-        return None if record is None else self.values.decode(record)
+        return None if record is None else self.decode(record)
+
+    def decode(self, record: Record) -> T:
+        """Return the value of a record, and mark its key if it has fields that a put must keep."""
+        value = self.values.decode(record)
+        if self.values.may_have_unknown_fields(record.value, value):
+            marked_keys.add(self.prefix, record.key)
+        return value
 
 
 def as_tuple(key: object) -> tuple[Any, ...]:
@@ -128,12 +144,18 @@ class Item(Generic[T]):
     @cached_property
     def value(self) -> T:
         """The value. Raises `RecordMismatch` if the record does not match the type of the collection."""
-        return self._layout.values.decode(self.record)
+        return self._layout.decode(self.record)
 
     @property
     def revision(self) -> int:
         """The revision of the last write, for `Collection.unchanged`."""
-        return self.record.mod_revision
+        return self._decode_early().record.mod_revision
+
+    def _decode_early(self) -> Item[T]:
+        """Mark the key if it has unknown fields, for a caller that may replace the record without using its value."""
+        with suppress(RecordMismatch):  # `value` raises it again
+            _ = self.value
+        return self
 
     def __repr__(self) -> str:
         return f"<Item {show_key(self.record.key)}: {self.record.value[:200]!r}>"

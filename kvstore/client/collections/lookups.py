@@ -57,7 +57,7 @@ class Lookup(Generic[T]):
     ) -> Item[T] | None:
         """Like `get`, but return the record with its key and revision."""
         records = (await self._first_page(self._unique_request(value), level, timeout)).records
-        return Item(self._layout, records[0]) if records else None
+        return Item(self._layout, records[0])._decode_early() if records else None
 
     async def page(
         self,

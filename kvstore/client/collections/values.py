@@ -29,7 +29,7 @@ T = TypeVar("T")
 
 # msgspec errors may quote a megabyte-sized value. They are truncated in the middle, because the field path comes last.
 _REASON_CHARACTERS_MAX = 300
-_UNTYPED_DECODER = msgspec.json.Decoder()
+_parse = msgspec.json.Decoder(float_hook=msgspec.Raw).decode  # a float could round an unknown number
 
 
 def _is_model(value_type: object) -> bool:
@@ -85,6 +85,7 @@ class ValueCodec(Generic[T]):
         self.kind = value_type
         self.name = value_type.__name__ if isinstance(value_type, type) else str(value_type).replace("typing.", "")
         self._is_typed = value_type not in (Any, object, dict, list) and Any not in get_args(value_type)
+        self._has_fields = value_type not in (Any, object, dict, list, str, int)
         self._decoder: msgspec.json.Decoder[T] = msgspec.json.Decoder(value_type, dec_hook=_load_model)
         _check_defaults(value_type)
 
@@ -122,6 +123,56 @@ class ValueCodec(Generic[T]):
                 key=record.key,
             ) from error
 
+    def may_have_unknown_fields(self, stored: bytes, value: T) -> bool:
+        """Return False if `value`, which was just decoded from `stored`, has all of its fields."""
+        if not self._has_fields:
+            return False
+        try:
+            known = _encode(value)
+            return known != stored and bool(_find_dropped_field(_parse(stored), _parse(known), with_nulls=True))
+        except Exception:  # a serializer may raise anything, which must fail only a write
+            return True
+
+    def keep_unknown_fields(self, record: Record, encoded: bytes) -> tuple[bytes, frozenset[str]]:
+        """Return `encoded` with the unknown fields of `record`, and the names of the top-level ones that are not null.
+
+        A nested field is kept only if the top-level field around it is unchanged, because nothing says where else it
+        belongs. Raises like `check_all_fields_known` if a field cannot be kept.
+        """
+        try:
+            old = self.decode(record)
+        except RecordMismatch:
+            return encoded, frozenset()
+        if not self.may_have_unknown_fields(record.value, old):
+            return encoded, frozenset()
+        stored, known, new = _parse(record.value), _parse(_encode(old)), _parse(encoded)
+        if _encode(known) == _encode(new) and not isinstance(stored, dict):
+            return record.value, frozenset()
+        if all(isinstance(document, dict) for document in (stored, known, new)):
+            unknown = {name: part for name, part in stored.items() if name not in known and name not in new}
+            nested = {name for name in known if _find_dropped_field(stored.get(name), known[name], with_nulls=True)}
+            unchanged = {name: stored[name] for name in nested if _encode(known[name]) == _encode(new.get(name))}
+            merged = _encode(new | unknown | unchanged)
+            changed = {name: stored[name] for name in nested - unchanged.keys()}
+            if path := _find_dropped_field(changed, known):
+                raise self._lost_field_error(record.key, path)
+            if self._reads_alike(old, encoded, merged):
+                return merged, frozenset(name for name, part in unknown.items() if part is not None)
+        self.check_all_fields_known(record)
+        return encoded, frozenset()
+
+    def _reads_alike(self, old: T, encoded: bytes, merged: bytes) -> bool:
+        """Return False if the kept fields belong to another class of a union, or override a field, as an alias can."""
+        new = self._decoder.decode(encoded)
+        old_root, new_root = (
+            getattr(value, "root", value) if _is_model(type(value)) else value for value in (old, new)
+        )
+        try:
+            difference = _find_difference(new, self._decoder.decode(merged), is_typed=True)
+        except msgspec.ValidationError:
+            return False
+        return type(old_root) is type(new_root) and difference is None
+
     def check_all_fields_known(self, record: Record) -> None:
         """Raise `RecordMismatch` if decoding the record and writing it back would drop a field.
 
@@ -131,14 +182,15 @@ class ValueCodec(Generic[T]):
             reencoded = _encode(self.decode(record))
         except RecordMismatch:
             return
-        if reencoded != record.value and (
-            path := _find_dropped_field(_UNTYPED_DECODER.decode(record.value), _UNTYPED_DECODER.decode(reencoded))
-        ):
-            raise RecordMismatch(
-                f"the record {show_key(record.key)} has the field `${_truncate(path)}`, which the type {self.name} "
-                "would lose; add the field to the type, or delete the record before overwriting it",
-                key=record.key,
-            )
+        if path := _find_dropped_field(_parse(record.value), _parse(reencoded)):
+            raise self._lost_field_error(record.key, path)
+
+    def _lost_field_error(self, key: bytes, path: str) -> RecordMismatch:
+        return RecordMismatch(
+            f"the record {show_key(key)} has the field `${_truncate(path)}`, which the type {self.name} would lose; "
+            "add the field to the type, or delete the record before overwriting it",
+            key=key,
+        )
 
     def _error_message(self, key: bytes, reason: object) -> str:
         return f"the value for {show_key(key)} cannot be stored as {self.name}: {_truncate(reason)}"
@@ -192,18 +244,23 @@ def _find_difference(original: Any, decoded: Any, *, is_typed: bool) -> tuple[st
     return None
 
 
-def _find_dropped_field(stored: object, reencoded: object) -> str:
-    """Return the path of the first non-null field in `stored` that `reencoded` lacks, or an empty string."""
+def _find_dropped_field(stored: object, reencoded: object, *, with_nulls: bool = False) -> str:
+    """Return the path of the first field in `stored` that `reencoded` lacks, or an empty string."""
     if isinstance(stored, dict) and isinstance(reencoded, dict):
         for name, part in stored.items():
-            if name not in reencoded and part is not None:
+            if name not in reencoded and (with_nulls or part is not None):
                 return f".{name}"
-            if path := _find_dropped_field(part, reencoded.get(name)):
+            if part != (other := reencoded.get(name)) and (
+                path := _find_dropped_field(part, other, with_nulls=with_nulls)
+            ):
                 return f".{name}{path}"
-    elif isinstance(stored, list) and isinstance(reencoded, list) and reencoded:
-        # A set merges elements that differ only in an unknown field, and its order varies between processes.
+    elif isinstance(stored, list) and isinstance(reencoded, list):
         for index, part in enumerate(stored):
-            if path := _find_dropped_field(part, reencoded[min(index, len(reencoded) - 1)]):
+            if index >= len(reencoded):  # a field of an `array_like` struct, or an element that a set has merged
+                if with_nulls or part is not None:
+                    return f"[{index}]"
+            elif path := _find_dropped_field(part, reencoded[index], with_nulls=with_nulls):
+                # The order of a set varies between processes.
                 return "" if _canonicalize(stored) == _canonicalize(reencoded) else f"[{index}]{path}"
     return ""
 
@@ -211,7 +268,7 @@ def _find_dropped_field(stored: object, reencoded: object) -> str:
 def _canonicalize(data: object) -> object:
     if isinstance(data, dict):
         return {name: _canonicalize(data[name]) for name in sorted(data)}
-    return sorted(map(_canonicalize, data), key=repr) if isinstance(data, list) else data
+    return sorted(map(_canonicalize, data), key=_encode) if isinstance(data, list) else data
 
 
 def _is_not_finite(value: object) -> bool:

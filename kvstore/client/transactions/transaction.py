@@ -28,7 +28,7 @@ import threading
 from collections.abc import Awaitable, Callable, Iterable
 from functools import reduce
 from types import TracebackType
-from typing import Never, overload
+from typing import Any, Never, cast, overload
 
 from msgspec.structs import replace
 
@@ -44,6 +44,7 @@ from kvstore.client.checks.arguments import (
 )
 from kvstore.client.checks.async_with import AsyncOnlyContext
 from kvstore.client.pages import count_pages, part_read, read_pages
+from kvstore.client.rewrites import Merge, check_not_indexed
 from kvstore.client.transactions.buffered_entries import BufferedEntries
 from kvstore.client.transactions.snapshot import Read, Snapshot
 from kvstore.protocol.counter import apply_add, combine
@@ -114,6 +115,8 @@ class Transaction(AsyncOnlyContext):
         self._rejection = ""  # why nothing may be written
         self._writes: dict[bytes, Put | Add | Delete | Append] = {}  # an append's key only sorts like its real one
         self._adds: dict[bytes, list[Add]] = {}  # the caller's own additions, which `_writes` merges
+        self._unmerged: dict[bytes, Merge] = {}  # puts of unread records, which may have unknown fields to keep
+        self._kept_fields: dict[bytes, frozenset[str]] = {}  # the unknown fields in other puts
         self._size_bytes = 0
         self._buffered_entries: dict[bytes, BufferedEntries] = {}  # for each index that was read
         self._entries_lock = threading.RLock()  # other threads may read while the body writes
@@ -212,10 +215,25 @@ class Transaction(AsyncOnlyContext):
 
     # --- buffered writes ----------------------------------------------------------------------------------------------
 
-    def put(self, key: Key, value: Value, *, ttl: float | None = None, lease: int = 0) -> None:
-        """Set `key` to `value` on commit. See `Client.put` for `ttl` and `lease`."""
+    def put(
+        self, key: Key, value: Value, *, ttl: float | None = None, lease: int = 0, keep_ttl: bool | None = None
+    ) -> None:
+        """Set `key` to `value` on commit. See `Client.put` for `ttl` and `lease`.
+
+        If the transaction has read or put the record, and it expires, this raises `ValueError` unless you pass a new
+        `ttl` or `lease`, `keep_ttl=True` to keep its expiry, or `keep_ttl=False` to make it permanent.
+        """
         self._check_can_write()
         put = Put(key, value, resolve_lease(lease, ttl))
+        if keep_ttl and (put.lease or self._is_unknown(put.key)):
+            raise ValueError(f"keep_ttl=True needs an earlier read of {show_key(put.key)}, and no `ttl` or `lease`")
+        if not put.lease and (old := self._record_to_replace(put.key)) is not None and old.lease:
+            if keep_ttl is None:
+                raise ValueError(
+                    f"the record {show_key(put.key)} expires: pass keep_ttl=True to keep its expiry, keep_ttl=False "
+                    "to make it permanent, or a new `ttl`"
+                )
+            put = replace(put, lease=old.lease if keep_ttl else 0)
         self._write(put.key, put)
 
     def delete(self, key: Key) -> None:
@@ -316,6 +334,8 @@ class Transaction(AsyncOnlyContext):
             if error is None and (self._writes or self._conditions or self._put_once):
                 if self._adds:
                     await self._check_replaced_adds()
+                if self._unmerged or self._kept_fields:
+                    await self._keep_unknown_fields()
                 await self._try_commit()
         finally:
             if self._kept_locks and not isinstance(error, GeneratorExit):
@@ -335,6 +355,18 @@ class Transaction(AsyncOnlyContext):
         ]
         for key, record in zip(keys, await self._read_all(self._read_key, keys), strict=True):
             _replay_adds(self._adds[key], record.value if record else None)
+
+    async def _keep_unknown_fields(self) -> None:
+        """Merge the remaining puts, and check the kept fields against all indexes, even those of newer programs."""
+        for record in filter(None, await self._read_all(self._read_key, list(self._unmerged))):
+            put = cast(Put, self._writes[record.key])
+            value, kept = self._unmerged[record.key](record, put.value)
+            self._write(put.key, replace(put, value=value))
+            self._kept_fields[put.key] = kept
+        if any(self._kept_fields.values()):
+            indexes = await cast(Any, self._client).indexes(timeout=self._timeout)
+            for key, kept in self._kept_fields.items():
+                check_not_indexed(key, kept, indexes)
 
     async def _try_commit(self) -> None:
         compares = [*self._snapshot.conditions(), *self._conditions, *dict.fromkeys(self._lock_conditions)]
@@ -427,6 +459,8 @@ class Transaction(AsyncOnlyContext):
         if size_bytes > REQUEST_BYTES_MAX:
             raise request_too_large(size_bytes)
         self._size_bytes = size_bytes
+        self._unmerged.pop(key, None)
+        self._kept_fields.pop(key, None)
         with self._entries_lock:
             self._writes[key] = operation
             for entries in self._buffered_entries.values():
@@ -440,8 +474,15 @@ class Transaction(AsyncOnlyContext):
             return self._buffered_entries[index.entries].find(request, limit)
 
     def _record_to_replace(self, key: bytes) -> Record | None:
-        """Return the record that a `put` of `key` would replace, if the transaction has read it and not written it."""
-        return None if key in self._writes else self._snapshot.record(key)
+        """Return the record that a `put` of `key` would replace, if the transaction has read or put it."""
+        write = self._writes.get(key)
+        if isinstance(write, Put):
+            return _record_after_put(write, None)
+        return None if isinstance(write, Delete) else self._snapshot.record(key)
+
+    def _is_unknown(self, key: bytes) -> bool:
+        """Return whether the transaction has neither read, put nor deleted `key`."""
+        return not (isinstance(self._writes.get(key), (Put, Delete)) or self._snapshot.has_read(key))
 
     async def _read_all(
         self, read: Callable[[bytes], Awaitable[Record | None]], keys: list[bytes]

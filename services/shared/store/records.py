@@ -64,7 +64,7 @@ def write(txn: kvstore.Transaction, operations: Iterable[kvstore.Put | kvstore.D
     """Add single-key puts and deletes to a transaction."""
     for operation in operations:
         if isinstance(operation, kvstore.Put):
-            txn.put(operation.key, operation.value, lease=operation.lease)
+            txn.put(operation.key, operation.value, lease=operation.lease, keep_ttl=False)
         else:
             txn.delete(operation.start)
 

@@ -228,8 +228,8 @@ async def test_put_after_a_plain_read_drops_no_unknown_field(kv: Client, read: A
     await kv.collection("users").put(1, {"name": "Ada", "city": "London"})
     async with kv.transaction() as txn:
         await read(users)
-        with pytest.raises(kvstore.RecordMismatch, match="city"):
-            users.within(txn).put(1, User("Ada L."))
+        users.within(txn).put(1, User("Ada L."))
+    assert await kv.collection("users").get(1) == {"name": "Ada L.", "city": "London"}
 
 
 async def test_limits_name_the_way_out(store: Client, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -124,8 +124,9 @@ async def test_collection_validates_models_and_protects_unknown_fields(kv: Clien
     await kv.put(lines.key(id), '{"price": "1", "pallets": 2}')
     async with kv.transaction() as txn:
         await lines.within(txn).get(id)
-        with pytest.raises(RecordMismatch, match="pallets"):
-            lines.within(txn).put(id, LINE)
+        lines.within(txn).put(id, LINE)
+    assert await lines.get(id) == LINE
+    assert (await kv.collection("lines").get(id))["pallets"] == 2
 
 
 async def test_handler_receives_model_instance(kv: Client) -> None:

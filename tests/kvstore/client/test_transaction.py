@@ -231,7 +231,7 @@ async def test_merged_writes_keep_lease_of_last_put(
     async with store.transaction() as txn:
         for write in writes:
             if isinstance(write, Put):
-                txn.put(write.key, write.value, lease=write.lease)
+                txn.put(write.key, write.value, lease=write.lease, keep_ttl=False)
             elif isinstance(write, Add):
                 txn.add(write.key, write.delta)
             else:

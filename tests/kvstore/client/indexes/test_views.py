@@ -30,7 +30,8 @@ async def read_everything(collection):
     results = []
     for source, all_filters in ((collection, COLLECTION_FILTERS), (collection.by("statement"), INDEX_FILTERS)):
         for filters in all_filters:
-            assert await source.count(**filters) == len(expected := await scanned(source, **filters))
+            expected = await scanned(source, **filters)
+            assert await source.count(**filters) == len(expected)
             assert await paged_keys(source, **filters) == expected
             assert await paged_keys(source, reverse=True, **filters) == expected[::-1]
             assert await scanned(source, limit=3, **filters) == expected[:3]
