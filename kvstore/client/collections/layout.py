@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
-from functools import cached_property
 from typing import Any, Generic, TypeVar
+
+from msgspec import UNSET, UnsetType
 
 from kvstore.client.checks.arguments import Pairs, iter_pairs
 from kvstore.client.collections.declarations import DeclaredIndex, Index
@@ -133,6 +134,7 @@ class Item(Generic[T]):
 
     def __init__(self, layout: Layout[T], record: Record) -> None:
         self._layout = layout
+        self._value: T | UnsetType = UNSET
         self.record = record
         """The raw record."""
 
@@ -141,10 +143,12 @@ class Item(Generic[T]):
         """The key inside the collection: a single part, or a tuple of several."""
         return self._layout.item_key(self.record.key)
 
-    @cached_property
+    @property  # Python 3.11's `cached_property` takes a lock, which slows scans down
     def value(self) -> T:
         """The value. Raises `RecordMismatch` if the record does not match the type of the collection."""
-        return self._layout.decode(self.record)
+        if self._value is UNSET:
+            self._value = self._layout.decode(self.record)
+        return self._value
 
     @property
     def revision(self) -> int:

@@ -198,8 +198,8 @@ async def test_update_after_lookup_keeps_unknown_fields(kv, transfers):
         item = await transfers.within(txn).by("ref").get_item("psp-1")
         transfers.within(txn).put(item.key, item.value)
 
-    with pytest.raises(RecordMismatch, match="added"):
-        await kv.run_transaction(body)
+    await kv.run_transaction(body)
+    assert (await kv.collection("transfers").get(1))["added"] == 1
 
 
 async def test_contended_transaction_does_not_starve(kv, transfers):
