@@ -85,6 +85,7 @@ class ValueCodec(Generic[T]):
         self.kind = value_type
         self.name = value_type.__name__ if isinstance(value_type, type) else str(value_type).replace("typing.", "")
         self._is_typed = value_type not in (Any, object, dict, list) and Any not in get_args(value_type)
+        self._is_model = _is_model(value_type)
         self._has_fields = value_type not in (Any, object, dict, list, str, int)
         self._decoder: msgspec.json.Decoder[T] = msgspec.json.Decoder(value_type, dec_hook=_load_model)
         _check_defaults(value_type)
@@ -128,7 +129,10 @@ class ValueCodec(Generic[T]):
         if not self._has_fields:
             return False
         try:
-            known = _encode(value)
+            if self._is_model:  # the same as `_encode`, without two layers of Python
+                known = self.kind.__pydantic_serializer__.to_json(value, by_alias=True, round_trip=True, warnings=False)
+            else:
+                known = _encode(value)
             return known != stored and bool(_find_dropped_field(_parse(stored), _parse(known), with_nulls=True))
         except Exception:  # a serializer may raise anything, which must fail only a write
             return True
