@@ -116,7 +116,7 @@ class Lookup(Generic[T]):
     ) -> int:
         """Return the number of items that `scan` would yield. The store counts them without sending them.
 
-        A node of release 4.0.0 raises `Refused` with the code `unknown_request`.
+        A node of release 4.0.0 raises `Refused` with the code `invalid_request`.
         """
         bounds = self._request(prefix, start, end, reverse=False, page_records=0)
         read_page = await self._reader._index_reader(self._index, level, timeout)
