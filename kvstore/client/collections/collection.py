@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterable, Sequence
 from contextlib import aclosing
 from functools import cached_property
-from typing import Any, Generic, Protocol, TypeVar, cast, overload
+from typing import Any, Generic, Protocol, TypeVar, TypeVarTuple, cast, overload
 
 from kvstore.client.blocks import check_can_build_operation
 from kvstore.client.checks.arguments import Level, Pairs, check_int, check_limit, encode_keys, resolve_lease
@@ -57,6 +57,7 @@ from kvstore.protocol.model import (
 
 T = TypeVar("T")
 Default = TypeVar("Default")
+Arguments = TypeVarTuple("Arguments")
 
 
 class CollectionClient(RecordReader, Protocol):
@@ -80,7 +81,9 @@ class CollectionClient(RecordReader, Protocol):
         self, *, prefix: Key, from_revision: int, fingerprint: Fingerprint | None, prev: bool, timeout: float | None
     ) -> Watch: ...
 
-    async def run_transaction(self, body: Callable[[Transaction], Awaitable[T]], *, timeout: float | None) -> T: ...
+    async def run_transaction(
+        self, body: Callable[[Transaction, *Arguments], Awaitable[T]], *arguments: *Arguments, timeout: float | None
+    ) -> T: ...
 
     async def _put_many(self, puts: Iterable[Put], timeout: float | None) -> int: ...
 
