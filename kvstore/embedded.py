@@ -3,27 +3,30 @@
 This module connects the client directly to the server. The server is imported only when a store is opened, so programs
 that just connect to a cluster do not load it.
 
-The node runs on the event loop that opened it, and is closed if that loop shuts down. Apart from having no listeners,
-it is an ordinary node that forms its own majority: it uses the same state machine and sessions, and syncs its log
-before acknowledging a write. Only `get` has a shorter path (`client/direct_reads.py`).
+Apart from having no listeners, the node is an ordinary one that forms its own majority: it uses the same state machine
+and sessions, and syncs its log before acknowledging a write. Only `get` has a shorter path (`client/direct_reads.py`).
 
-Clients that open the same directory on the same loop share the node, and the last to close stops it. This lets a
-notebook cell be rerun while objects from its previous run are still in use.
+All clients that open the same directory share the node, and the last to close stops it. A client is closed when the
+event loop that opened it shuts down. The node runs on its clients' loop while there is only one, and moves to the
+thread of the blocking clients for good once there is a second (`client/bridge/movable_loop.py`).
 """
 
 from __future__ import annotations
 
 import asyncio
+import concurrent.futures
 import errno
 import logging
 import os
 import re
 import sys
 import threading
-from collections.abc import AsyncGenerator, Callable
-from typing import TYPE_CHECKING, Any
+from collections.abc import AsyncGenerator, Callable, Coroutine
+from contextlib import AsyncExitStack
+from typing import TYPE_CHECKING, Any, TypeVar
 
-from kvstore.client.bridge.loop_thread import wait_for_dropped_clients
+from kvstore.client.bridge.loop_thread import LoopThread, wait_for_dropped_clients
+from kvstore.client.bridge.movable_loop import MovableLoop, call_unless_closed
 from kvstore.client.checks.forks import register_for_forks
 from kvstore.client.direct_reads import DirectReads
 from kvstore.client.sync import DualClient, SyncClient
@@ -33,7 +36,7 @@ from kvstore.client.transport.loop_state import at_loop_shutdown
 from kvstore.client.transport.receivers import Receiver, Receivers
 from kvstore.protocol import defaults
 from kvstore.protocol.codec import ClientFrame, RawWatchEvents, SentFrame, ServerFrame, WatchEvents, decode_events
-from kvstore.protocol.errors import StartupError, Unavailable
+from kvstore.protocol.errors import KvError, StartupError, Unavailable
 from kvstore.protocol.limits import EMBEDDED_NODE
 from kvstore.protocol.model import Member
 from kvstore.system.cancellation import clean_up
@@ -44,58 +47,115 @@ if TYPE_CHECKING:
     from kvstore.server.node import ServerNode
     from kvstore.system.env import Files, LoopScheduler
 
+T = TypeVar("T")
+
 _ADDRESS = "embedded"
 # A single node has no peers to wait for, so use short timings. The election timeout must exceed three heartbeats.
 _HEARTBEAT_MS = 20
 _ELECTION_MIN_MS = 70
 _ELECTION_MAX_MS = 80
 _COPY_TIMEOUT_S = 60.0  # the first read waits until the node has replayed its log
+_MOVE_TIMEOUT_S = 10.0  # a move may wait for a long request, which is limited to a few seconds of work
 # Matches paths that were probably not meant as directories: SQLite's `:memory:`, a URL or `host:port`.
 _NON_PATH_PATTERN = re.compile(r":memory:|\w+://.*|[^/]+:\d+")
 
 # Keyed by the real path of the data directory.
 _open_stores: dict[str, _Store] = {}
+_clients_lock = threading.RLock()  # keeps a client from joining a store while that is removed from `_open_stores`
 # The id of the process that opened a store, if any. After a fork, this is the parent's.
 _opener_pid: list[int] = []
 
 
 class _Store:
-    """A node and the clients that share it, all on one event loop."""
+    """A node and the clients that share it. `open` and `release` can be called on any event loop."""
 
-    def __init__(self, path: str, quota_bytes: int) -> None:
-        self.loop = asyncio.get_running_loop()
-        self.path = path
-        self.quota_bytes = quota_bytes
-        self.clients: set[EmbeddedClient] = set()
-        self.lifecycle_lock = asyncio.Lock()  # held while the node starts or stops
+    def __init__(self, path: str, thread: LoopThread) -> None:
+        try:
+            from kvstore.work import has_paused_job
+        except ModuleNotFoundError as missing:
+            raise missing_dependency_error(missing) or missing from missing
+        self.loop = MovableLoop(has_paused_job)
         self.running: tuple[ServerNode, LoopScheduler] | None = None
-        self.lock_inode = 0
+        self._path = path
+        self._thread = thread
+        self._clients: set[object] = set()
+        self._lifecycle_lock = asyncio.Lock()  # held while the node starts or stops
+        self._quota_bytes = self._lock_inode = 0
+        self._move: concurrent.futures.Future[None] | None = None
         register_for_forks(self)
 
-    def sharing_conflict(self, quota_bytes: int) -> str:
-        """Return why another client cannot share this store, or an empty string if it can."""
-        if self.loop.is_closed():
-            return (
-                "its event loop was closed while it was still open. Restart the process, and always await "
-                "`kv.close()` before closing the loop"
+    @classmethod
+    def join(cls, path: str, thread: LoopThread, claim: object) -> _Store:
+        """Return the store in `path`, with a new client. Keep `thread` acquired until `release(claim)` returns."""
+        new_store = cls(path, thread)
+        with _clients_lock:
+            store = _open_stores.setdefault(path, new_store)
+            store._clients.add(claim)
+            store._thread = thread
+            thread.node_loop = store.loop
+        return store
+
+    async def open(self, client: EmbeddedClient) -> ServerNode:
+        """Return the node, which is started if necessary. Raises `StartupError`."""
+        return await self._run(lambda: self._start_or_share(client))
+
+    async def release(self, claim: object) -> None:
+        """Remove a client, and stop the node if it was the last."""
+        self._clients.discard(claim)
+        if not self._clients:
+            await self._run(self._stop_if_unused)
+        elif self._move is not None and self.loop.host is asyncio.get_running_loop():
+            await self._wait_for_move(self._move)  # this loop may be about to close
+
+    def move_if_shared(self) -> concurrent.futures.Future[None] | None:
+        """Start to move the node to its thread, unless it runs on the caller's loop."""
+        if self.loop.host is asyncio.get_running_loop():
+            return None
+        self.loop.finish_paused_jobs()
+        self._move = asyncio.run_coroutine_threadsafe(self.loop.move_here(), self._thread.start())
+        return self._move
+
+    async def _wait_for_move(self, move: concurrent.futures.Future[None]) -> None:
+        done, _ = await asyncio.wait([asyncio.wrap_future(move)], timeout=_MOVE_TIMEOUT_S)
+        if not done:
+            raise Unavailable(
+                f"the store in {self._path} is in the middle of a request on an event loop that is blocked: let that "
+                "loop run, or open a blocking client first"
             )
-        if self.loop is not asyncio.get_running_loop():
-            return "it runs on another event loop, or with a blocking client. Use that client, or close it first"
-        if self.running is not None and self.lock_inode != _lock_inode(self.path):
+
+    async def _run(self, work: Callable[[], Coroutine[Any, Any, T]]) -> T:
+        if move := self.move_if_shared():
+            await self._wait_for_move(move)
+        return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(work(), self.loop))
+
+    async def _start_or_share(self, client: EmbeddedClient) -> ServerNode:
+        async with self._lifecycle_lock:
+            if self.running is None:
+                self.running = await client._start_node()
+                self._quota_bytes = client._quota_bytes
+                self._lock_inode = _lock_inode(self._path)
+            elif conflict := self._sharing_conflict(client._quota_bytes):
+                raise StartupError(
+                    f"this process has already opened the store in {self._path}: {conflict}", code="data_dir_in_use"
+                )
+            await self.running[0].expire_overdue_leases()
+            return self.running[0]
+
+    def _sharing_conflict(self, quota_bytes: int) -> str:
+        """Return why another client cannot share this store, or an empty string if it can."""
+        if self._lock_inode != _lock_inode(self._path):
             return "the directory has been deleted or replaced. Close all its clients, or restart the process"
-        if quota_bytes != self.quota_bytes:
+        if quota_bytes != self._quota_bytes:
             return (
-                f"it was opened with quota_bytes={self.quota_bytes}. Pass the same value, or close all its clients "
+                f"it was opened with quota_bytes={self._quota_bytes}. Pass the same value, or close all its clients "
                 "first"
             )
         return ""
 
-    async def release(self, client: EmbeddedClient) -> None:
-        """Remove a client, and stop the node if it was the last."""
-        self.clients.discard(client)
-        async with self.lifecycle_lock:
+    async def _stop_if_unused(self) -> None:
+        async with self._lifecycle_lock:
             try:
-                if self.running is not None and not self.clients:
+                if self.running is not None and not self._clients:
                     node, scheduler = self.running
                     try:
                         await node.stop()
@@ -103,8 +163,9 @@ class _Store:
                         self.running = None
                         scheduler.close()
             finally:
-                if not self.clients and _open_stores.get(self.path) is self:
-                    del _open_stores[self.path]
+                with _clients_lock:
+                    if not (self._clients or self.running) and _open_stores.get(self._path) is self:
+                        del _open_stores[self._path]
 
     def _reset_after_fork(self) -> object:
         """Abandon the store in a forked child, because it still belongs to the parent."""
@@ -140,6 +201,7 @@ class EmbeddedClient(DualClient):
         super().__init__((_ADDRESS,), timeout_s=timeout_s, connector=self._embedded_connector)
         self._owner_loop: asyncio.AbstractEventLoop | None = None
         self._shutdown_hook: AsyncGenerator[None, None] | None = None
+        self._other_loops: dict[asyncio.AbstractEventLoop, AsyncGenerator[None, None]] = {}  # their shutdown hooks
         self._submitter.directory = self._real_path
         self._submitter.check_loop = self._check_loop
         self._submitter.direct_reads = self._direct_reads = DirectReads()
@@ -164,12 +226,6 @@ class EmbeddedClient(DualClient):
 
     async def close(self) -> None:
         """Cancel all calls and close the store. Safe to call more than once."""
-        owner_loop = self._owner_loop
-        if owner_loop is not None and owner_loop is not asyncio.get_running_loop():
-            if not owner_loop.is_running():
-                raise self._wrong_loop_error()
-            await clean_up(asyncio.wrap_future(asyncio.run_coroutine_threadsafe(self.close(), owner_loop)))
-            return
         try:
             await super().close()
         finally:
@@ -183,50 +239,43 @@ class EmbeddedClient(DualClient):
                 "`kv = await kvstore.open_embedded(path)`",
                 code="closed",
             )
-        if self._owner_loop is not None and self._owner_loop is not loop:
-            raise self._wrong_loop_error()
+        if self._owner_loop not in (None, loop) and loop not in self._other_loops:
+            self._other_loops[loop] = at_loop_shutdown(lambda: self._leave_other_loop(loop))
 
-    def _wrong_loop_error(self) -> RuntimeError:
-        loop_label = (
-            "an event loop that has closed"
-            if self._owner_loop and self._owner_loop.is_closed()
-            else "another event loop"
-        )
-        return RuntimeError(
-            f"the store in {self._path} was opened on {loop_label}: use and close it on a single loop, or open it with "
-            "`kvstore.open_embedded_sync`, which works from any thread"
-        )
+    async def _leave_other_loop(self, loop: asyncio.AbstractEventLoop) -> None:
+        self._other_loops.pop(loop, None)
+        await self._submitter.leave_loop()
 
     def _reset_after_fork(self) -> object:
-        inherited = (self._embedded_connector, self._shutdown_hook)
+        inherited = (self._embedded_connector, self._shutdown_hook, self._other_loops)
         self._submitter.connector = self._embedded_connector = EmbeddedConnector()
         self._owner_loop = self._shutdown_hook = None
+        self._other_loops = {}
         self._direct_reads.close()
         return inherited
 
     async def _open_store(self) -> None:
         self._check_not_forked()
         await wait_for_dropped_clients()
-        store = _open_stores.setdefault(self._real_path, _Store(self._real_path, self._quota_bytes))
-        if conflict := store.sharing_conflict(self._quota_bytes):
-            raise StartupError(
-                f"this process has already opened the store in {self._real_path}: {conflict}", code="data_dir_in_use"
-            )
-        store.clients.add(self)
+        resources = AsyncExitStack()
         try:
-            async with store.lifecycle_lock:
-                if store.running is None:
-                    store.running = await self._start_node()
-                    store.lock_inode = _lock_inode(self._real_path)
-                await store.running[0].expire_overdue_leases()
-                self._embedded_connector.node = store.running[0]
-                self._direct_reads.open(store.running[0].read_key)
+            if (thread := LoopThread.current(self._real_path)) is None:  # a blocking client has its own reference
+                thread = LoopThread.acquire(self._real_path)
+                resources.callback(thread.release)
+            claim = object()
+            store = _Store.join(self._real_path, thread, claim)
+            resources.push_async_callback(store.release, claim)
+            node = await store.open(self)
         except BaseException:
-            await clean_up(store.release(self))
+            await clean_up(resources.aclose())
             raise
-        self._owner_loop = store.loop
-        if self._shutdown_hook is None:  # two tasks may start the client concurrently
-            self._shutdown_hook = at_loop_shutdown(lambda: self._close_store(store))
+        if self._shutdown_hook is not None:  # another task has started the client in the meantime
+            await clean_up(resources.aclose())
+            return
+        self._shutdown_hook = at_loop_shutdown(lambda: self._close_store(resources))
+        self._owner_loop = asyncio.get_running_loop()
+        self._direct_reads.open(node.read_key, store.loop)
+        self._embedded_connector.node = node
 
     async def _start_node(self) -> tuple[ServerNode, LoopScheduler]:
         if not threading.main_thread().is_alive():  # threads cannot start during interpreter shutdown
@@ -301,12 +350,13 @@ class EmbeddedClient(DualClient):
 
         return SystemFiles()
 
-    async def _close_store(self, store: _Store) -> None:
+    async def _close_store(self, resources: AsyncExitStack) -> None:
         """Release the store without closing the client, which can then reopen it on any loop."""
         await self._submitter.leave_loop()
         self._embedded_connector.node = self._owner_loop = self._shutdown_hook = None
         self._direct_reads.close()
-        await clean_up(store.release(self))
+        self._embedded_connector.disconnect_all()
+        await clean_up(resources.aclose())
 
 
 class _NoListener:
@@ -340,65 +390,73 @@ class EmbeddedConnector:
         asyncio.get_running_loop().call_soon(self._connect, events)
 
     def _connect(self, events: ConnectionEvents) -> None:
-        if self.node is None:
+        node = self.node
+        store = next((store for store in list(_open_stores.values()) if node in (store.running or ())), None)
+        if node is None or store is None:
             events.on_failed("the store is closed")
             return
-        channel = EmbeddedChannel(self.node, events, self._channels.discard)
+        try:
+            store.move_if_shared()
+        except KvError as error:
+            events.on_failed(error.message)
+            return
+        channel = EmbeddedChannel(node, store.loop, events, self._channels.discard)
         self._channels.add(channel)
         events.on_open(channel)
 
     async def close(self) -> None:
+        """Close the channels of the running loop."""
         for channel in tuple(self._channels):
-            channel.close("closed by this client")
+            if channel.loop is asyncio.get_running_loop():
+                channel.close("closed by this client")
+
+    def disconnect_all(self) -> None:
+        for channel in tuple(self._channels):
+            call_unless_closed(channel.loop, channel.close, "the store is closed")
 
 
 class EmbeddedChannel:
     """A `connection.Channel` to an in-process node."""
 
     def __init__(
-        self, node: ServerNode, events: ConnectionEvents, on_closed: Callable[[EmbeddedChannel], None]
+        self,
+        node: ServerNode,
+        node_loop: MovableLoop,
+        events: ConnectionEvents,
+        on_closed: Callable[[EmbeddedChannel], None],
     ) -> None:
         self._node = node
+        self._node_loop = node_loop
         self._events = events
         self._on_closed = on_closed
-        self._loop = asyncio.get_running_loop()
+        self.loop = asyncio.get_running_loop()
         self._receivers = Receivers()
-        self._sending = False
         self._closed = False
         self.credential_id = 1  # act as the node itself, which has full access
 
     def send(self, frame: ClientFrame, receiver: Receiver) -> None:
         if self._closed:
-            self._loop.call_soon(receiver.on_lost)
+            self.loop.call_soon(receiver.on_lost)
             return
         self._receivers.add(frame, receiver)
         self.send_one_way(frame)
 
     def send_one_way(self, frame: ClientFrame) -> None:
         if not self._closed:
-            self._sending = True
-            self._node.handle(frame, self._reply, self)
-            self._sending = False
+            self._node_loop.submit(self._node.handle, frame, self.push, self)
 
     def forget(self, frame_id: int) -> None:
         self._receivers.forget(frame_id)
 
     @property
     def silent(self) -> bool:
-        return False  # node and client share a loop, so neither can stall alone
+        return False  # there is no other node to fail over to
 
     def close(self, reason: str) -> None:
         """Close the channel in the next loop iteration, as a connection would."""
         if not self._closed:
             self._closed = True
-            self._loop.call_soon(self._finish_close, reason)
-
-    def _reply(self, frame: ServerFrame) -> None:
-        # Defer a synchronous response, because the sender does not expect it before `send` returns.
-        if self._sending:
-            self._loop.call_soon(self._deliver, frame)
-        else:
-            self._deliver(frame)
+            self.loop.call_soon(self._finish_close, reason)
 
     # --- `ClientConnection` -------------------------------------------------------------------------------------------
 
@@ -409,13 +467,16 @@ class EmbeddedChannel:
         return False  # frames arrive as soon as they are sent
 
     def postpone(self, work: Callable[[], object]) -> None:
-        self._loop.call_soon(work)
+        self._node_loop.call_soon(work)
 
     def push(self, frame: SentFrame) -> None:
         if isinstance(frame, RawWatchEvents):
             events = decode_events(frame.events)
             frame = WatchEvents(frame.id, frame.revision, events, frame.size_bytes, frame.more, frame.fingerprint)
-        self._loop.call_soon(self._deliver, frame)
+        if self.loop is self._node_loop.host:
+            self.loop.call_soon(self._deliver, frame)
+        else:
+            call_unless_closed(self.loop, self._deliver, frame)
 
     def _deliver(self, frame: ServerFrame) -> None:
         if not self._closed:
@@ -423,7 +484,7 @@ class EmbeddedChannel:
 
     def _finish_close(self, reason: str) -> None:
         self._on_closed(self)
-        self._node.connection_closed(self)
+        self._node_loop.submit(self._node.connection_closed, self)
         self._events.on_closed(reason, "")
         self._receivers.notify_lost()
 
@@ -479,8 +540,8 @@ def open_embedded(
 
     Only one process at a time can open a directory. Opening raises `StartupError` with the code `data_dir_in_use` if
     another one has it open, `wal_damaged` or `state_damaged` if its files are damaged, and `data_format_newer` if a
-    newer version wrote them. Within a process, clients on the same event loop share the store, and so do all blocking
-    clients. It is closed when the last of them closes.
+    newer version wrote them. Within a process, all asyncio and blocking clients share the store, from any thread or
+    event loop. It is closed when the last of them closes.
     """
     return EmbeddedClient(_resolve_directory(path), timeout_s=timeout_s, quota_bytes=quota_bytes)
 

@@ -21,10 +21,12 @@ depth. No threads are involved, and a job pauses only where it counts work.
 
 from __future__ import annotations
 
+from asyncio import _get_running_loop
 from collections.abc import Callable, Collection, Iterable, Iterator
 from heapq import merge
 from itertools import chain, islice
 from operator import is_
+from threading import get_ident
 from typing import Any, TypeVar
 
 from greenlet import getcurrent, greenlet
@@ -160,12 +162,18 @@ def _sorted(
 
 
 _PAUSED = object()
+_paused_on: dict[Slices, object] = {}  # the event loop of each paused job
+
+
+def has_paused_job(loop: object) -> bool:
+    return loop in _paused_on.values()
 
 
 class _JobGreenlet(greenlet):  # type: ignore[misc]  # greenlet has no type stubs
     """A greenlet that is reused across jobs, because creating one costs more than a short job."""
 
     used_us = 0
+    thread_id = 0
     result: Any = None
 
     def pause(self) -> None:
@@ -180,7 +188,7 @@ def _run_jobs() -> None:
 
 
 class Slices:
-    """Runs one job at a time, in slices. All calls must come from the same thread."""
+    """Runs one job at a time, in slices. A job must be resumed or cancelled in the thread that started it."""
 
     __slots__ = ("_greenlet", "is_paused")
 
@@ -191,20 +199,24 @@ class Slices:
     def start(self, job: Callable[[], Any]) -> Any:
         """Run a job's first slice, propagating any exception. Returns its result, unless `is_paused` is now true."""
         assert not self.is_paused, "the previous job has not finished"
-        if self._greenlet is None or self._greenlet.dead:  # an exception kills the greenlet
+        # An exception kills the greenlet.
+        if self._greenlet is None or self._greenlet.dead or self._greenlet.thread_id != get_ident():
             self._greenlet = _JobGreenlet(_run_jobs)
+            self._greenlet.thread_id = get_ident()
             self._greenlet.switch()
         return self._run(job)
 
     def resume(self) -> Any:
         """Run the next slice of the paused job. Returns and raises as `start` does."""
         assert self.is_paused, "no job is paused"
+        del _paused_on[self]
         return self._run(None)
 
     def cancel(self) -> None:
         """Cancel the paused job, if there is one. Its `finally` blocks run."""
         if self.is_paused and self._greenlet is not None:
             self.is_paused = False
+            del _paused_on[self]
             self._greenlet.parent = getcurrent()
             self._greenlet.throw()
 
@@ -213,5 +225,7 @@ class Slices:
         assert runner is not None
         runner.used_us, runner.parent, self.is_paused = 0, getcurrent(), False
         self.is_paused = runner.switch(job) is _PAUSED
+        if self.is_paused:
+            _paused_on[self] = _get_running_loop()
         result, runner.result = runner.result, None
         return result

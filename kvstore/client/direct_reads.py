@@ -1,7 +1,7 @@
 """Lets `get` read an embedded store without a request, which would take ten times as long as the read itself.
 
-The read takes no lock, so it cannot deadlock with a signal handler, a finalizer or a fork. It is discarded if the node
-applies an entry in the meantime (`Machine.peek`), and `get` then sends a request as usual.
+The read never waits for the node, so it cannot deadlock with a signal handler, a finalizer or a fork. It is discarded
+if the node applies an entry in the meantime (`Machine.peek`), and `get` then sends a request as usual.
 """
 
 from __future__ import annotations
@@ -11,6 +11,7 @@ from asyncio import _get_running_loop
 from collections.abc import Callable
 from time import monotonic
 
+from kvstore.client.bridge.movable_loop import MovableLoop
 from kvstore.protocol.keys import KEY_BYTES_MAX
 from kvstore.protocol.model import RangeResult
 
@@ -29,16 +30,18 @@ class NeedsLoop(RuntimeError):
 
 
 class DirectReads:
-    """Reads single keys for one client, on the store's event loop or in a thread without one."""
+    """Reads single keys for one client, on the event loop that opened it or in a thread without one."""
 
     def __init__(self) -> None:
         self._loop: asyncio.AbstractEventLoop | None = None
+        self._node_loop: MovableLoop
         self._read_key: ReadKey = _read_nothing
         self._turn_ends_at = 0.0  # 0 if the loop has run since the last direct read
         self._thread_reads = 0  # since the last read on the loop
 
-    def open(self, read_key: ReadKey) -> None:
-        """Start to read from a node on the running loop."""
+    def open(self, read_key: ReadKey, node_loop: MovableLoop) -> None:
+        """Start to read from a node, for a client on the running loop."""
+        self._node_loop = node_loop
         self._loop = asyncio.get_running_loop()
         self._read_key = read_key
         self._end_turn()
@@ -59,7 +62,11 @@ class DirectReads:
             return result
         self._thread_reads = 0
         if is_eligible and loop is self._loop and self._has_turn(loop):
-            return self._read_key(key, True)
+            node_loop = self._node_loop
+            if node_loop.host is not loop:
+                return self._read_key(key, False)
+            with node_loop.lock:  # only the node's own thread may fill its cache
+                return self._read_key(key, node_loop.host is loop)
         return None
 
     def _has_turn(self, loop: asyncio.AbstractEventLoop) -> bool:

@@ -331,9 +331,9 @@ class Submitter:
         return state
 
     async def leave_loop(self) -> None:
-        """Close the session and connections of the most recently used loop. The next request opens new ones."""
-        if self._state is not None:
-            await self._state.close()
+        """Close the session and connections of the running loop. The next request opens new ones."""
+        if (state := self._states.get(get_running_loop())) is not None:
+            await state.close()
 
     def _on_cluster_found(self, cluster_id: str) -> bool:
         """Record the connected cluster, and return True if it replaced a different one.

@@ -117,7 +117,6 @@ async def test_error_explains_why_a_store_cannot_be_shared(tmp_path: Path) -> No
 
     path = tmp_path / "data"
     async with kvstore.open_embedded(path) as kv:
-        await assert_rejected(asyncio.to_thread(kvstore.open_embedded_sync(path).get, b"a"), "another event loop")
         await assert_rejected(kvstore.open_embedded(path, quota_bytes=10**9 + 1), "quota_bytes")
         path.rename(tmp_path / "elsewhere")
         await assert_rejected(kvstore.open_embedded(path), "deleted or replaced")

@@ -40,7 +40,7 @@ KVSTORE_LAYERS = {
     | SYSTEM_INTERFACES
     | CERTIFICATES
     | {"system.monitoring_server", "system.pauses", "state", "raft", "backup", "redis.node.extension"},
-    "embedded": {"protocol", "system", "raft", "server", "client"},
+    "embedded": {"protocol", "work", "system", "raft", "server", "client"},
     "cli": {"protocol", "system", "state", "raft", "backup", "server", "client", "console", "redis", ""},
     "unstable": {"protocol", "client", "embedded"}
     | {"backup.authentication", "backup.key_file", "backup.times", "system.tls.certificates", "system.tls.https"}

@@ -33,24 +33,30 @@ class ClientThread:
         """Start the client. Raises its startup errors, or `Unavailable` if out of threads or file descriptors."""
         self.owner = weakref.ref(owner)
         self._pid = os.getpid()
-        self._thread = LoopThread.acquire(directory)
-        self._loop = self._thread.loop
         self.is_stopping = False
         self._tasks: set[asyncio.Task[Any]] = set()
         self.workers: set[asyncio.Task[Any]] = set()  # tasks running `TypedQueue.work`
         # Prevents work from being submitted to a stopped loop, where it would hang. The lock is reentrant because the
         # garbage collector may run while it is held.
         self._submit_lock = threading.RLock()
+        self._thread = LoopThread.acquire(directory)
         try:
+            self._loop = self._thread.start()
+        except BaseException:
+            self._thread.release()
+            raise
+        try:
+            if self._thread.node_loop is not None:
+                self._thread.node_loop.finish_paused_jobs()
             self.client = self.run(lambda: _start_client(make_client))
+            self.client._tracing = tracing
+            self._reads_directly = self.client._submitter.direct_reads is not None
+            register_for_forks(self)
+            self._finalizer = weakref.finalize(owner, self._on_owner_collected)
+            self._finalizer.atexit = False  # `atexit` handlers may still use the client
         except BaseException:
             self._stop()
             raise
-        self.client._tracing = tracing
-        self._reads_directly = self.client._submitter.direct_reads is not None
-        self._finalizer = weakref.finalize(owner, self._on_owner_collected)
-        self._finalizer.atexit = False  # `atexit` handlers may still use the client
-        register_for_forks(self)
 
     def _reset_after_fork(self) -> None:
         self.is_stopping = True

@@ -1,7 +1,7 @@
 """The background event loop thread behind blocking clients.
 
-Each cluster client has its own thread. Clients of the same embedded store share one, because a store is bound to a
-single loop. The thread is reference-counted, and stops when its last client releases it.
+Each cluster client has its own thread. All clients of an embedded store share one, which starts only when a blocking
+client or a second event loop needs it. The thread is reference-counted, and stops when its last client releases it.
 """
 
 from __future__ import annotations
@@ -15,6 +15,7 @@ import sys
 import threading
 from collections.abc import Callable
 
+from kvstore.client.bridge.movable_loop import MovableLoop
 from kvstore.client.checks.forks import register_for_forks
 from kvstore.protocol.errors import StartupError, Unavailable
 
@@ -38,10 +39,8 @@ class LoopThread:
     def acquire(cls, directory: str) -> LoopThread:
         """Return the shared thread for the store in `directory`, or a new one if no directory is given.
 
-        Call `release` when done. Raises `Unavailable` if the system is out of threads or file descriptors, and
-        `StartupError` if threads are monkey-patched.
+        Call `start` before using its loop, and `release` when done.
         """
-        check_native_threads()  # a pre-fork server may have patched them since the client was created
         with _registry_lock:
             thread = _threads_by_directory.get(directory) or cls(directory)
             thread._client_count += 1
@@ -49,25 +48,49 @@ class LoopThread:
                 _threads_by_directory[directory] = thread
             return thread
 
+    @staticmethod
+    def current(directory: str) -> LoopThread | None:
+        """Return the shared thread for the store in `directory`, if the caller is running in it."""
+        thread = _threads_by_directory.get(directory)
+        return thread if thread is not None and thread.is_current else None
+
     def __init__(self, directory: str) -> None:
         self._directory = directory
         self._client_count = 0
-        try:
-            self.loop = asyncio.new_event_loop()
-        except OSError as error:
-            raise _start_error(error) from error
-        # A daemon thread lets the program exit even if it never closes its client.
-        self._thread = threading.Thread(target=self._run_loop, name="kvstore-client", daemon=True)
-        try:
-            self._thread.start()
-        except RuntimeError as error:
-            self.loop.close()
-            raise _start_error(error) from error
+        self._thread: threading.Thread | None = None
+        self.loop: asyncio.AbstractEventLoop
+        self.node_loop: MovableLoop | None = None  # set for an embedded store
         register_for_forks(self)
 
     @property
     def is_current(self) -> bool:
         return threading.current_thread() is self._thread
+
+    def start(self) -> asyncio.AbstractEventLoop:
+        """Start the thread unless it is running, and return its loop.
+
+        Raises `Unavailable` if the system is out of threads or file descriptors, and `StartupError` if threads are
+        monkey-patched.
+        """
+        if not self.is_current:
+            check_native_threads()  # a pre-fork server may have patched them since the client was created
+            with _registry_lock:
+                self._thread = self._thread or self._start_thread()
+        return self.loop
+
+    def _start_thread(self) -> threading.Thread:
+        try:
+            loop = self.loop = asyncio.new_event_loop()
+        except OSError as error:
+            raise _start_error(error) from error
+        # A daemon thread lets the program exit even if it never closes its client.
+        thread = threading.Thread(target=self._run_loop, args=(loop,), name="kvstore-client", daemon=True)
+        try:
+            thread.start()
+        except RuntimeError as error:
+            loop.close()
+            raise _start_error(error) from error
+        return thread
 
     def release(self) -> None:
         """Drop one reference. The last one cancels all tasks and stops the thread."""
@@ -76,7 +99,11 @@ class LoopThread:
             if self._client_count:
                 return
             _threads_by_directory.pop(self._directory, None)
+        if self._thread is None:
+            return
         asyncio.run_coroutine_threadsafe(cancel_tasks(asyncio.all_tasks), self.loop).result()
+        # This closes an embedded store that finished opening just as Ctrl-C interrupted its caller.
+        asyncio.run_coroutine_threadsafe(self.loop.shutdown_asyncgens(), self.loop).result()
         self.loop.call_soon_threadsafe(self.loop.stop)
         self._thread.join()
         self.loop.close()
@@ -114,10 +141,10 @@ class LoopThread:
         if self._directory and not self.is_current:
             concurrent.futures.wait([done], RELEASE_TIMEOUT_S)
 
-    def _run_loop(self) -> None:
+    def _run_loop(self, loop: asyncio.AbstractEventLoop) -> None:
         while True:
             try:
-                self.loop.run_forever()
+                loop.run_forever()
                 return
             # A `sys.exit` in a callback, for example, would stop only this thread and leave every call hanging.
             except BaseException:

@@ -102,17 +102,6 @@ def test_close_disconnects_on_all_loops(cluster: FakeCluster) -> None:
     loop.close()
 
 
-async def test_embedded_store_rejects_calls_from_another_loop(tmp_path: Path) -> None:
-    async with kvstore.open_embedded(tmp_path) as kv:
-        with ThreadPoolExecutor(1) as pool:
-            future = pool.submit(asyncio.run, kv.put(b"a", b""))
-            while not future.done():
-                await asyncio.sleep(0.001)
-        with pytest.raises(RuntimeError, match="open_embedded_sync"):
-            future.result()
-        assert await kv.get(b"a") is None, "the write must not be sent"
-
-
 def test_embedded_store_closes_with_its_loop_and_can_be_reopened(tmp_path: Path) -> None:
     kv = kvstore.open_embedded(tmp_path)
 
