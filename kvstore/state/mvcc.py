@@ -101,6 +101,8 @@ _REVERSE_SEEK_COST_US = 2 * _SEEK_COST_US  # the storage first reads the lowest 
 # Throughput for searching a history batch, and for skipping its changes during a scan.
 _EVENT_SLOTS_PER_US = 8
 _HISTORY_BYTES_PER_US = 2
+# About the size of one change in a history batch. A scan skips one obsolete version for each before it reads them.
+_HISTORY_BYTES_PER_SKIP = 32
 # For larger writes, re-sorting the changed keys is cheaper than inserting each one.
 _INSORT_KEYS_MAX = 256
 # Larger entries are sorted by key, which halves the time of the uninterruptible storage write.
@@ -299,14 +301,18 @@ class Records:
         return False
 
     def scan_at(self, start: bytes, end: bytes, revision: int, reverse: bool = False) -> Pairs:
-        """Scan a range at an older revision, by merging its current records with the versions replaced since."""
+        """Scan a range at an older revision, by merging its current records with the versions replaced since.
+
+        A stream yields an empty record for a key that it skips. Otherwise the merge would run it on to its next match,
+        which may be at the end of the range, and each page would cost as much as all the remaining ones.
+        """
         streams: list[Iterable[tuple[bytes, bytes]]] = [self._unchanged_since(start, end, revision, reverse)]
         for epoch in self._epochs_ending_after(revision):
             streams.append(self._scan_epoch(epoch, start, end, revision, reverse))
         # A record appears in two streams if it was replaced during a pause, so skip duplicate keys.
         last = None
         for pair in merge(*streams, key=_get_key, reverse=reverse):
-            if pair[0] != last:
+            if pair[1] and pair[0] != last:
                 last = pair[0]
                 yield pair
 
@@ -316,6 +322,7 @@ class Records:
                 yield pair
             else:
                 pace(2 + len(pair[1]) // BYTES_PER_US)
+                yield pair[0], b""
 
     def batch_sizes_since(self, revision: int) -> Iterator[int]:
         """Yield the encoded size of each history batch from `revision` onwards. Sizes are the same on all replicas."""
@@ -362,10 +369,11 @@ class Records:
         low = prefix + escape(start)
         high = prefix + escape(end) if end else replaced_prefix(epoch.id + 1)
         # The epoch containing `revision` also holds versions replaced before it, such as a queue's completed jobs. Once
-        # those outnumber the later revisions, it is cheaper to look up only the keys that the later revisions changed.
+        # those outnumber the later changes, it is cheaper to look up only the keys that were changed.
         next_index = bisect_right(self._first_revisions, epoch.first_revision)
         last = self._first_revisions[next_index] - 1 if next_index < len(self.epochs) else self.revision
-        skips_left = last - revision + _STEPS_BEFORE_SEEK
+        skips_left = _STEPS_BEFORE_SEEK
+        uncounted_batches = self._batches_between(revision, last)
         while True:
             current_escaped = b""
             steps = 0
@@ -375,11 +383,15 @@ class Records:
                 pace(3 + len(entry) // BYTES_PER_US)
                 escaped = entry_key[REPLACED_PREFIX_BYTES:-REPLACED_SUFFIX_BYTES]
                 if escaped != current_escaped:
+                    while skips_left < 0 and (encoded := next(uncounted_batches, None)):
+                        skips_left += 1 + len(encoded) // _HISTORY_BYTES_PER_SKIP
                     if skips_left < 0:
                         key = unescape(escaped)
                         start, end = (start, key + b"\0") if reverse else (key, end)
                         yield from self._scan_changed_keys(epoch, start, end, revision, last, reverse)
                         return
+                    if not is_resolved:
+                        yield unescape(escaped), b""
                     current_escaped = escaped
                     steps = 0
                     is_resolved = False
@@ -411,13 +423,9 @@ class Records:
         self, epoch: Epoch, start: bytes, end: bytes, revision: int, last: int, reverse: bool
     ) -> Pairs:
         """Scan like `_scan_epoch`, but visit only the keys changed in the revisions `(revision, last]`."""
-        batches = chain(
-            islice(self._storage.scan(HISTORY, HISTORY + pack_u64(revision + 1), reverse=True), 1),
-            self._storage.scan(HISTORY + pack_u64(revision + 1), HISTORY + pack_u64(last + 1)),
-        )
         keys: set[bytes] = set()
-        for _, encoded in batches:
-            pace(2 + len(encoded) // _HISTORY_BYTES_PER_US)
+        for encoded in self._batches_between(revision, last):
+            pace(len(encoded) // _HISTORY_BYTES_PER_US)
             events: list[Any] = layout.decode_batch_record(encoded).events
             changed = zip(events[::3], events[1::3], strict=True)
             keys.update(
@@ -427,6 +435,15 @@ class Records:
             packed = self._get_from_epoch(epoch, key, revision)
             if packed is not None:
                 yield key, packed
+
+    def _batches_between(self, revision: int, last: int) -> Iterator[bytes]:
+        """Yield the encoded history batches that contain the revisions `[revision, last]`."""
+        for _, encoded in chain(
+            islice(self._storage.scan(HISTORY, HISTORY + pack_u64(revision + 1), reverse=True), 1),
+            self._storage.scan(HISTORY + pack_u64(revision + 1), HISTORY + pack_u64(last + 1)),
+        ):
+            pace(2 + len(encoded) // BYTES_PER_US)
+            yield encoded
 
     def _get_from_batch(self, key: bytes, revision: int, charge: _Charge) -> bytes | None:
         events, slots = self._batch_at(revision)
