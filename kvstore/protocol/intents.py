@@ -43,7 +43,8 @@ class IntentBegin(Struct, array_like=True, forbid_unknown_fields=True, frozen=Tr
     """Acquire a write intent. `count` in the response is 1 if it was granted, or 0 if it was dropped while waiting.
 
     - `session`, `number`: the client's session and a number of its choice, which together identify the intent.
-    - `reads`, `ranges`, `writes`: the keys and ranges that the transaction reads, and the keys that it writes.
+    - `reads`, `ranges`, `writes`: the keys and ranges that the transaction reads, and the keys that it writes. For a
+      lookup, send its collection's range, which any ranges of that collection's index entries then narrow down.
     - `wait_ms`, `hold_ms`: the maximum time to wait for the intent, and to hold it.
     - `early`: respond before earlier writes are applied. Local `RunCommands` reads on this connection wait for those
       writes instead, which lets a gateway start its scripts in the meantime.
@@ -104,4 +105,15 @@ def written_keys(request: Mutation, *, with_deletes: bool = True) -> Iterator[by
     elif not isinstance(
         request, (Range, PutOnce, RunCommands, ControlRequest, SetIndex)
     ):  # see `Extension.written_keys`
+        assert_never(request)
+
+
+def written_values(request: Mutation) -> Iterator[tuple[bytes, bytes]]:
+    """Yield the key, as in `written_keys`, and the value of each record that a request may put or append."""
+    if isinstance(request, Txn):
+        for operation in (*request.success, *request.failure):
+            yield from written_values(operation)
+    elif isinstance(request, (Put, Append)):
+        yield next(written_keys(request)), request.value
+    elif not isinstance(request, (Add, Delete, Range, RunCommands, ControlRequest, SetIndex)):
         assert_never(request)

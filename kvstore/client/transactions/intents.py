@@ -11,12 +11,12 @@ be held, the client only backs off, because an intent would block other writers 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence, Sized
 from contextlib import suppress
 from itertools import accumulate, islice
 from math import ceil
 from random import Random
-from typing import Protocol, cast
+from typing import Protocol, TypeVar, cast
 
 from kvstore.client.checks.arguments import check_int, validate_conditions
 from kvstore.client.submitter import OnSubmit, Submitter
@@ -26,7 +26,7 @@ from kvstore.client.transport.pool import Route
 from kvstore.client.transport.session import WriteCall
 from kvstore.protocol import codec
 from kvstore.protocol.errors import Conflict, KvError, Refused, Unavailable
-from kvstore.protocol.indexes import source_range
+from kvstore.protocol.indexes import ENTRIES, source_range
 from kvstore.protocol.intents import (
     HOLD_MS_MAX,
     INTENT_BYTES_MAX,
@@ -49,6 +49,8 @@ from kvstore.protocol.model import (
     TxnResult,
 )
 from kvstore.protocol.versions import SMALL_TXN_OPERATIONS_MAX
+
+T = TypeVar("T", bound=Sized)
 
 # An intent expires after this time plus twice the last attempt's duration, which bounds how long a hung client can
 # block others.
@@ -167,16 +169,13 @@ class RetryState:
             return False
         submitter = self._client._submitter
         state = submitter.loop_state()
-        # The leader does not know which index entries a write changes, so an intent covers their whole collection.
-        spans = [source_range(compare.key, compare.end) for compare in failed_commit.compare]
-        ranges = {start: end for start, end in spans if end is not None}
-        starts = _truncate_keys(ranges, INTENT_RANGES_MAX, lambda start: len(start) + len(ranges[start]))
+        keys = (compare.key for compare in failed_commit.compare if compare.end is None)
         self._intent = IntentBegin(
             state.sessions.id,
             state.pool.next_id(),
-            _truncate_keys((key for key, end in spans if end is None), INTENT_KEYS_MAX),
-            tuple((start, ranges[start]) for start in starts),
-            _truncate_keys(written_keys(failed_commit), INTENT_KEYS_MAX),
+            _truncate((key for key in keys if not key.startswith(ENTRIES)), INTENT_KEYS_MAX),
+            _read_ranges(failed_commit.compare),
+            _truncate(written_keys(failed_commit), INTENT_KEYS_MAX),
             min(int(wait_s * 1000) + 1, WAIT_MS_MAX),
             _hold_ms(attempt._duration_s),
         )
@@ -225,7 +224,7 @@ class WriteIntent:
         Earlier writes may still be in flight, and only `read` waits for them.
         """
         loop = self._submitter.loop_state().loop
-        batch = _truncate_keys(keys, INTENT_KEYS_MAX)
+        batch = _truncate(keys, INTENT_KEYS_MAX)
         deadline = loop.time() + wait_s
         while (remaining_s := deadline - loop.time()) > 0:
             if await self._request_part(batch, batch, remaining_s, duration_s) is not False:
@@ -236,7 +235,7 @@ class WriteIntent:
         remaining = [key for key in keys if key not in self.keys]
         parts = list[tuple[bytes, ...]]()
         while remaining and len(self._parts) + len(parts) < _PARTS_MAX:
-            parts.append(_truncate_keys(remaining, INTENT_KEYS_MAX))
+            parts.append(_truncate(remaining, INTENT_KEYS_MAX))
             del remaining[: len(parts[-1])]
         return any(await asyncio.gather(*[self._request_part(part, (), 0, duration_s) for part in parts]))
 
@@ -280,6 +279,20 @@ class WriteIntent:
             return False
         self.keys.update(reads)
         return True
+
+
+def _read_ranges(compares: Sequence[Compare]) -> tuple[tuple[bytes, bytes], ...]:
+    """Return the ranges of an intent. If there is no room for its lookups, it covers their whole collections."""
+    spans = dict.fromkeys((compare.key, compare.end) for compare in compares if compare.end is not None)
+    ranges = list(dict.fromkeys(cast("tuple[bytes, bytes]", source_range(*span)) for span in spans))
+    lookups = [span for span in spans if source_range(*span) not in spans]
+    if len(_truncate(ranges + lookups, INTENT_RANGES_MAX, _range_bytes)) == len(ranges + lookups):
+        ranges += lookups
+    return _truncate(ranges, INTENT_RANGES_MAX, _range_bytes)
+
+
+def _range_bytes(span: tuple[bytes, bytes]) -> int:
+    return sum(map(len, span))
 
 
 def _is_too_slow(attempt: Transaction) -> bool:
@@ -331,8 +344,8 @@ async def find_changed_key(client: IntentClient, compares: Sequence[Compare], ti
     return None
 
 
-def _truncate_keys(keys: Iterable[bytes], count: int, size: Callable[[bytes], int] = len) -> tuple[bytes, ...]:
-    """Return as many leading keys as fit in one list of an `IntentBegin`."""
+def _truncate(keys: Iterable[T], count: int, size: Callable[[T], int] = len) -> tuple[T, ...]:
+    """Return as many leading keys or ranges as fit in one list of an `IntentBegin`."""
     candidates = list(islice(keys, count))
     return tuple(
         key

@@ -22,6 +22,8 @@ cost per write is one check of `WriteIntents.granted`.
 
 **While an intent is held**
 - A write waits for the intents that read its keys, but only for those already granted when it arrived.
+- A lookup in an index delays only the writes of records that it finds, before or after the write. It still conflicts
+  with every intent that writes to its collection, because an intent does not say which values it will write.
 - The holder's own commit also waits, until `IntentEnd` identifies it. It then goes first, unless it also writes a key
   that another client's intent reads.
 - A `RunCommands` carries command blocks from many gateway clients. With `defers` it never waits: the leader replaces
@@ -38,14 +40,14 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections.abc import Callable, Iterator
-from functools import partial
+from functools import cache, partial
 from itertools import islice
 
 from msgspec import Raw
 
-from kvstore.protocol import codec, model
+from kvstore.protocol import codec, indexes, model
 from kvstore.protocol.errors import KvError, Refused
-from kvstore.protocol.intents import IntentBegin, IntentEnd, decode_intent, written_keys
+from kvstore.protocol.intents import IntentBegin, IntentEnd, decode_intent, written_keys, written_values
 from kvstore.server.access.authentication import key_revoked_error
 from kvstore.server.requests.replies import ClientConnection, Reply, error_response, fair_share_error
 from kvstore.server.writes.batcher import Batcher
@@ -67,6 +69,9 @@ GUARDS_MAX = 32
 # Extracting keys from commands cannot yield to the event loop. These limits keep it to about 20 ms.
 _KEYS_MAX = 10_000
 _ARGUMENTS_MAX = 50_000
+# Nor can computing index entries, so a write with more records or bytes waits for every lookup in its collections.
+_INDEXED_RECORDS_MAX = 64
+_INDEXED_BYTES_MAX = 256 * 1024
 # A gateway sends one read for each of its 8 script queues. Reads beyond this limit do not wait, and may be stale.
 _EARLY_READS_MAX = 16
 
@@ -111,7 +116,13 @@ class _Intent:
         self.id = (credential_id, request.session, request.number)
         self.hold_s = request.hold_ms / 1000
         self.reads = set(filter(is_permitted, request.reads))
-        self.ranges = [(start, end) for start, end in request.ranges if is_permitted(start, end)]
+        lookups = [span for span in request.ranges if span[0].startswith(indexes.ENTRIES)]
+        self.ranges = {
+            span: [lookup for lookup in lookups if indexes.source_range(*lookup) == span]
+            for span in request.ranges
+            if span not in lookups and is_permitted(*span)
+        }
+        """Each range of records, with the ranges of index entries that narrow it down."""
         self.writes = self.reads if request.writes == request.reads else set(filter(is_permitted, request.writes))
         self._sorted_writes = sorted(self.writes)
         self.is_guard = not (request.wait_ms or request.writes)
@@ -129,6 +140,15 @@ class _Intent:
     def includes(self, other: _Intent) -> bool:
         """Return whether `other` is this intent or a guard of the same client."""
         return other is self or (other.is_guard and other.id[:2] == self.id[:2])
+
+    def has_range_over(self, key: bytes, changed_entries: Callable[[], list[bytes] | None]) -> bool:
+        """Return whether a write of `key` changes one of the ranges. See `WriteIntents._changed_entries`."""
+        for span, lookups in self.ranges.items():
+            if model.in_range(key, *span):
+                entries = changed_entries() if lookups else None
+                if entries is None or any(model.in_range(entry, *lookup) for entry in entries for lookup in lookups):
+                    return True
+        return False
 
     def conflicts_with(self, other: _Intent) -> bool:
         return self.invalidates(other) or other.invalidates(self)
@@ -237,10 +257,11 @@ class WriteIntents:
                 blockers.update(self._readers[key])
                 if len(blockers) >= GUARDS_MAX:
                     break
+        changed_entries = cache(partial(self._changed_entries, mutation))
         for key in written_keys(mutation):
             blockers.update(self._readers.get(key, ()))
             for intent in self._range_readers:
-                if any(start <= key and (not end or key < end) for start, end in intent.ranges):
+                if intent not in blockers and intent.has_range_over(key, changed_entries):
                     blockers[intent] = None
             if len(blockers) >= GUARDS_MAX:
                 break
@@ -265,6 +286,30 @@ class WriteIntents:
         for intent in blockers:
             waiter.wait_for(intent)
         return True
+
+    def _changed_entries(self, mutation: model.Mutation) -> list[bytes] | None:
+        """Return the index entries of the written records, before and after the write, or None if they are unknown."""
+        catalog = self._machine.state.records.indexes
+        keys = list(islice(written_keys(mutation), _INDEXED_RECORDS_MAX + 1))
+        if len(keys) > _INDEXED_RECORDS_MAX:
+            return None
+        records = list(written_values(mutation))
+        for key in keys:
+            stored = self._machine.peek(key, True)
+            if stored is None:
+                return None
+            records += [(key, record.value) for record in stored.records]
+            if sum(len(value) for _, value in records) > _INDEXED_BYTES_MAX:
+                return None
+        entries: list[bytes] = []
+        for key, value in records:
+            if covering := catalog.covering(key):
+                try:
+                    fields = indexes.parse(key, value)
+                    entries += [index.entry(key, fields) for index in covering]
+                except Refused:  # the record does not fit an index
+                    return None
+        return entries
 
     def delays_read(self, connection: ClientConnection | None, resume: Callable[[], None]) -> bool:
         """Return whether a local read must wait for the writes before an early intent. If so, call `resume` later."""
