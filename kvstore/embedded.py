@@ -8,7 +8,7 @@ and sessions, and syncs its log before acknowledging a write. Only `get` has a s
 
 All clients that open the same directory share the node, and the last to close stops it. A client is closed when the
 event loop that opened it shuts down. The node runs on its clients' loop while there is only one, and moves to the
-thread of the blocking clients for good once there is a second (`client/bridge/movable_loop.py`).
+thread of the blocking clients for good once there is a second (`system/movable_loop.py`).
 """
 
 from __future__ import annotations
@@ -26,7 +26,6 @@ from contextlib import AsyncExitStack
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from kvstore.client.bridge.loop_thread import LoopThread, wait_for_dropped_clients
-from kvstore.client.bridge.movable_loop import MovableLoop, call_unless_closed
 from kvstore.client.checks.forks import register_for_forks
 from kvstore.client.direct_reads import DirectReads
 from kvstore.client.sync import DualClient, SyncClient
@@ -42,6 +41,7 @@ from kvstore.protocol.model import Member
 from kvstore.system.cancellation import clean_up
 from kvstore.system.files.paths import absolute_path
 from kvstore.system.installed import missing_dependency_error
+from kvstore.system.movable_loop import MovableLoop, call_unless_closed
 
 if TYPE_CHECKING:
     from kvstore.server.node import ServerNode

@@ -11,9 +11,9 @@ from asyncio import _get_running_loop
 from collections.abc import Callable
 from time import monotonic
 
-from kvstore.client.bridge.movable_loop import MovableLoop
 from kvstore.protocol.keys import KEY_BYTES_MAX
 from kvstore.protocol.model import RangeResult
+from kvstore.system.movable_loop import MovableLoop
 
 # A direct read does not yield. After this long, one read is sent as a request, so that a task that only reads cannot
 # starve the rest of the loop, which includes the node and the renewal of leases.

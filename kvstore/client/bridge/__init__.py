@@ -3,7 +3,6 @@
 | module | responsibility |
 |---|---|
 | `loop_thread.py` | the thread and its event loop |
-| `movable_loop.py` | an embedded node's loop, which moves to that thread when clients on several loops share it |
 | `client_thread.py` | running one client's calls on that loop, and cancelling them after a signal |
 | `wrappers.py` | deriving blocking methods from asyncio ones |
 | `context.py` | `with` blocks that release their lease or lock even after a signal |

@@ -15,9 +15,9 @@ import sys
 import threading
 from collections.abc import Callable
 
-from kvstore.client.bridge.movable_loop import MovableLoop
 from kvstore.client.checks.forks import register_for_forks
 from kvstore.protocol.errors import StartupError, Unavailable
+from kvstore.system.movable_loop import MovableLoop
 
 # How long to wait for garbage-collected clients to close, at exit or before opening a store. Closing usually takes
 # milliseconds, or a second if the cluster is unavailable. The margin allows for slow disks.
