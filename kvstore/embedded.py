@@ -131,7 +131,7 @@ class _Store:
     async def _start_or_share(self, client: EmbeddedClient) -> ServerNode:
         async with self._lifecycle_lock:
             if self.running is None:
-                self.running = await client._start_node()
+                self.running = await client._start_node(self.loop)
                 self._quota_bytes = client._quota_bytes
                 self._lock_inode = _lock_inode(self._path)
             elif conflict := self._sharing_conflict(client._quota_bytes):
@@ -277,7 +277,7 @@ class EmbeddedClient(DualClient):
         self._direct_reads.open(node.read_key, store.loop)
         self._embedded_connector.node = node
 
-    async def _start_node(self) -> tuple[ServerNode, LoopScheduler]:
+    async def _start_node(self, loop: MovableLoop) -> tuple[ServerNode, LoopScheduler]:
         if not threading.main_thread().is_alive():  # threads cannot start during interpreter shutdown
             raise StartupError(
                 "a store cannot be opened during interpreter shutdown, such as in an `atexit` handler: open it earlier"
@@ -293,10 +293,10 @@ class EmbeddedClient(DualClient):
         from kvstore.raft.membership.bootstrap import bootstrap_hash
         from kvstore.server.options import ServerOptions
 
-        loop = asyncio.get_running_loop()
         _opener_pid[:] = [os.getpid()]
         rng = SystemRandomSource()
         scheduler = LoopScheduler(loop)
+        scheduler.call_soon = loop.defer  # type: ignore[assignment]  # a `Scheduler` needs no handle
         files = self._make_files()
         is_new = not files.exists(f"{self._path}/META")
         options = ServerOptions(
@@ -431,6 +431,7 @@ class EmbeddedChannel:
         self._on_closed = on_closed
         self.loop = asyncio.get_running_loop()
         self._receivers = Receivers()
+        self._sending = False
         self._closed = False
         self.credential_id = 1  # act as the node itself, which has full access
 
@@ -443,7 +444,9 @@ class EmbeddedChannel:
 
     def send_one_way(self, frame: ClientFrame) -> None:
         if not self._closed:
-            self._node_loop.submit(self._node.handle, frame, self.push, self)
+            self._sending = True
+            self._node_loop.submit(self._node.handle, frame, self._reply, self)
+            self._sending = False
 
     def forget(self, frame_id: int) -> None:
         self._receivers.forget(frame_id)
@@ -458,6 +461,13 @@ class EmbeddedChannel:
             self._closed = True
             self.loop.call_soon(self._finish_close, reason)
 
+    def _reply(self, frame: ServerFrame) -> None:
+        # Defer a synchronous response, because the sender does not expect it before `send` returns.
+        if self._sending or self.loop is not self._node_loop.host:
+            self.push(frame)
+        else:
+            self._node_loop.call_as_host(self._deliver, frame)
+
     # --- `ClientConnection` -------------------------------------------------------------------------------------------
 
     certificate = None
@@ -467,7 +477,7 @@ class EmbeddedChannel:
         return False  # frames arrive as soon as they are sent
 
     def postpone(self, work: Callable[[], object]) -> None:
-        self._node_loop.call_soon(work)
+        self._node_loop.defer(work)
 
     def push(self, frame: SentFrame) -> None:
         if isinstance(frame, RawWatchEvents):

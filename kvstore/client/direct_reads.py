@@ -1,7 +1,7 @@
 """Lets `get` read an embedded store without a request, which would take ten times as long as the read itself.
 
-The read never waits for the node, so it cannot deadlock with a signal handler, a finalizer or a fork. It is discarded
-if the node applies an entry in the meantime (`Machine.peek`), and `get` then sends a request as usual.
+The read takes no lock, so it cannot deadlock with a signal handler, a finalizer or a fork. It is discarded if the node
+applies an entry in the meantime (`Machine.peek`), and `get` then sends a request as usual.
 """
 
 from __future__ import annotations
@@ -65,8 +65,11 @@ class DirectReads:
             node_loop = self._node_loop
             if node_loop.host is not loop:
                 return self._read_key(key, False)
-            with node_loop.lock:  # only the node's own thread may fill its cache
-                return self._read_key(key, node_loop.host is loop)
+            try:
+                node_loop.is_pinned = True  # only the node's own thread may fill its cache
+                return self._read_key(key, node_loop.settled_host is loop)
+            finally:
+                node_loop.is_pinned = False
         return None
 
     def _has_turn(self, loop: asyncio.AbstractEventLoop) -> bool:

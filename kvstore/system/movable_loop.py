@@ -18,6 +18,7 @@ from contextvars import Context
 from typing import Any, TypeVarTuple
 
 Args = TypeVarTuple("Args")
+_Call = tuple[Callable[..., object], tuple[Any, ...]]
 
 # How often a move is tried again while the old host is running a callback, or has a paused job.
 _RETRY_INTERVAL_S = 0.001
@@ -29,10 +30,12 @@ class MovableLoop(asyncio.BaseEventLoop):
         super().__init__()
         self._has_paused_job = has_paused_job
         self.host = asyncio.get_running_loop()
-        self.lock = threading.RLock()
-        """Prevents a move while it is held."""
+        self.settled_host: asyncio.AbstractEventLoop | None = self.host  # None while a move is pending
+        self.is_pinned = False
+        """Prevents a move, more cheaply than a lock. Set it in the host's thread, and then check `settled_host`."""
+        self._lock = threading.RLock()  # held during each callback, and during a move
         self._host_thread = threading.current_thread()
-        self._calls: deque[asyncio.Handle] = deque()
+        self._calls: deque[_Call] = deque()
         self._timers: dict[int, tuple[asyncio.TimerHandle, asyncio.TimerHandle]] = {}  # ours and the host's, by id
 
     def __del__(self) -> None:
@@ -42,17 +45,16 @@ class MovableLoop(asyncio.BaseEventLoop):
         self, callback: Callable[[*Args], object], *args: *Args, context: Context | None = None
     ) -> asyncio.Handle:
         handle = asyncio.Handle(callback, args, self, context)
-        self._calls.append(handle)
-        self.host.call_soon(self._run_on, self.host, self._run_next)
+        self.defer(_run_unless_cancelled, handle)
         return handle
 
     def call_soon_threadsafe(
         self, callback: Callable[[*Args], object], *args: *Args, context: Context | None = None
     ) -> asyncio.Handle:
         handle = asyncio.Handle(callback, args, self, context)
-        self._calls.append(handle)
+        self._calls.append((_run_unless_cancelled, (handle,)))
         host = self.host  # read after the append, so that a concurrent move cannot miss the call
-        call_unless_closed(host, self._run_on, host, self._run_next)
+        call_unless_closed(host, self._run_on, host)
         return handle
 
     def call_at(
@@ -65,10 +67,23 @@ class MovableLoop(asyncio.BaseEventLoop):
     def call_exception_handler(self, context: dict[str, Any]) -> None:
         self.host.call_exception_handler(context)
 
+    def defer(self, callback: Callable[..., object], *args: Any) -> None:
+        """Like `call_soon`, but faster, because the call has no context and cannot be cancelled."""
+        self._calls.append((callback, args))
+        self.host.call_soon(self._run_on, self.host)
+
+    def call_as_host(self, callback: Callable[[Any], object], argument: object) -> None:
+        """Run `callback` now, with the host as the running loop. Call this from one of this loop's callbacks."""
+        try:
+            _set_running_loop(self.host)
+            callback(argument)
+        finally:
+            _set_running_loop(self)
+
     def submit(self, callback: Callable[..., object], *args: Any) -> None:
         """Run `callback` on this loop: immediately if the host is the running loop, and otherwise soon."""
         host = self.host
-        if host is not _get_running_loop() or not self._run_on(host, callback, *args):
+        if host is not _get_running_loop() or not self._run_on(host, (callback, args)):
             self.call_soon_threadsafe(callback, *args)
 
     def finish_paused_jobs(self) -> None:
@@ -80,7 +95,7 @@ class MovableLoop(asyncio.BaseEventLoop):
             if task is not None:  # since Python 3.14, no task can run inside another, even on a different loop
                 asyncio._leave_task(task.get_loop(), task)
             host = self.host
-            while self._has_paused_job(self) and self._calls and self._run_on(host, self._run_next):
+            while self._has_paused_job(self) and self._run_on(host):
                 pass
         finally:
             if task is not None:
@@ -94,26 +109,28 @@ class MovableLoop(asyncio.BaseEventLoop):
     def _try_to_move(self) -> bool:
         if self.host is asyncio.get_running_loop():
             return True
-        if not self.lock.acquire(blocking=False):
+        self.settled_host = None
+        if not self._lock.acquire(blocking=False):
             return False
         try:
-            if self._has_paused_job(self):
+            if self.is_pinned or self._has_paused_job(self):
                 return False
-            host = self.host = asyncio.get_running_loop()
+            host = self.host = self.settled_host = asyncio.get_running_loop()
             self._host_thread = threading.current_thread()
             for _ in range(len(self._calls)):
-                host.call_soon(self._run_on, host, self._run_next)
+                host.call_soon(self._run_on, host)
             for timer, _host_timer in list(self._timers.values()):
                 self._start_timer(timer)
             return True
         finally:
-            self.lock.release()
+            self._lock.release()
 
-    def _run_on(self, host: asyncio.AbstractEventLoop, callback: Callable[..., object], *args: Any) -> bool:
-        """Run `callback` with this as the running loop. Return False instead if the loop has left `host`."""
-        with self.lock:
-            if host is not self.host:
+    def _run_on(self, host: asyncio.AbstractEventLoop, call: _Call | None = None) -> bool:
+        """Run `call`, or else the next waiting one, on this loop. Return False instead if the loop has left `host`."""
+        with self._lock:
+            if host is not self.host or not (call or self._calls):
                 return False
+            callback, args = call or self._calls.popleft()
             outer_loop = _get_running_loop()
             try:
                 _set_running_loop(self)
@@ -122,13 +139,9 @@ class MovableLoop(asyncio.BaseEventLoop):
                 _set_running_loop(outer_loop)
         return True
 
-    def _run_next(self) -> None:
-        if self._calls and not (handle := self._calls.popleft()).cancelled():
-            handle._run()
-
     def _start_timer(self, timer: asyncio.TimerHandle) -> None:
         host = self.host
-        host_timer = host.call_later(timer.when() - self.time(), self._run_on, host, self._run_timer, timer)
+        host_timer = host.call_later(timer.when() - self.time(), self._run_on, host, (self._run_timer, (timer,)))
         self._timers[id(timer)] = timer, host_timer
 
     def _run_timer(self, timer: asyncio.TimerHandle) -> None:
@@ -138,6 +151,11 @@ class MovableLoop(asyncio.BaseEventLoop):
     def _timer_handle_cancelled(self, timer: asyncio.TimerHandle) -> None:
         if timers := self._timers.pop(id(timer), None):
             timers[1].cancel()
+
+
+def _run_unless_cancelled(handle: asyncio.Handle) -> None:
+    if not handle.cancelled():
+        handle._run()
 
 
 def call_unless_closed(loop: asyncio.AbstractEventLoop, callback: Callable[..., object], *args: object) -> None:
