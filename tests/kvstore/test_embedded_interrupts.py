@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import itertools
 import sys
+import threading
 from pathlib import Path
 from queue import SimpleQueue
 from types import FrameType
@@ -24,6 +25,7 @@ def check_released(path: Path) -> None:
     release()
     with kvstore.open_embedded_sync(path) as kv:
         kv.put(b"a", b"")
+    assert "kvstore-client" not in [thread.name for thread in threading.enumerate()]
 
 
 @pytest.mark.parametrize("open_store", [kvstore.open_embedded, kvstore.open_embedded_sync])

@@ -39,13 +39,10 @@ class ClientThread:
         # Prevents work from being submitted to a stopped loop, where it would hang. The lock is reentrant because the
         # garbage collector may run while it is held.
         self._submit_lock = threading.RLock()
-        self._thread = LoopThread.acquire(directory)
-        try:
-            self._loop = self._thread.start()
-        except BaseException:
-            self._thread.release()
-            raise
-        try:
+        thread = loop = None
+        try:  # a single block, so that Ctrl-C cannot fall between two
+            thread = self._thread = LoopThread.acquire(directory)
+            loop = self._loop = thread.start()
             if self._thread.node_loop is not None:
                 self._thread.node_loop.finish_paused_jobs()
             self.client = self.run(lambda: _start_client(make_client))
@@ -55,7 +52,10 @@ class ClientThread:
             self._finalizer = weakref.finalize(owner, self._on_owner_collected)
             self._finalizer.atexit = False  # `atexit` handlers may still use the client
         except BaseException:
-            self._stop()
+            if loop is not None:
+                self._stop()
+            elif thread is not None:
+                thread.release()
             raise
 
     def _reset_after_fork(self) -> None:
