@@ -115,5 +115,5 @@ def written_values(request: Mutation) -> Iterator[tuple[bytes, bytes]]:
             yield from written_values(operation)
     elif isinstance(request, (Put, Append)):
         yield next(written_keys(request)), request.value
-    elif not isinstance(request, (Add, Delete, Range, RunCommands, ControlRequest, SetIndex)):
+    elif not isinstance(request, (Add, Delete, Range, PutOnce, RunCommands, ControlRequest, SetIndex)):
         assert_never(request)
