@@ -13,8 +13,8 @@ from kvstore import unstable
 STABLE_NAMES = """
     AccessDenied Add AddResult Again Append AppendResult Change Client Collection CollectionWatch Compare
     ConditionFailed Conflict DeadLetter Delete DeleteResult Election Event Fingerprint Index IndexState IndexStatus
-    InternalError Item ItemKey JobCounts JobStatus Key KeyPart KvError Lease LeaseNotFound Level Lock LockHeld Lookup
-    NotANumber NotUnique Operation OutOfRange OutcomeUnknown Page Park Position Put PutResult QuotaExceeded Range
+    InternalError Item ItemKey JobCounts JobStatus Key KeyPart KeyReused KvError Lease LeaseNotFound Level Lock LockHeld
+    Lookup NotANumber NotUnique Operation OutOfRange OutcomeUnknown Page Park Position Put PutResult QuotaExceeded Range
     RangeResult Record RecordExists RecordMismatch Refused Relation RevisionCompacted SortBy StartupError SyncClient
     SyncCollection SyncCollectionWatch SyncElection SyncLookup SyncTransaction SyncTypedQueue SyncWatch Target
     Transaction Txn TxnResult TypedJob TypedQueue Unavailable Unique Value Watch WorkCounts absent connect connect_sync
