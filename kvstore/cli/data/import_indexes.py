@@ -36,6 +36,8 @@ def prepare_indexes(kv: SyncClient, staging: Staging, *, replace: bool) -> set[b
         if index in new:
             blocking(Client._build_index)(kv, index, None)
             echo(f"created {_describe(index)}", err=True)
+        elif (index.prefix, index.name) in taken:
+            echo(f"{_describe(index)} is missing, because its name has other fields here: choose a new name", err=True)
         else:
             echo(f"{_describe(index)} is missing: declare it in a program, and call `build_indexes`", err=True)
     return moved
@@ -60,14 +62,18 @@ def _check_indexes(kv: SyncClient, staging: Staging, ready: list[StoredIndex], n
         holders = blocking(_find_holders)(kv, [value for _, index, value in batch if index in ready])
         for entry, index, value in (claim for claim in batch if staging.find(claim[0].key)):
             holder = holders.get(value)
-            if holder and not staging.find(holder):
+            if holder and holder != entry.key and _keeps_value(staging.find(holder), index, value):
                 staging.reject_duplicate(entry, index.name, f"the stored record {show_key(holder)}")
-            # If the record already has the value, the store rejects the rival instead.
-            elif (rival := staging.claim(value, entry.key)) and not (holder == entry.key and staging.skip_duplicates):
+            elif rival := staging.claim(value, entry.key):
                 staging.reject_duplicate(entry, index.name, f"{show_key(rival.key)} on line {rival.line}")
             elif holder and holder != entry.key:
                 moved |= {holder, entry.key}
     return moved
+
+
+def _keeps_value(replacement: Entry | None, index: StoredIndex, value: bytes) -> bool:
+    """Return whether a stored record still has its unique `value` after the import writes its `replacement`, if any."""
+    return replacement is None or next(_unique_values(replacement, [index]))[2] == value
 
 
 def _unique_values(entry: Entry, indexes: list[StoredIndex]) -> Iterator[tuple[Entry, StoredIndex, bytes]]:

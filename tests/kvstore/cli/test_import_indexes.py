@@ -260,3 +260,11 @@ async def test_edited_export_creates_no_index(
         await kv.drop_index("users", name)
     assert message in await shell("import", str(file), code=1)
     assert not await kv.indexes()
+
+
+async def test_skipped_line_does_not_displace_another_in_a_second_index(kv: Client, shell: Shell, file: Path) -> None:
+    await store(kv, {0: "ada"})
+    user = {"email": "ada", "login": "new"}
+    output = await shell("import", save(file, [(3, user), (0, user)]), "--replace", "--skip-duplicates")
+    assert "1 imported, 1 duplicate" in output
+    assert await kv.collection("users", User).get_many([0, 3]) == [User("ada", "new"), None]
