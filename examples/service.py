@@ -1,6 +1,6 @@
 """A user service and an order service with aiohttp. It never oversells, and never repeats an order.
 
-    kvstore dev    # three nodes; run the rest in other terminals
+    kvstore dev --data-dir service.data    # three nodes; run the rest in other terminals
     export KVSTORE_URL=127.0.0.1:7421,127.0.0.1:7422,127.0.0.1:7423
     python examples/service.py 8080    # start more copies on other ports
     kvstore put '("stock", "cup")' 3

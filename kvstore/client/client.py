@@ -1026,8 +1026,9 @@ class Client(Traceable):
 
         - `body` must be a named function. Its result is stored like a collection's value, with the type of its return
           annotation, or as plain JSON if it has none.
-        - A repeat raises `KeyReused` if the function's name or the `arguments` differ. An optional field that only one
-          version of an argument's class has is ignored. So are the variables of a closure.
+        - A repeat raises `KeyReused` if the function's qualified name or the `arguments` differ. It ignores the
+          variables of a closure, an optional field that only one version of a class has, and a field whose default
+          is generated, such as an id or the time.
 
         After a conflict, the transaction waits for a write intent, which clients get in FIFO order. While it holds the
         intent, other writes to the keys that it read block for up to 2 seconds. `timeout` applies to this wait, to

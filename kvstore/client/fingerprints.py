@@ -1,13 +1,15 @@
 """Tells whether two calls have the same arguments, without storing them, and across versions of a program.
 
 A fingerprint has one hash for everything that is required, and one for each optional field, such as `0.lines[].gift`,
-of all the values found there. Two calls match unless a hash that both have differs.
+of all the values found there. Two calls match unless a hash that both have differs. A field with a generated default,
+such as an id or the time, is left out, because parsing the same request again would change it.
 """
 
 from __future__ import annotations
 
 import dataclasses
 import hashlib
+from datetime import date
 from functools import lru_cache
 from typing import Any
 
@@ -48,7 +50,8 @@ def _collect(value: Any, path: str, column: list[object], columns: dict[str, lis
         for part in value:
             _collect(part, f"{path}[]", column, columns)
     elif isinstance(value, dict):
-        _collect(sorted(value.items(), key=lambda item: _encode(item[0])), path, column, columns)
+        items = dict.items(value)  # the method of Flask's `MultiDict` omits repeated fields
+        _collect(sorted(items, key=lambda item: _encode(item[0])), path, column, columns)
     elif (fields := _fields(kind)) is not None:
         required, optional = fields
         column.append({"fields": required})
@@ -65,19 +68,32 @@ def _collect(value: Any, path: str, column: list[object], columns: dict[str, lis
 @lru_cache(maxsize=256)
 def _fields(kind: Any) -> tuple[list[str], list[str]] | None:
     """Return the required and the optional fields of a model, struct or dataclass, or None for any other type."""
+    fields: list[tuple[str, bool, Any]]  # the name, whether it is required, and the factory of its default
     if hasattr(kind, "model_validate_json"):
-        is_required = {name: field.is_required() for name, field in kind.model_fields.items()} | {"model_extra": False}
+        fields = [(name, field.is_required(), field.default_factory) for name, field in kind.model_fields.items()]
+        fields.append(("model_extra", False, None))
     elif issubclass(kind, msgspec.Struct):
-        is_required = {field.name: field.required for field in msgspec.structs.fields(kind)}
+        fields = [(field.name, field.required, field.default_factory) for field in msgspec.structs.fields(kind)]
     elif dataclasses.is_dataclass(kind):
-        is_required = {
-            field.name: field.default is field.default_factory is dataclasses.MISSING
+        fields = [
+            (field.name, field.default is field.default_factory is dataclasses.MISSING, field.default_factory)
             for field in dataclasses.fields(kind)
-        }
+        ]
     else:
         return None
-    names = sorted(is_required)
-    return [name for name in names if is_required[name]], [name for name in names if not is_required[name]]
+    required = sorted(name for name, is_required, _ in fields if is_required)
+    return required, sorted(name for name, is_required, factory in fields if not (is_required or _varies(factory)))
+
+
+def _varies(factory: Any) -> bool:
+    """Return whether a default factory generates values. The fields of a class are examined one by one instead."""
+    if isinstance(factory, type) or not callable(factory):
+        return False
+    try:
+        first = factory()
+    except TypeError:  # Pydantic passes the other fields to a factory that has a parameter
+        return False
+    return isinstance(first, (date, float)) or bool(first != factory())  # a clock may not have advanced yet
 
 
 def _convert(value: Any) -> object:

@@ -24,7 +24,7 @@ from kvstore.client.fingerprints import Fingerprint, have_same_arguments, take_f
 from kvstore.client.submitter import Submitter, expect
 from kvstore.client.transport.pool import Route
 from kvstore.protocol.codec import ReadLevel
-from kvstore.protocol.errors import KeyReused, KvError, OutcomeUnknown
+from kvstore.protocol.errors import KeyReused, KvError, OutcomeUnknown, RecordMismatch
 from kvstore.protocol.keys import Key, key_bytes
 from kvstore.protocol.model import ONCE_KEY_BYTES, GetOnce, PutOnce, RangeResult, Record
 
@@ -49,7 +49,7 @@ class Once:
         self._digest = hashlib.blake2b(self._key, digest_size=ONCE_KEY_BYTES).digest()
         self._ttl_ms = ttl_ms(ttl, "once_ttl")
         self._codec = _result_codec(function)
-        self._fingerprint = take_fingerprint(self._key, function.__name__, arguments)
+        self._fingerprint = take_fingerprint(self._key, function.__qualname__, arguments)
 
     def store(self, result: object) -> PutOnce:
         """Return the operation that stores `result`. Raises `TypeError` or `ValueError` if its type is wrong."""
@@ -75,17 +75,27 @@ class Once:
         fingerprint, encoded = _decode_stored(record.value)
         if not have_same_arguments(fingerprint, self._fingerprint):
             raise KeyReused(
-                "this once key was already used with other arguments or another function, so nothing was written: "
-                "give each request a unique key",
+                "a transaction with this once key has already committed, with other arguments or another function. If "
+                "this is a different request, give it a different key",
                 key=self._key,
             ) from None
-        return self._codec.decode(msgspec.structs.replace(record, key=self._key, value=encoded))
+        try:
+            return self._codec.decode(msgspec.structs.replace(record, value=encoded))
+        except RecordMismatch as error:
+            raise RecordMismatch(
+                f"this transaction has already committed, but its stored result does not match the type "
+                f"{self._codec.name} ({error.__cause__}): give the type's new fields defaults",
+                key=self._key,
+            ) from None
 
 
 def _result_codec(function: Callable[..., object]) -> ValueCodec[Any]:
     if (codec := _codecs_by_function.get(function)) is None:
         # Resolve only the return annotation, because the others may name types that exist only for type checkers.
         annotated = SimpleNamespace(__annotations__={"return": function.__annotations__.get("return", Any)})
-        result_type = get_type_hints(annotated, inspect.unwrap(function).__globals__, include_extras=True)["return"]
+        try:
+            result_type = get_type_hints(annotated, inspect.unwrap(function).__globals__, include_extras=True)["return"]
+        except NameError as error:
+            raise TypeError(f"once needs the body's return type at run time, at module level: {error}") from None
         codec = _codecs_by_function[function] = _codec_of_type(result_type)
     return codec

@@ -156,12 +156,9 @@ def build_apps(blocking, asynchronous):
         assert blocking.collection("users", str).within(txn).get(order.user)
         return write_order(blocking, txn, order)
 
-    def define_async_place():
-        async def place(txn, order: Order) -> str:
-            assert await asynchronous.collection("users", str).within(txn).get(order.user)
-            return write_order(asynchronous, txn, order)
-
-        return place
+    async def place_async(txn, order: Order) -> str:
+        assert await asynchronous.collection("users", str).within(txn).get(order.user)
+        return write_order(asynchronous, txn, order)
 
     flask_app = flask.Flask(__name__)
     fast_app = FastAPI()
@@ -185,8 +182,7 @@ def build_apps(blocking, asynchronous):
     @fast_app.post("/async-def")
     async def order_on_loop(order: Order, idempotency_key: Annotated[str, Header()]):
         try:
-            body = define_async_place()
-            return {"id": await asynchronous.run_transaction(body, order, once=(order.user, idempotency_key))}
+            return {"id": await asynchronous.run_transaction(place_async, order, once=(order.user, idempotency_key))}
         except kvstore.OutOfRange:
             raise HTTPException(409) from None
 
@@ -205,7 +201,7 @@ def test_ten_buyers_of_four_seats_on_an_embedded_store(tmp_path, paths):
         kv.collection("users", str).put_many({f"user-{number}": "name" for number in range(10)})
 
         def buy(attempt):
-            path = paths[attempt % len(paths)]
+            path = paths[attempt // 3 % len(paths)]
             client = flask_app.test_client() if path == "/flask" else fast_client
             order = {"user": f"user-{attempt // 3}", "product": "seat", "quantity": 1}
             response = client.post(path, json=order, headers={"Idempotency-Key": "1"})

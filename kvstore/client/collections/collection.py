@@ -31,6 +31,7 @@ from kvstore.client.pages import (
 )
 from kvstore.client.rewrites import marked_keys
 from kvstore.client.transactions.transaction import Transaction
+from kvstore.protocol.errors import Conflict
 from kvstore.protocol.indexes import StoredIndex
 from kvstore.protocol.keys import Key, KeyPart, show_key
 from kvstore.protocol.model import (
@@ -350,7 +351,14 @@ class Collection(BaseCollection[T], CollectionReads[T]):
             self.within(txn).put(key, value, ttl=ttl, lease=lease)
             return txn
 
-        committed = await self._client.run_transaction(rewrite, timeout=timeout)
+        try:
+            committed = await self._client.run_transaction(rewrite, timeout=timeout)
+        except Conflict as error:
+            raise Conflict(
+                "this put wrote nothing: it must first read the record to keep the fields that its type lacks, and "
+                "other writers kept changing it. Retry it, or add those fields to the type",
+                key=full_key,
+            ) from error
         return cast(PutResult, cast(TxnResult, committed.result).results[0])
 
     async def put_many(

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field, make_dataclass
-from datetime import UTC, datetime
+from datetime import UTC, date, datetime
 from decimal import Decimal
 from functools import partial
 from typing import TYPE_CHECKING
@@ -14,6 +15,7 @@ from uuid import UUID, uuid4
 import msgspec
 import pydantic
 import pytest
+from werkzeug.datastructures import MultiDict
 
 import kvstore
 from bench.rig.cluster import run_command
@@ -123,6 +125,32 @@ async def test_other_arguments_or_another_function_raise_and_write_nothing(kv):
     assert await stock_of(kv) == 9
 
 
+async def test_functions_of_one_name_are_told_apart(kv):
+    class Pay:
+        async def run(self, txn) -> None: ...
+
+    class Refund:
+        async def run(self, txn) -> None: ...
+
+    for _ in range(2):
+        await kv.run_transaction(Pay().run, once="order-1")
+    with pytest.raises(KeyReused):
+        await kv.run_transaction(Refund().run, once="order-1")
+
+
+async def test_result_that_no_longer_matches_its_type_says_that_it_committed(kv):
+    def deploy(result):
+        async def body(txn):
+            return result
+
+        body.__annotations__["return"] = type(result)
+        return body
+
+    await kv.run_transaction(deploy(1), once="a")
+    with pytest.raises(kvstore.RecordMismatch, match="already committed"):
+        await kv.run_transaction(deploy("one"), once="a")
+
+
 async def test_result_expires(kv):
     await kv.put("stock", "1")
     first = await kv.run_transaction(buy, 1, once="a", once_ttl=1)
@@ -186,6 +214,10 @@ async def returns_wrong_type(txn) -> int:
     return "one"
 
 
+async def returns_unknown_type(txn) -> Transaction:
+    txn.put("written", "")
+
+
 async def returns_undeclared_type(txn):
     txn.put("written", "")
     return uuid4()
@@ -196,6 +228,7 @@ async def returns_undeclared_type(txn):
     [
         (returns_wrong_type, (), {}, TypeError, "return annotation"),
         (returns_undeclared_type, (), {}, TypeError, "return annotation"),
+        (returns_unknown_type, (), {}, TypeError, "at module level"),
         (lambda txn: buy(txn, -1), (), {}, TypeError, "named function"),
         (partial(buy, quantity=-1), (), {}, TypeError, "named function"),
         (buy, (object(),), {}, TypeError, "must be data"),
@@ -241,6 +274,22 @@ def test_only_optional_fields_may_differ_between_versions(family):
     assert not is_same(old(product="cup"), define(family, "Return", ["product"])(product="cup"))
 
 
+@pytest.mark.parametrize("factory", [uuid4, datetime.now, time.time, date.today])
+def test_generated_defaults_are_ignored(factory):
+    for kind in (
+        make_dataclass("Order", ["product", ("id", object, field(default_factory=factory))]),
+        msgspec.defstruct("Order", ["product", ("id", object, msgspec.field(default_factory=factory))]),
+        pydantic.create_model("Order", product=(str, ...), id=(object, pydantic.Field(default_factory=factory))),
+    ):
+        assert is_same(kind(product="cup"), kind(product="cup", id="generated earlier"))
+        assert not is_same(kind(product="cup"), kind(product="jug"))
+
+
+class Payment(pydantic.BaseModel):
+    amount: Decimal = pydantic.Field(default_factory=lambda: Decimal(0))
+    total: Decimal = pydantic.Field(default_factory=lambda fields: fields["amount"])
+
+
 class Login(pydantic.BaseModel, extra="allow"):
     password: pydantic.SecretStr
     site: pydantic.HttpUrl = "https://example.com/"
@@ -257,6 +306,9 @@ class Login(pydantic.BaseModel, extra="allow"):
         ({"a": 1}, {"a": 1, "b": None}),
         ({"a": 1, "b": 2}, {"a": 2, "b": 1}),
         ({"a"}, {"b"}),
+        (MultiDict([("item", 1), ("item", 2)]), MultiDict([("item", 1), ("item", 3)])),
+        (Payment(amount=5, total=1), Payment(amount=500, total=1)),
+        (Payment(total=5), Payment(total=500)),
         (Login(password="a"), Login(password="b")),
         (Login(password="a"), Login(password="a", other=1)),
         (Login(password="a", site="https://example.com/a"), Login(password="a", site="https://example.com/b")),
