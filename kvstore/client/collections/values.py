@@ -46,8 +46,12 @@ def _dump_model(value: Any) -> msgspec.Raw:
 def _load_model(value_type: Any, data: object) -> object:
     if not _is_model(value_type):
         return data  # msgspec reports the mismatch
+    return _parse_model(value_type, msgspec.json.encode(data))  # a strict model parses dates only from JSON
+
+
+def _parse_model(value_type: Any, text: bytes) -> Any:
     try:
-        return value_type.model_validate_json(msgspec.json.encode(data))  # a strict model parses dates only from JSON
+        return value_type.model_validate_json(text)
     except ValueError as error:
         if not hasattr(error, "errors"):
             raise
@@ -88,6 +92,7 @@ class ValueCodec(Generic[T]):
         self._is_model = _is_model(value_type)
         self._has_fields = value_type not in (Any, object, dict, list, str, int)
         self._decoder: msgspec.json.Decoder[T] = msgspec.json.Decoder(value_type, dec_hook=_load_model)
+        self._decode = functools.partial(_parse_model, value_type) if self._is_model else self._decoder.decode
         _check_defaults(value_type)
 
     def encode(self, key: bytes, value: T) -> bytes:
@@ -116,7 +121,7 @@ class ValueCodec(Generic[T]):
 
     def decode(self, record: Record) -> T:
         try:
-            return self._decoder.decode(record.value)
+            return self._decode(record.value)
         except Exception as error:  # a `__post_init__` may raise anything
             raise RecordMismatch(
                 f"the record {show_key(record.key)} does not match the type {self.name}: {_truncate(error)}; overwrite "
