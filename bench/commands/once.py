@@ -5,6 +5,7 @@ from __future__ import annotations
 import argparse
 import asyncio
 import os
+import random
 import tempfile
 from collections import defaultdict
 from contextlib import AbstractContextManager, nullcontext
@@ -22,6 +23,13 @@ from bench.common.machine import precise_cpu_seconds
 from bench.rig.cluster import Cluster
 
 _PRODUCTS = 100
+_USERS = 1000
+
+
+@dataclass
+class User:
+    name: str
+    email: str
 
 
 @dataclass
@@ -34,7 +42,8 @@ class Order:
 class _Shop:
     def __init__(self, kv: kvstore.Client) -> None:
         self.kv = kv
-        self.users = kv.collection("users", str)
+        self.users = kv.collection("users", User, indexes={"email": kvstore.Unique("email")})
+        self.user_ids = [uuid4().hex for _ in range(_USERS)]
         self.orders = kv.collection("orders", Order, indexes={"user": kvstore.Index("user")})
         self.stock = kv.collection("stock", int)
         self.request_count = 0
@@ -52,7 +61,7 @@ class _Shop:
 
     async def buy(self, count: int, uses_once: bool) -> None:
         for number in range(count):
-            order = Order("ada", str(number % _PRODUCTS), 1)
+            order = Order(random.choice(self.user_ids), str(number % _PRODUCTS), 1)
             key = (order.user, uuid4().hex)
             await self.kv.run_transaction(self.place, order, once=key if uses_once else None)
 
@@ -61,8 +70,8 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     add = parser.add_argument
     parser.description = "Place orders on three nodes with and without a once key, in alternating rounds."
     add("--callers", type=between(1, 1000), default=64, help="concurrent callers (default: %(default)s)")
-    add("--orders", type=between(1000, 10**6), default=4000, help="orders per round (default: %(default)s)")
-    add("--rounds", type=between(1, 100), default=9, help="rounds of each side (default: %(default)s)")
+    add("--orders", type=between(1000, 10**6), default=1000, help="orders per round (default: %(default)s)")
+    add("--rounds", type=between(1, 100), default=50, help="rounds of each side (default: %(default)s)")
 
 
 def run(options: argparse.Namespace, console: Console) -> int:
@@ -81,7 +90,7 @@ async def _measure(path: Path, options: argparse.Namespace, console: Console) ->
     samples: dict[bool, dict[str, list[float]]] = {False: defaultdict(list), True: defaultdict(list)}
     async with Cluster(path) as cluster, cluster.client() as kv:
         shop = _Shop(kv)
-        await shop.users.put("ada", "Ada")
+        await shop.users.put_many((user_id, User("Ada", f"{user_id}@example.com")) for user_id in shop.user_ids)
         await shop.stock.put_many((str(product), 10**9) for product in range(_PRODUCTS))
         await shop.orders.build_indexes()
         await shop.buy(_PRODUCTS, uses_once=True)  # warm up

@@ -367,6 +367,9 @@ def _check_txn(txn: Txn, path: tuple[int, ...], depth: int) -> int:
             elif type(part) is Delete:
                 key = part.start
                 is_simple = part.end is None
+            elif type(part) is model.PutOnce:
+                _check_put_once(part, (*path, position))
+                continue
             elif type(part) is Txn:
                 count += _check_txn(part, (*path, position), depth + 1)
                 _check_count(count, path)
@@ -409,10 +412,7 @@ def _check_operation(operation: model.Operation, path: tuple[int, ...]) -> None:
     elif kind is Add:
         _check_add(operation, path)  # type: ignore[arg-type]
     elif isinstance(operation, model.PutOnce):
-        _check_once_key(operation.key, path)
-        if not model.LEASE_TTL_MS_MIN <= operation.ttl_ms <= model.LEASE_TTL_MS_MAX:
-            raise Refused(f"ttl_ms must be from {model.LEASE_TTL_MS_MIN} to {model.LEASE_TTL_MS_MAX}", operation=path)
-        _check_operation(Put(operation.key, operation.value), path)
+        _check_put_once(operation, path)
     else:
         if not isinstance(operation, (Delete, Range)):
             raise TypeError(
@@ -421,6 +421,15 @@ def _check_operation(operation: model.Operation, path: tuple[int, ...]) -> None:
         _check_range(operation.start, operation.end, path)
         if isinstance(operation, Range) and (operation.limit < 0 or operation.revision < 0):
             raise Refused("limit and revision must not be negative", code="invalid_range", operation=path)
+
+
+def _check_put_once(put: model.PutOnce, path: tuple[int, ...]) -> None:
+    _check_once_key(put.key, path)
+    if not model.LEASE_TTL_MS_MIN <= put.ttl_ms <= model.LEASE_TTL_MS_MAX:
+        raise Refused(f"ttl_ms must be from {model.LEASE_TTL_MS_MIN} to {model.LEASE_TTL_MS_MAX}", operation=path)
+    if len(put.value) > model.VALUE_BYTES_MAX:
+        message = f"the transaction's result is over the limit of {model.VALUE_BYTES_MAX} bytes: return less"
+        raise Refused(message, code="value_too_large", operation=path)
 
 
 def _check_once_key(key: bytes, path: tuple[int, ...]) -> None:

@@ -62,6 +62,7 @@ from kvstore.state.extension import Extension
 from kvstore.state.indexes import steps as index_steps
 from kvstore.state.leases import EXPIRED_PER_ENTRY_MAX, EXPIRED_RECORDS_PER_ENTRY_MAX
 from kvstore.state.mvcc import Overlay
+from kvstore.state.once import predict_once_keys
 from kvstore.state.prefetch import predict_keys
 from kvstore.state.replay_cost import ReplayCost
 from kvstore.state.scrub_schedule import ScrubSchedule
@@ -139,7 +140,8 @@ class Applier:
         view.checksum = zlib.crc32(payload, state.records.checksum % 2**32)
         state.sessions.begin(index, log_time_ms)
         view.leases.now_ms = log_time_ms
-        view.prefetch(predict_keys([item.request for item in entry.items], self._extension))
+        keys = predict_keys([item.request for item in entry.items], self._extension)
+        view.prefetch(keys + predict_once_keys(entry.items, state.access))
         if view.revision >= view.indexes.renew_at:
             index_steps.renew(view)
         results = self._execute_requests(view, entry, authorized, log_time_ms)

@@ -535,18 +535,20 @@ class LeaseMoves:
     def _assign_shared_lease(
         self, key: bytes, before: bytes | None, deadline_s: int, size_bytes: int, revision: int
     ) -> int:
-        self.write(key, before, 0, 0)
+        if before is not None:
+            self.write(key, before, 0, 0)
         changes = self._changes
         size_bytes = len(key) + size_bytes
         first_id = SHARED_IDS.start + (deadline_s % (1 << _DEADLINE_BITS) << _SLOT_BITS)
         for bits in range(_SLOT_BITS):
             lease_id = first_id + (1 << bits) + revision % (1 << bits)
-            if lease_id not in self._new and changes.find(lease_id) is None:
+            lease = changes.find(lease_id)
+            if lease is None and lease_id not in self._new:
                 changes.check_count(len(self._new) + 1)
                 # Preserve the invariant that deadline minus TTL is the time of the grant.
                 self._new[lease_id] = Lease(lease_id, 1000 * deadline_s - changes.now_ms, 1000 * deadline_s, {}, 0)
             # A new lease always has room, because a whole request fits in one lease.
-            if lease_id in self._new or self._has_room(lease_id, 1000 * deadline_s, size_bytes):
+            if lease is None or self._has_room(lease, 1000 * deadline_s, size_bytes):
                 self._move(lease_id, 1, size_bytes)
                 return lease_id
         code = "too_many_leases" if changes.version >= 14 else "lease_full"  # unlike a full lease, this is transient
@@ -557,17 +559,16 @@ class LeaseMoves:
         for lease in self._new.values():
             self._changes.add(lease)
 
-    def _has_room(self, lease_id: int, deadline_ms: int, size_bytes: int) -> bool:
+    def _has_room(self, lease: Lease, deadline_ms: int, size_bytes: int) -> bool:
         changes = self._changes
-        lease = changes.require(lease_id)
-        records, added_bytes = self._deltas.get(lease_id, (0, 0))
+        records, added_bytes = self._deltas.get(lease.id, (0, 0))
         # A lease restored from a backup may have the same id but a different deadline.
         if lease.owner or lease.deadline_ms != deadline_ms:
             return False
-        return (
-            changes.key_count(lease_id) + records < model.LEASE_KEYS_MAX
-            and changes.total_bytes(lease_id, self._get) + added_bytes + size_bytes <= model.LEASE_BYTES_MAX
-        )
+        if len(lease.keys) + changes._key_deltas.get(lease.id, 0) + records >= model.LEASE_KEYS_MAX:
+            return False
+        total_bytes = lease.size_bytes if lease.size_bytes >= 0 else changes.total_bytes(lease.id, self._get)
+        return total_bytes + added_bytes + size_bytes <= model.LEASE_BYTES_MAX
 
     def _move(self, lease: int, records: int, size_bytes: int) -> tuple[int, int]:
         old_records, old_bytes = self._deltas.get(lease, (0, 0))

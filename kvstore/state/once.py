@@ -7,12 +7,29 @@ share the reserved prefix of indexes, which clients cannot write, and which scan
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+from functools import lru_cache
+
+from kvstore.protocol.codec import BatchItem
 from kvstore.protocol.indexes import ROOT
-from kvstore.protocol.model import ANYBODY
-from kvstore.state.access.rights import Rights
+from kvstore.protocol.model import ACCESS_KEYS_MAX, ANYBODY, PutOnce, Txn
+from kvstore.state.access.keys import Access
 
 ONCE_PREFIX = ROOT + b"once/"
 
 
-def once_key(rights: Rights, key: bytes) -> bytes:
-    return b"%b%b/%b" % (ONCE_PREFIX, (rights.key_name or ANYBODY).encode(), key)
+@lru_cache(maxsize=ACCESS_KEYS_MAX)
+def once_prefix(key_name: str) -> bytes:
+    return b"%b%b/" % (ONCE_PREFIX, (key_name or ANYBODY).encode())
+
+
+def predict_once_keys(items: Iterable[BatchItem], access: Access) -> list[bytes]:
+    """Return the keys of the results that an entry will probably store, like `prefetch.predict_keys`."""
+    return [
+        once_prefix(rights.key_name) + last.key
+        for item in items
+        if type(txn := item.request) is Txn
+        and txn.success
+        and type(last := txn.success[-1]) is PutOnce
+        and (rights := access.rights(item.credential_id))
+    ]

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from kvstore.protocol.model import Add, Append, Delete, Mutation, Put, Range, Read, RunCommands, Txn
+from kvstore.protocol.model import Add, Delete, Mutation, Put, Range, Read, RunCommands, Txn
 from kvstore.state.extension import Extension
 
 # Reading this many keys blocks for about 15 ms. Any others are read on demand.
@@ -32,7 +32,7 @@ def predict_keys(requests: Iterable[Mutation | Read], extension: Extension) -> l
             for operation in request.success:  # type: ignore[union-attr]
                 if type(operation) is Put or type(operation) is Add:
                     keys.append(operation.key)
-                elif type(operation) is not Append:  # its key is not known yet
+                elif type(operation) is Range or type(operation) is Delete:
                     _collect_key(keys, operation)
         elif kind is RunCommands:
             root = request.root  # type: ignore[union-attr]

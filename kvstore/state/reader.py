@@ -30,7 +30,7 @@ from kvstore.state.extension import Extension, ReadContext
 from kvstore.state.feed import Cursor, KeyChange, cursor_revision, make_cursor
 from kvstore.state.leases import list_leases
 from kvstore.state.mvcc import ReadView
-from kvstore.state.once import once_key
+from kvstore.state.once import once_prefix
 from kvstore.state.prefetch import predict_keys
 from kvstore.state.sessions import TOO_MANY_SESSIONS
 from kvstore.state.sizes import count_page
@@ -101,7 +101,7 @@ class Reader:
     def get_once(self, request: model.GetOnce, credential_id: int) -> bytes:
         """Return the encoded record that the client's access key has stored with `PutOnce`. Raises `StorageFailed`."""
         rights = self._state.access.rights(credential_id)
-        return UNAUTHENTICATED if rights is None else self.read(Range(once_key(rights, request.key)))
+        return UNAUTHENTICATED if rights is None else self.read(Range(once_prefix(rights.key_name) + request.key))
 
     def _read_page(self, request: model.Digest | model.ReadIndex) -> bytes:
         try:

@@ -49,7 +49,7 @@ from kvstore.state.indexes.reads import scan_index, scan_records
 from kvstore.state.indexes.upkeep import derive, first_to_expire
 from kvstore.state.leases import SHARED_IDS, LeaseMoves, lease_not_found
 from kvstore.state.mvcc import Overlay, Pending
-from kvstore.state.once import ONCE_PREFIX, once_key
+from kvstore.state.once import ONCE_PREFIX, once_prefix
 from kvstore.state.ranges import (
     HEADER_INDEX,
     RECORD_OVERHEAD_BYTES,
@@ -338,7 +338,7 @@ class _Executor:
     def _put_once(self, put: PutOnce) -> None:
         view = self._view
         revision = self._revision
-        key = once_key(view.leases.rights, put.key)
+        key = once_prefix(view.leases.rights.key_name) + put.key
         if key in self._once or view.get(key) is not None:
             raise Refused("another transaction has already stored a result under this once key", code="conflict")
         view.budget.work.spend(2 * _OPERATION_COST_US)
