@@ -180,7 +180,7 @@ class IndexWorkload:
             await txn.get(b"indexes/snapshot")
             await asyncio.sleep(rng.random() / 2)
             records = [item.record for item in await payments.by("statement").range(prefix=prefix)]
-            payments.put(rng.randrange(KEY_COUNT), Payment(*prefix))
+            payments.put(rng.randrange(KEY_COUNT), Payment(*prefix), keep_ttl=False)
         for revision in (txn.revision, txn.result.revision - 1):
             rows = await _scan_rows(kv, "statement", prefix, revision)
             check_read(f"a transaction's statement of {prefix}, valid at revision {revision},", records, rows)
