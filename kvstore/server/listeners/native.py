@@ -25,6 +25,7 @@ Connections use TLS if the node has certificates (`system/tls/transport.py`).
 from __future__ import annotations
 
 import asyncio
+import math
 from collections import Counter, deque
 from collections.abc import Callable
 from itertools import islice
@@ -363,7 +364,7 @@ class _Connection(asyncio.Protocol):
         self._send_buffer_bytes = 0
         self._flush_due = False
         self._send_paused = False
-        self._unread_bytes = 0
+        self._unread_bytes: float = 0  # at the last check
         self._postponed: deque[Callable[[], object]] = deque()
         self._progress_at = listener.now()
         self._throttle = Throttle(listener.rate, self._progress_at) if listener.rate else None
@@ -751,6 +752,7 @@ class _Connection(asyncio.Protocol):
     def finish(self) -> None:
         """Close the connection after sending the buffered responses."""
         self._closing = True
+        self._unread_bytes = math.inf  # the next check only takes a baseline, because it may even precede the flush
         if not self._flush_due:
             self._flush_due = True
             self._listener.call_soon(self._flush)

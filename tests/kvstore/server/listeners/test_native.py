@@ -8,6 +8,7 @@ import pytest
 from msgspec import Raw
 
 from kvstore.protocol import codec, model
+from kvstore.server.access.authentication import key_revoked_error
 from kvstore.server.listeners import native
 from kvstore.server.listeners.throttle import QUEUE_TIMEOUT_S, QUEUED_BYTES_MAX
 from kvstore.server.requests.replies import Reply
@@ -86,6 +87,19 @@ def test_hello_during_startup_is_not_counted_as_invalid(setup: Setup) -> None:
     assert early.failure().code == "unavailable"
     assert early.is_closed
     assert (setup.invalid_input(), setup.log.events) == ({}, [])
+
+
+def test_deadline_check_before_flush_does_not_drop_a_rejection(setup: Setup) -> None:
+    def reject(frame, reply, connection=None) -> None:
+        reply(codec.Failure(0, "unauthenticated", "wrong secret"))
+        setup.listener._sweep()
+
+    setup.listener.handle = reject
+    caller = setup.connect(send_hello=False)
+    caller.send(codec.Hello(1, codec.PROTOCOL_VERSION))
+    setup.world.advance(0.1)
+    assert [frame.code for frame in caller.frames] == ["unauthenticated"]
+    assert caller.is_closed
 
 
 @pytest.mark.parametrize("frame", [codec.Hello(2, 2), write(0), write(-3)])
@@ -506,6 +520,24 @@ def test_close_flushes_responses_before_disconnecting(setup: Setup) -> None:
     assert caller.is_closed
     assert idle.is_closed
     assert closed == [True]
+
+
+@pytest.mark.parametrize("resumes_reading", [False, True])
+def test_revoked_client_has_a_full_interval_to_read_its_responses(setup: Setup, resumes_reading: bool) -> None:
+    caller = setup.connect()
+    caller.send(write(1), write(2))
+    setup.world.advance(0.1)
+    setup.network.cut("n1", "client", one_way=True)
+    setup.node.respond(result=LARGE_RESULT)
+    setup.node.respond(result=LARGE_RESULT)
+    setup.listener.disconnect_revoked(lambda _: False, key_revoked_error())
+    setup.world.advance(native._SWEEP_INTERVAL_S)
+    assert setup.listener.stats().connections == 1
+    if resumes_reading:
+        setup.network.heal()
+    setup.world.advance(native._SWEEP_INTERVAL_S)
+    assert [frame.id for frame in caller.frames] == ([1, 2, 0] if resumes_reading else [])
+    assert setup.listener.stats().connections == 0
 
 
 def test_close_times_out_if_client_does_not_read(setup: Setup) -> None:
