@@ -32,7 +32,7 @@ from bench.rig.forks import can_fork
 from bench.rig.patience import PATIENCE_S
 from bench.rig.process import Process, launch, python
 from kvstore import Client
-from kvstore.protocol import codec
+from kvstore.protocol import codec, versions
 from kvstore.server.identity import read_meta_if_exists
 from kvstore.system.env import SystemFiles
 from kvstore.system.tls.certificates import CertificateFiles, client_context
@@ -129,6 +129,9 @@ class NodeProcess(Process):
 
 
 class Cluster:
+    initial_version = versions.VERSION
+    """The cluster version that `async with` waits for."""
+
     def __init__(
         self,
         path: Path,
@@ -164,7 +167,7 @@ class Cluster:
         try:
             for name in self.nodes:
                 self.start(name)
-            await self.leader()
+            await until(self._is_ready, PATIENCE_S, f"cluster version {self.initial_version}")
         except BaseException:
             self.show_logs()
             self.kill_all()
@@ -179,6 +182,11 @@ class Cluster:
         self.kill_all()
         if error is None and not self.expects_divergence:
             self.check_never_diverged()
+
+    async def _is_ready(self) -> bool:
+        """A leader that is elected before it has heard from all members applies an older version's rules at first."""
+        status = await self.status(await self.leader())
+        return status is not None and status.cluster_version >= self.initial_version
 
     def check_never_diverged(self) -> None:
         """Fail if a node has ever reported a difference. After a repair, comparing the states would not reveal it."""

@@ -81,6 +81,8 @@ class ReleaseCluster(MixedCluster):
     All nodes keep a short log, and scrub continuously.
     """
 
+    initial_version = versions.OLDEST_PEER
+
     def start(self, name: str) -> None:
         arguments = [*self.serve_arguments(name), f"--scrub-interval={SCRUB_INTERVAL_S}"]
         root = ROOT if name in self.upgraded else Path(PREVIOUS)
@@ -118,6 +120,8 @@ class ReleaseCluster(MixedCluster):
 
 class GrownCluster(MixedCluster):
     """A cluster whose nodes start and join with the previous release, unless `upgraded`. All keep their log."""
+
+    initial_version = versions.OLDEST_PEER
 
     def run(self, name: str, arguments: list[str]) -> None:
         root = ROOT if name in self.upgraded else Path(PREVIOUS)
@@ -394,6 +398,12 @@ async def test_previous_release_killed_under_load_keeps_acknowledged_writes(tmp_
         assert 0 < acknowledged_count < len(load.acknowledged)
         await load.check()
         await run_cli(cluster, "verify")
+
+
+async def test_new_cluster_reaches_the_current_version_although_a_member_starts_late(tmp_path: Path) -> None:
+    async with Cluster(tmp_path, main="tests.cluster.programs.late_node") as cluster:
+        status = await cluster.status(await cluster.leader(), timeout_s=PATIENCE_S)
+        assert status.cluster_version == versions.VERSION
 
 
 async def test_older_version_cannot_join(tmp_path: Path) -> None:
